@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
@@ -103,6 +104,9 @@ class Arrays(DeviceArrays):
 
     # -- copies ------------------------------------------------------------------------------------
 
+    def brief_work(self) -> AbstractContextManager[None]:
+        return self.streams.brief_work()
+
     def fetch(self, x: OnDevice) -> _Array:
         """Copy a buffer to the host, and block until it is there."""
         with self.streams.on_side_stream(x.package):
@@ -117,34 +121,44 @@ class Arrays(DeviceArrays):
         return values
 
     def _copy_by_ring(self, x: OnDevice, values: _Array, uploads: bool) -> None:
-        """Copy between a device buffer and contiguous host ``values``, and block until it is done.
+        """Do :meth:`copy_in_pieces` on the current stream, and block until it is done."""
+        self.streams.refuse_capture(x.package)
+        for event in self.copy_in_pieces(x, values, uploads, self._stream(x)):
+            self.device.synchronize(event)
+
+    def copy_in_pieces(
+        self, x: OnDevice, values: _Array, uploads: bool, stream: Any
+    ) -> Iterator[Any]:
+        """Copy between a device buffer and contiguous host ``values``.
 
         ``uploads`` means from host to device. The data pass in pieces through a ring of pinned
         slots, which bounds the pinned memory. The host fills or empties one slot while the device
         copies another.
+
+        Yields:
+            Events, each of which must be complete before the iteration continues.
         """
-        self.streams.refuse_capture(x.package)
         device = self.device
         # `SLOT` is the size of a slot in bytes, and `SLOTS` their number.
         flat = x.reshape(x.size)
         host = values.reshape(-1).view(np.uint8)
-        ring = [device.pinned(SLOT) for _ in range(SLOTS)]
+        starts = range(0, x.nbytes, SLOT)
+        ring = [device.pinned(min(SLOT, x.nbytes)) for _ in range(min(SLOTS, len(starts)))]
         # Each entry is (event that marks the copy's end, pinned slot, part of `host`).
         copies_in_flight: deque[tuple[Any, _Array, _Array]] = deque()
 
-        def complete_oldest() -> None:
+        def complete_oldest() -> Iterator[Any]:
             """Wait for the oldest copy of the ring, so that its slot can be reused."""
             event, slot, part = copies_in_flight.popleft()
-            device.synchronize(event)
+            yield event
             if not uploads:
                 part[:] = slot
 
-        for k, start in enumerate(range(0, x.nbytes, SLOT)):
+        for k, start in enumerate(starts):
             if len(copies_in_flight) == SLOTS:
-                complete_oldest()
+                yield from complete_oldest()
             part = host[start : start + SLOT]
             slot = ring[k % SLOTS][: len(part)]
-            stream = self._stream(x)
             on_device = self.memory(flat[start // x.itemsize : (start + SLOT) // x.itemsize])
             if uploads:
                 slot[:] = part
@@ -153,7 +167,7 @@ class Arrays(DeviceArrays):
                 device.copy(device.memory(slot), on_device, stream)
             copies_in_flight.append((device.record(stream), slot, part))
         while copies_in_flight:
-            complete_oldest()
+            yield from complete_oldest()
 
     def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
         """Start a copy to the host; the function returns it, or ``None`` until it is done."""

@@ -29,6 +29,7 @@ class Branch:
         kept: Device arrays that the work uses.
         pinned: Host arrays that the work uses.
         end: The event after the last work; ``None`` until all work is enqueued.
+        on_join: Called when the program's stream is made to wait for it.
     """
 
     def __init__(self, device: Device, library: str, stream: Any) -> None:
@@ -46,6 +47,7 @@ class Branch:
         self.pinned: list[Any] = []
         # The event after the last work; None while work is still being enqueued.
         self.end: Any = None
+        self.on_join: Callable[[], None] = lambda: None
 
     def catch_up(self) -> None:
         """Make the side stream wait for the program's stream, if necessary."""
@@ -68,9 +70,11 @@ class Branch:
             self._device.wait(stream, self.end)
         # Any reuse of these arrays' memory is now ordered after the branch's work.
         self.kept.clear()
+        self.on_join()
 
 
 _branch: ContextVar[Branch | None] = ContextVar("branch", default=None)
+_is_apart: ContextVar[bool] = ContextVar("is_apart", default=False)
 
 
 @final
@@ -94,6 +98,9 @@ class Streams:
         self._running: dict[int, deque[Branch]] = defaultdict(deque)
         # Raises if a transfer has failed; the session sets it to the watchdog's check.
         self.check: Callable[[], None] = lambda: None
+        # The number of open `brief_work` blocks, and the libraries that were drained within them.
+        self._brief_blocks = 0
+        self._drained: set[str] = set()
 
     @property
     def copies(self) -> Any:
@@ -139,6 +146,8 @@ class Streams:
             yield outer
             return
         branch = Branch(self._device, library, self.copies if stream is None else stream)
+        if branch.stream is not getattr(self._thread, "copies", None):
+            branch.on_join = self._drained.clear  # its work may wait for other ranks
         # Events must not be queried while a CUDA graph is being captured.
         if not branch.is_captured:
             self._forget_finished()
@@ -166,6 +175,29 @@ class Streams:
         if branch is not None:
             branch.kept.clear()
 
+    def drain(self, library: str) -> bool:
+        """Block until the program's stream has at most brief work; return whether it has waited.
+
+        It does nothing on a side stream, and within :meth:`apart`.
+        """
+        if self.is_on_side_stream or _is_apart.get() or library in self._drained:
+            return False
+        self.synchronize(library)
+        if self._brief_blocks:
+            self._drained.add(library)
+        return True
+
+    @contextmanager
+    def brief_work(self) -> Iterator[None]:
+        """Return a context in which :meth:`drain` waits once, and again after each transfer."""
+        self._brief_blocks += 1
+        try:
+            yield
+        finally:
+            self._brief_blocks -= 1
+            if not self._brief_blocks:
+                self._drained.clear()
+
     def poll(self, branch: Branch) -> bool:
         """Return whether the work of a branch is done, without blocking; raise if it has failed."""
         if branch.end is None:  # the caller is inside the branch, and so ordered after its work
@@ -185,10 +217,12 @@ class Streams:
         if not hasattr(self._thread, "apart"):
             self._thread.apart = self._device.stream()
         token = _branch.set(None)
+        apart_token = _is_apart.set(True)
         try:
             with self._device.as_program(library, self._thread.apart):
                 yield
         finally:
+            _is_apart.reset(apart_token)
             _branch.reset(token)
 
     def is_capturing(self, library: str) -> bool:

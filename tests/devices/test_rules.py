@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+import threading
 from collections import deque
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 
 from dectool.backends.devices import Links, Session
 from dectool.backends.devices._streams import Streams
+from dectool.backends.mpi.windows._cells import LocalLine
 from dectool.backends.mpi.windows._on_devices import DeviceValues
 from dectool.communicator.arrays._devices import install
 from dectool.compression import MinMax8
@@ -86,7 +88,9 @@ def into_a_window(session: Session, x: Any) -> Any:
     memory = bytearray(values.tail)
     values.allocate(memory, 1)
     (cell,) = values.buffers(memory, 0)
-    with session.arrays.streams.on_side_stream("array"), values.holding(nullcontext()):
+    lock = threading.Lock()
+    line = LocalLine(lock, 1)
+    with session.arrays.streams.on_side_stream("array"), values.holding(line, lock.acquire):
         cell[...] = x
     return cell
 

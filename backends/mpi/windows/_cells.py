@@ -130,18 +130,22 @@ class SharedCell(Cell):
 
     def exclusive(self) -> AbstractContextManager[None]:
         """Lock the cell during the block."""
-        return self._locked() if self._device is None else self._device.holding(self._locked())
+        if self._device is None:
+            return self._locked()
+        return self._device.holding(self._line, self._acquire)
+
+    def _acquire(self) -> None:
+        """Lock the cell; after a short spin, wait in the engine."""
+        if not self._line.take(PATIENCE):
+            self._wait(self._line)
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Hold the cell's lock during the block; after a short spin, wait in the engine."""
-        line = self._line
-        if not line.take(PATIENCE):
-            self._wait(line)
+        self._acquire()
         try:
             yield
         finally:
-            line.give_back()
+            self._line.give_back()
 
     def fill(self, into: np.ndarray[Any, Any], source: np.ndarray[Any, Any]) -> None:
         """Copy an array into a buffer; large arrays use the method that is faster for readers.

@@ -10,6 +10,9 @@ handled one at a time, and those of one rank in the order in which it sent them.
 A write is acknowledged once it is visible, and a rank ends only after all its requests are
 answered. Its writes are therefore visible before its end is reported.
 
+For windows on a device, the thread also copies messages to and from the host, and unlocks the cells
+whose device work is done. It polls events for both, and never blocks on the device.
+
 MPI's native one-sided operations would need the thread too. ``Put`` with ``Flush`` is about as fast
 as these messages, but ``Accumulate`` and ``Fetch_and_op``, which versions, sums and mutexes
 require, block until the target calls MPI: 0.7 s if it computes for 0.8 s, and with Open MPI up to 6
@@ -23,7 +26,9 @@ import itertools
 import threading
 import time
 from collections import deque
-from typing import TYPE_CHECKING, NamedTuple, final
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 from dectool.backends._jobs._endings import GRACE, GraceExpired
 from dectool.backends.mpi.messages._engine import MPIEngine
@@ -37,8 +42,8 @@ from dectool.backends.mpi.windows._messages import (
     ResponseReceipt,
     WindowTransport,
 )
+from dectool.backends.mpi.windows._on_devices import HostCopy
 from dectool.communicator import Channel, Message
-from dectool.communicator.arrays._devices import all_of_host
 from dectool.communicator.windows._cells import Snapshot, apply, look
 
 if TYPE_CHECKING:
@@ -88,12 +93,17 @@ class WindowService:
         self._lock = threading.Lock()  # held by the thread that uses the transport
         self._numbers = itertools.count()  # numbers both windows and requests (tickets)
         self._open: dict[int, OpenWindow] = {}  # by window number
-        self._remote_windows: set[int] = set()  # those with neighbors that send requests
+        self._remote_windows: set[int] = set()  # those that need the thread
         self._pending: dict[int, ResponseReceipt] = {}  # this rank's unanswered requests, by ticket
         # For the trace, by ticket: the kind of request, its bytes, and its start time [s].
         self._traced: dict[int, tuple[str, int, float]] = {}
         self._thread: threading.Thread | None = None
         self._stop = threading.Event()
+        self._wake = threading.Event()  # ends a pause of the thread
+        # What to do, in this order, each after its copy to or from a device.
+        self._queue: deque[tuple[HostCopy | None, Callable[[], None]]] = deque()
+        # By ticket: starts the copy of a response to the device.
+        self._uploads: dict[int, Callable[[Sequence[Any]], HostCopy]] = {}
         self._error: BaseException | None = None  # raised in the thread, to re-raise in the program
         self._calls = 0  # calls of `progress`, which polls once in `_calls_per_poll`
         self._calls_per_poll = _CALLS_PER_POLL
@@ -105,6 +115,15 @@ class WindowService:
     def is_in_use(self) -> bool:
         """Whether this rank has a window, or awaits a response from one."""
         return bool(self._open or self._pending)
+
+    @property
+    def has_thread(self) -> bool:
+        """Whether a thread serves requests, and has not failed."""
+        return self._thread is not None and self._error is None
+
+    def wake(self) -> None:
+        """Make the thread poll now."""
+        self._wake.set()
 
     def number(self) -> int:
         """Return a new number for a window."""
@@ -123,7 +142,7 @@ class WindowService:
         self._open[number] = OpenWindow(store, part, deque())
 
     def serve_remote(self, number: int) -> None:
-        """Note that a window has neighbors that share no memory; start the thread.
+        """Start the thread for a window on a device, or with neighbors that share no memory.
 
         These neighbors send requests, which the thread answers while the program computes. The
         engine also polls for them on every call from now on.
@@ -138,6 +157,9 @@ class WindowService:
     def leave(self, number: int) -> None:
         """Stop serving a window; later requests for it are answered with "gone" or dropped."""
         with self._lock:
+            # The thread may end, and the neighbors still await these messages.
+            while self._queue and self._error is None and not self._engine.failed:
+                self._advance_queue()
             window = self._open.pop(number, None)
             # Ranks that wait for the window's mutex would otherwise wait forever.
             for rank, ticket in window.waiting if window is not None else ():
@@ -189,7 +211,13 @@ class WindowService:
     # -- requests and responses ----------------------------------------------------------------
 
     def ask(
-        self, dest: int, header: RequestHeader, message: Message, channel: Channel
+        self,
+        dest: int,
+        header: RequestHeader,
+        message: Message,
+        channel: Channel,
+        fetch: HostCopy | None = None,
+        upload: Callable[[Sequence[Any]], HostCopy] | None = None,
     ) -> ResponseReceipt:
         """Send a request; return a receipt for the response.
 
@@ -198,15 +226,47 @@ class WindowService:
             header: The request, without a ticket.
             message: The data of the request; must not be modified afterwards.
             channel: Names the operation in reports.
+            fetch: The copy that fills the message, if it comes from a device.
+            upload: Starts a copy of the response to a device. The receipt completes after that,
+                without buffers.
         """
         # The response repeats this number, by which its receipt is found.
         ticket = next(self._numbers)
         answer = self._pending[ticket] = ResponseReceipt(dest, channel)
         if self._engine.recorder is not None and header.kind in ("write", "read"):
             self._traced[ticket] = header.kind, message.nbytes, time.perf_counter()
-        with self._lock:
-            self._send(dest, header._replace(ticket=ticket), message)
+        if upload is not None:
+            self._uploads[ticket] = upload
+        send = partial(self._send, dest, header._replace(ticket=ticket), message)
+        if fetch is not None or self._queue:  # a request must not overtake an earlier one
+            self._queue.append((fetch, send))
+            self.wake()
+        else:
+            with self._lock:
+                send()
         return answer
+
+    def _after(self, copy: HostCopy | None, action: Callable[[], None]) -> None:
+        """Call ``action`` once a copy is done, or now if there is none."""
+        if copy is None:
+            action()
+        else:
+            self._queue.append((copy, action))
+
+    def _advance_queue(self) -> bool:
+        """Continue the oldest copies, and do what follows them; return whether any has ended."""
+        progressed = False
+        while self._queue:
+            copy, action = self._queue[0]
+            if copy is not None and not copy.poll():
+                break
+            action()
+            self._queue.popleft()
+            progressed = True
+        return progressed
+
+    def _complete(self, ticket: int, content: Snapshot) -> None:
+        self._pending.pop(ticket).content = content
 
     def _send(self, rank: int, header: RequestHeader, message: Message = NOTHING) -> None:
         assert self._transport is not None
@@ -225,8 +285,12 @@ class WindowService:
                 channel = self._pending[header.ticket].channel
                 transfer = (me, rank, nbytes) if kind == "write" else (rank, me, message.nbytes)
                 recorder.record_transfer(*transfer, start, channel)
-            self._pending.pop(header.ticket).content = Snapshot(message.buffers, header.time)
+            upload = self._uploads.pop(header.ticket, None)
+            copy = None if upload is None else upload(message.buffers)
+            content = Snapshot(message.buffers if copy is None else (), header.time)
+            self._after(copy, partial(self._complete, header.ticket, content))
         elif header.kind == "gone":
+            self._uploads.pop(header.ticket, None)
             answer = self._pending.pop(header.ticket)
             # The channel has the form (..., "window", name, ...).
             name = answer.channel[answer.channel.index("window") + 1]
@@ -263,8 +327,8 @@ class WindowService:
             with store.serving():
                 # `look` copies the value, so later writes cannot change the response.
                 snapshot = look(store.own)
-                value = Message(all_of_host(snapshot.buffers), None)
-            self._send(rank, done._replace(time=snapshot.time), value)
+                value, fetch = store.stage(snapshot.buffers)
+            self._after(fetch, partial(self._send, rank, done._replace(time=snapshot.time), value))
         elif header.kind == "lock":
             # The response is sent once the mutex is free, so that this service never blocks.
             window.waiting.append((rank, header.ticket))
@@ -310,7 +374,8 @@ class WindowService:
             for rank, header, message in self._transport.arrived():
                 self._dispatch(rank, header, message)
                 progressed = True
-            return self._grant() or progressed
+            progressed = self._grant() or progressed
+            return self._advance_queue() or progressed
         finally:
             self._lock.release()
 
@@ -318,9 +383,13 @@ class WindowService:
         """Poll for requests in the thread, less often the longer none arrives."""
         pause = _SHORTEST
         try:
-            while not self._stop.wait(pause):
+            while not self._stop.is_set():
+                if self._wake.wait(pause):
+                    self._wake.clear()
                 progressed = self.poll()
-                busy = progressed or (self._transport is not None and self._transport.busy)
+                awaits_device = self._unlock_finished() or bool(self._queue)
+                is_moving = self._transport is not None and self._transport.busy
+                busy = progressed or awaits_device or is_moving
                 pause = _SHORTEST if busy else min(1.5 * pause, _LONGEST)
         except BaseException as error:  # re-raised when the program waits
             self._error = error
@@ -329,10 +398,17 @@ class WindowService:
         """Stop and join the thread that serves requests, if it runs."""
         if self._thread is not None:
             self._stop.set()
+            self.wake()
             self._thread.join()
             self._thread = None
 
     # -- cells ---------------------------------------------------------------------------------
+
+    def _unlock_finished(self) -> bool:
+        """Unlock the cells whose device work is done; return whether others remain."""
+        devices = [window.store.device for window in list(self._open.values())]
+        remaining = [device.unlock_finished() for device in devices if device is not None]
+        return any(remaining)
 
     def wait_for(self, line: Line, channel: Channel) -> None:
         """Block until this rank holds a cell that another one has locked.
@@ -344,6 +420,7 @@ class WindowService:
         """
         if threading.current_thread() is self._thread:
             while not line.take(PATIENCE):
+                self._unlock_finished()  # this cell, or one that its holder waits for
                 if self._stop.is_set() and self._engine.failed:
                     raise ServiceStopped
             return

@@ -13,6 +13,7 @@ import math
 import mmap
 import struct
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, final
@@ -31,13 +32,14 @@ from dectool.backends.mpi.windows._cells import (
     write_sources,
 )
 from dectool.backends.mpi.windows._messages import NOTHING, FreedWindow, RequestHeader
-from dectool.backends.mpi.windows._on_devices import DeviceValues
+from dectool.backends.mpi.windows._on_devices import DeviceValues, HostCopy
 from dectool.backends.mpi.windows._service import WindowService
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.arrays._devices import (
     OnDevice,
     all_of_host,
     are_on_device,
+    brief_work,
     is_on_device,
     stored_as,
 )
@@ -63,6 +65,9 @@ _INVITATION = struct.Struct("<3q16sq?")
 
 _NOWHERE = MemoryHandle(0, 0, 0, b"")
 
+_MOST_FETCHES = 2
+"""Maximum number of a window's messages that wait in device memory for their copy to the host."""
+
 
 @final
 class MPIStore(Store):
@@ -82,14 +87,14 @@ class MPIStore(Store):
         self._channel: Channel = (*ops.context, "window", opening.name)
         self._like = tuple(map(_without_data, opening.buffers))  # shapes and dtypes only
         size = part_size(opening.buffers, len(opening.sources))
-        self._device: DeviceValues | None = None  # set if the values are on a GPU
+        self.device: DeviceValues | None = None  # set if the values are on a GPU
         if are_on_device(opening.buffers):
-            self._device = DeviceValues(ops.engine.devices, self._like, ops.rank, ops.size)
-            size += self._device.tail
+            self.device = DeviceValues(ops.engine.devices, self._like, ops.rank, ops.size)
+            size += self.device.tail
         self._shared = _memory(size, ops)
         memory, self._place = _map(self._shared)  # `_place` tells neighbors how to map it
-        if self._device is not None:
-            self._device.allocate(memory, len(opening.sources) + 1)
+        if self.device is not None:
+            self.device.allocate(memory, len(opening.sources) + 1)
         self._number = service.number()  # identifies the window in requests to this rank
         # `_part_in` reads the list of in-neighbors from the memory, as the neighbors do.
         write_sources(memory, opening.sources)
@@ -101,7 +106,7 @@ class MPIStore(Store):
         # Initialize the cells: `own` has this rank's value, and `slots` one for each in-neighbor.
         with exclusive([self.own, *self.slots.values()]):
             # Fresh host pages are zero, and use no physical memory until they are touched.
-            if self._device is not None or any(map(_has_bits, opening.buffers)):
+            if self.device is not None or any(map(_has_bits, opening.buffers)):
                 write(self.own, opening.buffers, 1.0, self.layout.dtypes)
             # The weight is push-sum's denominator, and is unused otherwise.
             self.own.weight = opening.first_weight if opening.push_sum else 0.0
@@ -109,13 +114,14 @@ class MPIStore(Store):
             for cell in self.slots.values():
                 if not opening.zero:
                     write(cell, opening.buffers, 1.0, self.layout.dtypes)
-                elif self._device is not None:
+                elif self.device is not None:
                     clear(cell)
         # By rank: the parts that are mapped here, the window numbers of the neighbors that need
         # requests, and the mutexes that this rank holds (None for those locked by a request).
         self._mapped: dict[int, Region] = {ops.rank: self._part}
         self._remote: dict[int, int] = {}
         self._held: dict[int, Line | None] = {}
+        self._fetches: deque[HostCopy] = deque(maxlen=_MOST_FETCHES)  # of the latest messages
         service.enter(self._number, self, self._part)
 
     def _part_in(self, memory: Any) -> Region:
@@ -129,13 +135,13 @@ class MPIStore(Store):
         channel = self._channel
         me = self._engine.comm.rank
         return Region(
-            memory, me, self._like, lambda line: service.wait_for(line, channel), self._device
+            memory, me, self._like, lambda line: service.wait_for(line, channel), self.device
         )
 
     @property
     def invitation(self) -> bytes:
         """The packed location of the memory, and the number of the window."""
-        return _INVITATION.pack(*self._place, self._number, self._device is not None)
+        return _INVITATION.pack(*self._place, self._number, self.device is not None)
 
     def connect(self, invitations: dict[int, bytes]) -> None:
         """Map the neighbors' memory where possible; for the others, store their window number.
@@ -145,7 +151,7 @@ class MPIStore(Store):
         neighbors are accessed by requests, and theirs must be served in turn.
         """
         node = self._engine.shared_buffers.node
-        device = self._device
+        device = self.device
         for rank, invitation in invitations.items():
             *place, number, on_device = _INVITATION.unpack(invitation)
             memory = None
@@ -156,17 +162,28 @@ class MPIStore(Store):
                 self._remote[rank] = number
             else:
                 self._mapped[rank] = self._part_in(memory)
-        if self._remote:
+        if self._remote or device is not None:
             self._service.serve_remote(self._number)
+        if device is not None and self._service.has_thread:
+            device.wake = self._service.wake
 
     def serving(self) -> AbstractContextManager[None]:
         """Return the context in which requests of other ranks are handled."""
-        return nullcontext() if self._device is None else self._device.serving()
+        return nullcontext() if self.device is None else self.device.serving()
 
     def settle(self) -> None:
         """Handle pending requests; writes through shared memory have already been applied."""
-        if self._remote:
+        if self.device is not None and self._service.has_thread:
+            time.sleep(0)  # the thread does the copies, even if the program only polls
+        elif self._remote or self.device is not None:
             self._service.poll()
+
+    def stage(self, buffers: Sequence[Any]) -> tuple[Message, HostCopy | None]:
+        """Return a host message for buffers that will not change, and the copy that it awaits."""
+        if self.device is None or not self._service.has_thread:
+            return Message(all_of_host(buffers), None), None
+        hosts, fetch = self.device.start_fetch(buffers)
+        return Message(hosts, None), fetch
 
     # -- operations ----------------------------------------------------------------------------
 
@@ -181,32 +198,50 @@ class MPIStore(Store):
         """
         self._engine.messages += len(shares)
         self._engine.bytes += len(shares) * (message.nbytes + extra)
-        pending: list[Pending] = []
-        is_own_value = message.buffers is self.own.buffers
         # `_remote` has the ranks whose memory is not mapped here, each with its window number.
-        if self._remote and any(dest in self._remote for dest, _ in shares):
-            # The sends complete after this returns, when the buffers may change, so they need a
-            # copy. `look` locks the window's value to copy it.
-            snapshot = all_of_host(look(self.own).buffers if is_own_value else own(message.buffers))
-            for dest, remote in shares:
-                if dest in self._remote:
-                    # The 0 is a placeholder for the request's number, which `_ask` assigns.
-                    header = RequestHeader("write", self._remote[dest], 0, self._ops.rank, remote)
-                    pending.append(self._ask(dest, header, Message(snapshot, None)))
-        mapped = [(dest, remote) for dest, remote in shares if dest in self._mapped]
-        if mapped:
-            buffers = self.decode(message)
-            # Neighbors may add to this value concurrently. Lock it before the target's cell to
-            # avoid deadlock; see the lock order in _cells.py.
-            with self.own.exclusive() if is_own_value else nullcontext():
-                for dest, remote in mapped:
-                    part = self._mapped[dest]
-                    slot = part.slots[self._ops.rank]
-                    start = 0.0 if self._engine.recorder is None else time.perf_counter()
-                    apply(part.own, slot, remote, buffers, self.layout.dtypes)
-                    if start:
-                        self._record(self._ops.rank, dest, message.nbytes + extra, start)
+        remote = [share for share in shares if share[0] in self._remote]
+        mapped = [share for share in shares if share[0] in self._mapped]
+        with nullcontext() if self.device is None else brief_work():
+            pending = self._request_writes(message, remote) if remote else []
+            if mapped:
+                self._write_directly(message, mapped, extra)
         return pending
+
+    def _request_writes(
+        self, message: Message, shares: Sequence[tuple[int, Remote]]
+    ) -> list[Pending]:
+        if self.device is not None:
+            self.device.drain()
+        if len(self._fetches) == _MOST_FETCHES:
+            self._engine.block(lambda: self._fetches[0].is_done, list)
+        # The sends complete after this returns, when the buffers may change, so they need a copy.
+        # `look` locks the window's value to copy it.
+        is_own_value = message.buffers is self.own.buffers
+        value, fetch = self.stage(look(self.own).buffers if is_own_value else own(message.buffers))
+        if fetch is not None:
+            self._fetches.append(fetch)
+        pending: list[Pending] = []
+        for dest, remote in shares:
+            # The 0 is a placeholder for the request's number, which the service assigns.
+            header = RequestHeader("write", self._remote[dest], 0, self._ops.rank, remote)
+            world_rank = self._ops.world(dest)
+            pending.append(self._service.ask(world_rank, header, value, self._channel, fetch))
+        return pending
+
+    def _write_directly(
+        self, message: Message, shares: Sequence[tuple[int, Remote]], extra: int
+    ) -> None:
+        buffers = self.decode(message)
+        # Neighbors may add to this value concurrently. Lock it before the target's cell to avoid
+        # deadlock; see the lock order in _cells.py.
+        with self.own.exclusive() if message.buffers is self.own.buffers else nullcontext():
+            for dest, remote in shares:
+                part = self._mapped[dest]
+                slot = part.slots[self._ops.rank]
+                start = 0.0 if self._engine.recorder is None else time.perf_counter()
+                apply(part.own, slot, remote, buffers, self.layout.dtypes)
+                if start:
+                    self._record(self._ops.rank, dest, message.nbytes + extra, start)
 
     def read(self, sources: Sequence[int]) -> list[Pending]:
         """Copy the values of mapped ranks directly, and request those of the others."""
@@ -215,16 +250,20 @@ class MPIStore(Store):
         return [self._read_one(source) for source in sources]
 
     def read_at_once(self, source: int, into: Sequence[Any]) -> bool:
-        """Copy a rank's value straight from shared memory; ``False`` if that needs a request."""
-        if source in self._remote:
+        """Copy a rank's value from shared memory, or to a device; otherwise return ``False``."""
+        if source in self._remote and self.device is None:
             return False
+        nbytes = sum(buffer.nbytes for buffer in into)
+        self._engine.messages += 1
+        self._engine.bytes += nbytes
+        if source in self._remote:
+            header = RequestHeader("read", self._remote[source], 0)
+            self._await(self._ask_into(source, header, into))
+            return True
         start = time.perf_counter()
         cell = self._mapped[source].own
         with cell.exclusive():
             copy(into, cell.buffers)
-        nbytes = sum(buffer.nbytes for buffer in into)
-        self._engine.messages += 1
-        self._engine.bytes += nbytes
         if self._engine.recorder is not None:
             self._record(source, self._ops.rank, nbytes, start)
         return True
@@ -271,6 +310,18 @@ class MPIStore(Store):
         channel = (*self._channel, *what)
         return self._service.ask(self._ops.world(dest), header, message, channel)
 
+    def _ask_into(self, source: int, header: RequestHeader, into: Sequence[Any]) -> MPIReceipt:
+        """Request a value; on a device, the service copies it to ``into``."""
+        upload = None if self.device is None else self.device.prepare_upload(into)
+        world_rank = self._ops.world(source)
+        return self._service.ask(world_rank, header, NOTHING, self._channel, upload=upload)
+
+    def _await(self, receipt: MPIReceipt) -> None:
+        """Wait for a response; raise a ``WindowError`` if the window was freed."""
+        (answer,) = self._engine.wait([receipt])
+        if isinstance(answer, FreedWindow):
+            raise WindowError(answer.message)
+
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> None:
         """Make progress on everything else until ``done()``.
 
@@ -295,6 +346,8 @@ class MPIStore(Store):
         If the rank's memory is mapped, the mutex is locked directly, and otherwise by a request.
         ``_held`` stores the lock, or ``None`` for a request, so that :meth:`release` does likewise.
         """
+        if self.device is not None:
+            self.device.drain()  # or the mutex would be held during a backward pass
         number = self._remote.get(owner)
         if number is None:
             line = self._mapped[owner].mutex
@@ -302,10 +355,7 @@ class MPIStore(Store):
                 self._service.block_for(line, (*self._channel, "lock"))
             self._held[owner] = line
             return
-        receipt = self._ask(owner, RequestHeader("lock", number, 0), NOTHING, ("lock",))
-        (answer,) = self._engine.wait([receipt])
-        if isinstance(answer, FreedWindow):
-            raise WindowError(answer.message)
+        self._await(self._ask(owner, RequestHeader("lock", number, 0), NOTHING, ("lock",)))
         self._held[owner] = None
 
     def release(self, owner: int) -> None:
@@ -323,10 +373,10 @@ class MPIStore(Store):
         self._mapped.clear()
         # Device memory is freed only once the neighbors have unmapped it, which they flag in the
         # host memory, so that is handed over too.
-        if self._device is not None:
-            self._device.close(_map(self._shared)[0], self._shared)
+        if self.device is not None:
+            self.device.close(_map(self._shared)[0], self._shared)
         self._shared = None
-        self._device = None
+        self.device = None
 
 
 def _without_data(buffer: Any) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import abc
 import math
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, Protocol, TypeGuard, final
 
 import numpy as np
@@ -103,6 +104,10 @@ class DeviceArrays(abc.ABC):
         """Tell whether the program's work goes into a CUDA graph."""
 
     @abc.abstractmethod
+    def brief_work(self) -> AbstractContextManager[None]:
+        """Return the context of :func:`brief_work`."""
+
+    @abc.abstractmethod
     def fetch(self, x: OnDevice) -> _Array:
         """Return the values on the host; this alone blocks until the work before it is done."""
 
@@ -192,6 +197,14 @@ def device_arrays() -> DeviceArrays:
             "afterwards, use their arrays: buckets.views"
         )
     return _installed
+
+
+def brief_work() -> AbstractContextManager[None]:
+    """Return a context that has no forward or backward pass, so windows wait for the GPU once.
+
+    Elsewhere each window call waits, since the work before it would delay the neighbors.
+    """
+    return nullcontext() if _installed is None else _installed.brief_work()
 
 
 def lives_on_device(x: Any) -> bool:

@@ -232,7 +232,7 @@ class Store(abc.ABC):
         """Request a :class:`Snapshot` of each source's own value."""
 
     def read_at_once(self, source: int, into: Sequence[Buffer]) -> bool:
-        """Copy a source's own value to buffers, if that needs no message; return whether so."""
+        """Copy a source's own value to buffers, if that beats :meth:`read`; return whether so."""
         del source, into
         return False
 

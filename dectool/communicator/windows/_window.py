@@ -573,10 +573,11 @@ class Window:
         if not self.push_sum:
             return self.value
         factor = 1.0 / store.own.weight
-        scaled = tuple(
-            average((factor,), (buffer,), dtype)
-            for buffer, dtype in zip(store.own.buffers, layout.dtypes, strict=True)
-        )
+        with store.own.exclusive():
+            scaled = tuple(
+                average((factor,), (buffer,), dtype)
+                for buffer, dtype in zip(store.own.buffers, layout.dtypes, strict=True)
+            )
         return unpack(scaled, layout)
 
     def slot(self, source: int) -> Any:

@@ -27,6 +27,7 @@ from dectool.algorithms._algorithm import Gradient
 from dectool.algorithms.asynchronous.model_average import EVERYBODY
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
+from dectool.communicator.arrays._devices import brief_work
 from dectool.errors import ArgumentTypeError, DectoolError, UnsupportedOperation
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
@@ -105,7 +106,8 @@ class OfAlgorithm(Strategy[State]):
     def step(self, r: Replica, s: State) -> State:
         """Pass the optimizer's step to the algorithm, and run it until it asks again."""
         r.descend()
-        s.dialogue.answer(s.dialogue.progress)
+        with brief_work():
+            s.dialogue.answer(s.dialogue.progress)
         return s
 
     def iterate(self, r: Replica, s: State) -> Buckets:

@@ -12,6 +12,7 @@ from typing import Any, cast
 from dectool.algorithms import State
 from dectool.communicator import Window
 from dectool.communicator.arrays._buckets import Buckets
+from dectool.communicator.arrays._devices import brief_work
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import (
@@ -40,7 +41,8 @@ class OnWindow(OfAlgorithm):
         # g is the point before the step, rounded as the model held it, minus the stepped model.
         g = _as_in_model(r, s.x)
         g -= _point(r)
-        s = self.communicate(r, r.comm.windows[self.algorithm.name], s, g)
+        with brief_work():
+            s = self.communicate(r, r.comm.windows[self.algorithm.name], s, g)
         r.vector = s.x
         return s
 

@@ -10,6 +10,7 @@ import torch
 
 from dectool import topology
 from dectool._utils._checks import check_real
+from dectool.communicator.arrays._devices import brief_work
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Periodic, RoundState
@@ -70,10 +71,11 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
         share = self.lr / math.sqrt(r.comm.size)
         # Turn `start` into the update -γ (x⁰ - x) / √n, and add it to the global model on rank 0.
         by_pieces(lambda start, x: start.sub_(x).mul_(-share), s.start, r.x)
-        window.add(s.start.flats, [0])
-        # Read the global model into the same memory, and load it.
-        if (model := window._read_into(s.start.flats, 0)) is not None:  # if rank 0 answers
-            r.x = s.start.of(model)
+        with brief_work():
+            window.add(s.start.flats, [0])
+            # Read the global model into the same memory, and load it.
+            if (model := window._read_into(s.start.flats, 0)) is not None:  # if rank 0 answers
+                r.x = s.start.of(model)
         # The next round starts at the model, which is still this rank's own if rank 0 is away.
         by_pieces(torch.Tensor.copy_, s.start, r.x)
         return s

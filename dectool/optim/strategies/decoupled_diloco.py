@@ -13,6 +13,7 @@ import torch
 from dectool import topology
 from dectool._utils._checks import check_int, check_real
 from dectool.communicator import Communicator
+from dectool.communicator.arrays._devices import brief_work
 from dectool.errors import ArgumentError
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._pipeline._mean import average
@@ -181,7 +182,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         model, momentum, reports, tally = (
             windows[f"{self.name} {name}"] for name in ("model", "momentum", "reports", "tally")
         )
-        with _raising_on_loss(r.comm), tally.lock([0]):
+        with brief_work(), _raising_on_loss(r.comm), tally.lock([0]):
             reports.add(d.flats, [0])
             # The tally holds the reports' total weight, their number, and the model's version.
             tally.add(np.array([weight, 1.0, 0.0]), [0])

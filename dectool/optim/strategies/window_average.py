@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from typing import ClassVar, final
 
 from dectool.algorithms import Needs, State
+from dectool.communicator import Window
+from dectool.communicator.arrays._devices import brief_work
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Strategy
 from dectool.optim._traits import ASYNCHRONY, Traits
@@ -49,14 +51,20 @@ class WindowAverage(Strategy):
         """Descend, send x, and average with the models received so far."""
         r.descend()
         window = r.comm.windows[self.name]
-        # One-sided: write x to the neighbors' windows, without waiting for them.
-        window.iput(r.x.flats)
-        weights = dict(zip(*window.topology.row(r.comm.rank), strict=True))
-        if gone := sorted(weights.keys() & r.comm.gone):
-            # The last model of a crashed neighbor would hold the others back forever, so its weight
-            # goes to this rank's own model.
-            self_weight = sum(weights.pop(j, 0.0) for j in (r.comm.rank, *gone))
-            r.x = r.x.of(window._update_into(r.x.flats, self_weight, weights))
-        else:
-            r.x = r.x.of(window._update_into(r.x.flats))
+        with brief_work():
+            # One-sided: write x to the neighbors' windows, without waiting for them.
+            window.iput(r.x.flats)
+            r.x = r.x.of(window._update_into(r.x.flats, *_find_weights(r, window)))
         return s
+
+
+def _find_weights(r: Replica, window: Window) -> tuple[float | None, dict[int, float] | None]:
+    """Return this rank's weight and those of its neighbors; ``None`` for the topology's."""
+    weights = dict(zip(*window.topology.row(r.comm.rank), strict=True))
+    gone = sorted(weights.keys() & r.comm.gone)
+    if not gone:
+        return None, None
+    # The last model of a crashed neighbor would hold the others back forever, so its weight goes to
+    # this rank's own model.
+    self_weight = sum(weights.pop(j, 0.0) for j in (r.comm.rank, *gone))
+    return self_weight, weights
