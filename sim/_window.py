@@ -23,7 +23,15 @@ from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.arrays._packing import Buffer, own
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Reliable
-from dectool.communicator.windows._cells import Cell, Opening, Remote, Store, apply, look
+from dectool.communicator.windows._cells import (
+    Cell,
+    Opening,
+    Remote,
+    Store,
+    apply,
+    look,
+    update_mean,
+)
 from dectool.errors import UnsupportedOperation
 from dectool.sim._mailbox import MISSING, Receipt
 from dectool.sim._mass import Mass
@@ -164,7 +172,10 @@ class SimStore(Store):
         self._holder: SimStore | None = None
         self._queue: deque[tuple[SimStore, Receipt]] = deque()
         self._held: dict[int, SimStore] = {}
-        self._reading = 0
+        self._has_means = opening.has_means
+        self._mean_readers: dict[int, list[tuple[SimStore, Receipt]]] = {}  # by number of the mean
+        # Other ranks read a mean of the slots at any time, so its writes are never applied early.
+        self._reading = int(opening.has_means)
         self._connected = False
         self.closed = False
         self.gone: tuple[str, float] | None = None
@@ -207,6 +218,7 @@ class SimStore(Store):
             )
         for source, slot in former.slots.items():  # fences rely on the counts in the old cells
             slot.buffers = self.slots[source].buffers
+            slot.weight = 0.0
         self.slots = former.slots
         self.connect(dict.fromkeys(former._peers, b""))
         for peer in self._peers.values():
@@ -263,6 +275,8 @@ class SimStore(Store):
                     last.clear()
                 last.append(message)
                 heapq.heappush(self._inbox, message)
+        if self._has_means:
+            self._at_or_now(arrival, lambda: self._answer_means(arrival))
         if self._waiting is not None:
             self._engine.at(arrival, self._wake(arrival))
 
@@ -284,8 +298,9 @@ class SimStore(Store):
         numbers = [next(window.numbers) for _ in shares]
         if window.mass is not None:
             # Recorded together, since another rank may check the mass while these are being sent.
+            values = self.decode(kept)
             for number, (_, remote) in zip(numbers, shares, strict=True):
-                window.mass.leave(number, remote, kept.buffers)
+                window.mass.leave(number, remote, values)
         pending: list[Pending] = [
             self._send_one(kept, dest, remote, number, kept.nbytes + extra)
             for number, (dest, remote) in zip(numbers, shares, strict=True)
@@ -349,6 +364,37 @@ class SimStore(Store):
 
         return self._ask(source, answer, counted=nbytes)
 
+    def read_mean(self, source: int, number: int, into: Sequence[Buffer]) -> Pending:
+        """Request the mean of a rank's slots, which is sent when the last shard arrives there."""
+        target = self._peers[source]
+
+        def asked(receipt: Receipt, at: float) -> None:
+            if target.gone is not None:
+                self._miss(receipt, *target.gone)
+                return
+            target._mean_readers.setdefault(number, []).append((self, receipt))
+            target._answer_means(at)
+
+        nbytes = sum(buffer.nbytes for buffer in into)
+        return self._ask(target, asked, None if target is self else nbytes)
+
+    def _answer_means(self, at: float) -> None:
+        """Answer the requests for the means that are complete at time ``at`` [s]."""
+        self._drain(at)
+        for number in list(self._mean_readers):
+            if update_mean(self.own, self.slots, number, self.layout.dtypes):
+                mean = look(self.own)
+                nbytes = sum(buffer.nbytes for buffer in mean.buffers)
+                for reader, receipt in self._mean_readers.pop(number):
+                    self._reply(reader, receipt, mean, nbytes, at)
+
+    def _at_or_now(self, time: float, call: Callable[[], None]) -> None:
+        """Call a function at a time [s]; if that is now, before other ranks take their turn."""
+        if time * _PASSED <= self._engine.env.now:
+            call()
+        else:
+            self._engine.at(time, call)
+
     def _ask(
         self,
         target: SimStore,
@@ -368,7 +414,8 @@ class SimStore(Store):
             if target.gone is not None:
                 lost(*target.gone)
             else:
-                engine.at(arrival, lambda: answer(receipt, arrival))
+                schedule = self._at_or_now if self._has_means else engine.at
+                schedule(arrival, lambda: answer(receipt, arrival))
 
         engine.carry(self._ops.task, rank, 0, self._route(reliable), come, lost, counted)
         return receipt
@@ -477,8 +524,9 @@ class SimStore(Store):
         for message in self._inbox:
             self.slots[message.source].received += 1
         self._inbox.clear()
-        for who, receipt in self._queue:
+        for who, receipt in itertools.chain(self._queue, *self._mean_readers.values()):
             who._miss(receipt, words, told)
+        self._mean_readers.clear()
 
     def do_without(self, lost: SimStore, told: float) -> None:
         """Stop waiting for a lost part, and release its mutexes once the crash is detected."""

@@ -22,7 +22,16 @@ from dectool.backends.elastic._wire import encode_channel
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.arrays._packing import Buffer, own
 from dectool.communicator.operations import Missing
-from dectool.communicator.windows._cells import Cell, Opening, Remote, Snapshot, Store, apply, look
+from dectool.communicator.windows._cells import (
+    Cell,
+    Opening,
+    Remote,
+    Snapshot,
+    Store,
+    apply,
+    look,
+    update_mean,
+)
 from dectool.errors import WindowError
 
 if TYPE_CHECKING:
@@ -61,7 +70,7 @@ class WindowServer:
         """Apply a request to the window ``key``; a lock is answered when it is granted.
 
         ``number`` tells the window from a later one of the same name, and ``None`` matches any.
-        Every successful answer has one value, which is the time of the content for a read and
+        Every successful answer has a value, which is the time of the content for a read and
         otherwise a placeholder. An answer without values means that the window was freed.
         """
         mailbox = self._mailbox
@@ -77,6 +86,11 @@ class WindowServer:
                 mailbox.answer(peer, call, 0.0)
                 # The program may be waiting for this write.
                 mailbox.wake_all()
+                self._answer_means(store)
+            case ["mean", wanted]:
+                with mailbox.lock:
+                    store.mean_readers.setdefault(wanted, []).append((peer, call))
+                self._answer_means(store)
             case ["read"]:
                 snapshot = look(store.own)
                 mailbox.answer(peer, call, snapshot.time, message=Message(snapshot.buffers, None))
@@ -90,6 +104,17 @@ class WindowServer:
                 with mailbox.lock:
                     self._dequeue(store, peer)
                     mailbox.answer(peer, call, 0.0)
+
+    def _answer_means(self, store: MessageStore) -> None:
+        """Answer the requests for the means that are complete, with their time and number."""
+        for number in list(store.mean_readers):
+            if update_mean(store.own, store.slots, number, store.layout.dtypes):
+                with self._mailbox.lock:
+                    readers = store.mean_readers.pop(number, [])
+                mean = look(store.own)
+                message = Message(mean.buffers, None)
+                for peer, call in readers:
+                    self._mailbox.answer(peer, call, mean.time, mean.weight, message=message)
 
     def _dequeue(self, store: MessageStore, peer: Peer) -> None:
         """Remove a worker from the queue of a mutex, whose first entry is the holder.
@@ -114,6 +139,7 @@ class MessageStore(Store):
     Attributes:
         number: Tells it from other windows of this worker.
         queue: The holder of the mutex and the workers that wait for it, each with its call.
+        mean_readers: Likewise those that wait for a mean, by its number.
     """
 
     def __init__(self, ops: ElasticOperations, opening: Opening, service: WindowServer) -> None:
@@ -130,6 +156,7 @@ class MessageStore(Store):
         self.number = next(service.numbers)
         # The holder of the mutex, then those that wait for it, each with the id of its call.
         self.queue: deque[tuple[Peer, str]] = deque()
+        self.mean_readers: dict[int, list[tuple[Peer, str]]] = {}
         # This rank's value with its push-sum weight, and a slot for what each source writes.
         self.own = _LockedCell(opening.buffers, opening.first_weight if opening.push_sum else 0.0)
         self.slots = {source: _LockedCell(opening.first_slot(), 0.0) for source in opening.sources}
@@ -179,8 +206,8 @@ class MessageStore(Store):
     ) -> WorkerReceipt:
         """Send a request to a rank's part of the window; return the receipt of its answer.
 
-        ``kind`` is "write", "read" or "lock". If the rank cannot serve requests, nothing is sent
-        and the receipt already holds a :class:`Missing`.
+        ``kind`` is "write", "read", "mean" or "lock". If the rank cannot serve requests, nothing is
+        sent and the receipt already holds a :class:`Missing`.
         """
         mailbox = self._mailbox
         peer = self._find(rank)
@@ -204,8 +231,8 @@ class MessageStore(Store):
             if mailbox.recorder is not None and answer is not None:
                 ends = peer.rank, mailbox.me.rank
                 mailbox.recorder.record_transfer(*ends, answer.nbytes, start, channel)
-            # Only a read is answered with arrays; its one value is the time of their content.
-            return None if answer is None else Snapshot(answer.buffers, values[0])
+            # Only a read is answered with arrays; its first value is the time of their content.
+            return None if answer is None else Snapshot(answer.buffers, *values)
 
         # Wait if too many bytes are in flight to this peer.
         mailbox.throttle(peer, channel)
@@ -245,6 +272,12 @@ class MessageStore(Store):
         nbytes = sum(buffer.nbytes for buffer in self.own.buffers)
         self._mailbox.count(len(sources), len(sources) * nbytes)
         return [self._request(source, "read") for source in sources]
+
+    def read_mean(self, source: int, number: int, into: Sequence[Buffer]) -> Pending:
+        """Request the mean of a rank's slots, which is sent when the last shard arrives there."""
+        if source != self._ops.rank:
+            self._mailbox.count(1, sum(buffer.nbytes for buffer in into))
+        return self._request(source, "mean", number)
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> Missing | None:
         """Block until ``done()``, or until one of the sources is gone or has finished.
@@ -300,11 +333,11 @@ class MessageStore(Store):
             ]
 
     def close(self) -> None:
-        """Stop serving the window, and refuse those that wait for its mutex."""
+        """Stop serving the window, and refuse those that wait for its mutex or a mean."""
         with self._mailbox.lock:
             if self._service.open.get(self._key) is self:
                 del self._service.open[self._key]
             # The first entry holds the mutex. An answer without values says that the window is
             # freed.
-            for peer, call in [*self.queue][1:]:
+            for peer, call in itertools.chain([*self.queue][1:], *self.mean_readers.values()):
                 self._mailbox.answer(peer, call)

@@ -21,3 +21,10 @@ def list_fields(value: Any) -> list[dataclasses.Field[Any]]:
         for field in dataclasses.fields(value)
         if field.metadata != OPTIONAL or getattr(value, field.name) != field.default
     ]
+
+
+def format_call(value: Any) -> str:
+    """Return the ``repr`` of a dataclass instance with only the fields of :func:`list_fields`."""
+    names = [field.name for field in list_fields(value) if field.repr]
+    arguments = ", ".join(f"{name}={getattr(value, name)!r}" for name in names)
+    return f"{type(value).__name__}({arguments})"

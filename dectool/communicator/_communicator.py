@@ -1256,6 +1256,14 @@ class Communicator:
             ContractError: Neighbors pass different arrays or options.
             UnsupportedOperation: With ``backend="stacked"``.
         """
+        return self._open_window(
+            x, name, topology, push_sum=push_sum, zero_init=zero_init, compressor=compressor
+        )
+
+    def _open_window(
+        self, x: Any, name: str, topology: Topology | None = None, **options: Any
+    ) -> Window:
+        """Do :meth:`window`, with any option of :func:`open_window`."""
         if not self._operations.has_windows:
             raise UnsupportedOperation(
                 f"window({name!r}): backend {self.backend!r} does not support one-sided windows; "
@@ -1267,15 +1275,7 @@ class Communicator:
             raise ArgumentError(
                 f"window {name!r} is already open; free it first, or choose another name"
             )
-        window = open_window(
-            self,
-            x,
-            name,
-            self._graph(topology),
-            push_sum=push_sum,
-            zero_init=zero_init,
-            compressor=compressor,
-        )
+        window = open_window(self, x, name, self._graph(topology), **options)
         self._windows[name] = window
         return window
 

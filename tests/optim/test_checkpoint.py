@@ -62,6 +62,7 @@ ASYNCHRONOUS = [
     optim.OverlapSGP(),
     optim.AsynchronousLocalSGD(7),
     optim.DecoupledDiLoCo(7, quorum=2),
+    algorithms.AsynchronousModelAverage(lr=1.0),
 ]
 
 

@@ -9,8 +9,9 @@ accumulate must add, and a collect must empty the slot, atomically.
 
 The lock order prevents deadlock. An owner that mixes locks several cells of its own part, and none
 elsewhere. A writer to another part locks one cell there, and at most its own value, which it sends;
-it locks its own value first, and waits for nothing once it holds both. All other operations lock
-one cell at a time.
+it locks its own value first, and waits for nothing once it holds both. A rank that takes the mean
+of a part's slots locks all cells of that part in order, and none elsewhere. All other operations
+lock one cell at a time.
 """
 
 from __future__ import annotations

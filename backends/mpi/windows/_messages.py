@@ -41,13 +41,14 @@ class RequestHeader(NamedTuple):
     """A request to another rank, or the response to one.
 
     Attributes:
-        kind: "write", "read", "lock" or "unlock" for requests; "done" or "gone" (the window was
-            freed) for responses.
+        kind: "write", "read", "mean", "cancel" (the requests for means), "lock" or "unlock" for
+            requests; "done" or "gone" (the window was freed) for responses.
         window: Number of the window at the rank that receives the request.
         ticket: Number of the request at its sender.
         source: Rank of a write's sender in the window's communicator.
         remote: The operation that a write applies.
         time: In the response to a read, the time at which the value was sent [s].
+        number: The number of a mean, in the request for it and in the response.
     """
 
     kind: str
@@ -56,6 +57,7 @@ class RequestHeader(NamedTuple):
     source: int = 0
     remote: Remote | None = None
     time: float = 0.0
+    number: int = 0
 
 
 class FreedWindow(NamedTuple):

@@ -44,7 +44,7 @@ from dectool.backends.mpi.windows._messages import (
 )
 from dectool.backends.mpi.windows._on_devices import HostCopy
 from dectool.communicator import Channel, Message
-from dectool.communicator.windows._cells import Snapshot, apply, look
+from dectool.communicator.windows._cells import Snapshot, apply, has_mean, look, update_mean
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -68,11 +68,13 @@ class OpenWindow(NamedTuple):
         store: This rank's part of the window.
         part: The memory of this part.
         waiting: (rank, ticket) of each pending request for the mutex.
+        mean_readers: Likewise for each mean, by its number.
     """
 
     store: MPIStore
     part: Region
     waiting: deque[tuple[int, int]]
+    mean_readers: dict[int, list[tuple[int, int]]]
 
 
 @final
@@ -102,6 +104,8 @@ class WindowService:
         self._wake = threading.Event()  # ends a pause of the thread
         # What to do, in this order, each after its copy to or from a device.
         self._queue: deque[tuple[HostCopy | None, Callable[[], None]]] = deque()
+        # The rank and window number of each part that was asked for a mean, with the channel.
+        self._asked_for_means: dict[tuple[int, int], Channel] = {}
         # By ticket: starts the copy of a response to the device.
         self._uploads: dict[int, Callable[[Sequence[Any]], HostCopy]] = {}
         self._error: BaseException | None = None  # raised in the thread, to re-raise in the program
@@ -139,7 +143,7 @@ class WindowService:
             self._transport = WindowTransport(
                 self._comm, self._engine.shared_buffers.near, self._engine.streams
             )
-        self._open[number] = OpenWindow(store, part, deque())
+        self._open[number] = OpenWindow(store, part, deque(), {})
 
     def serve_remote(self, number: int) -> None:
         """Start the thread for a window on a device, or with neighbors that share no memory.
@@ -161,15 +165,17 @@ class WindowService:
             while self._queue and self._error is None and not self._engine.failed:
                 self._advance_queue()
             window = self._open.pop(number, None)
-            # Ranks that wait for the window's mutex would otherwise wait forever.
-            for rank, ticket in window.waiting if window is not None else ():
-                self._send(rank, RequestHeader("gone", 0, ticket))
+            if window is not None:  # these ranks would otherwise wait forever
+                for rank, ticket in itertools.chain(window.waiting, *window.mean_readers.values()):
+                    self._send(rank, RequestHeader("gone", 0, ticket))
         self._remote_windows.discard(number)
         if not self._remote_windows:
             self._end_thread()
 
     def drain(self) -> None:
-        """Wait for the responses to all requests of this rank."""
+        """Wait for the responses to all requests of this rank; cancel those for means."""
+        for (rank, number), channel in self._asked_for_means.items():
+            self.ask(rank, RequestHeader("cancel", number, 0), NOTHING, channel)
         self._engine.block(
             lambda: not self._pending and (self._transport is None or not self._transport.sending),
             lambda: list(self._pending.values()),
@@ -233,8 +239,10 @@ class WindowService:
         # The response repeats this number, by which its receipt is found.
         ticket = next(self._numbers)
         answer = self._pending[ticket] = ResponseReceipt(dest, channel)
-        if self._engine.recorder is not None and header.kind in ("write", "read"):
+        if self._engine.recorder is not None and header.kind in ("write", "read", "mean"):
             self._traced[ticket] = header.kind, message.nbytes, time.perf_counter()
+        if header.kind == "mean":
+            self._asked_for_means[dest, header.window] = channel
         if upload is not None:
             self._uploads[ticket] = upload
         send = partial(self._send, dest, header._replace(ticket=ticket), message)
@@ -287,7 +295,7 @@ class WindowService:
                 recorder.record_transfer(*transfer, start, channel)
             upload = self._uploads.pop(header.ticket, None)
             copy = None if upload is None else upload(message.buffers)
-            content = Snapshot(message.buffers if copy is None else (), header.time)
+            content = Snapshot(message.buffers if copy is None else (), header.time, header.number)
             self._after(copy, partial(self._complete, header.ticket, content))
         elif header.kind == "gone":
             self._uploads.pop(header.ticket, None)
@@ -299,18 +307,17 @@ class WindowService:
             self._handle_request(rank, header, message)
 
     def _handle_request(self, rank: int, header: RequestHeader, message: Message) -> None:
-        """Apply a rank's request to a window and respond; a lock is granted later.
+        """Apply a rank's request to a window and respond; a lock or a mean may come later.
 
-        The kinds are "write", "read", "lock" and "unlock". If the window was freed, a read or lock
-        is answered with "gone", while a write or unlock is acknowledged and has no effect.
+        If the window was freed, a read, mean or lock is answered with "gone", while other requests
+        are acknowledged and have no effect.
         """
         window = self._open.get(header.window)
         # The response repeats the ticket, the sender's number for this request, and needs no window
         # (0).
         done = RequestHeader("done", 0, header.ticket)
-        # Only a read or lock needs something from the window, so only these must fail.
         if window is None:
-            gone = header.kind in ("read", "lock")
+            gone = header.kind in ("read", "mean", "lock")
             self._send(rank, done._replace(kind="gone") if gone else done)
             return
         if header.window not in self._remote_windows:  # a neighbor could not map the memory
@@ -324,17 +331,40 @@ class WindowService:
                 apply(store.own, slot, header.remote, buffers, store.layout.dtypes)
             self._send(rank, done)
         elif header.kind == "read":
-            with store.serving():
-                # `look` copies the value, so later writes cannot change the response.
-                snapshot = look(store.own)
-                value, fetch = store.stage(snapshot.buffers)
-            self._after(fetch, partial(self._send, rank, done._replace(time=snapshot.time), value))
+            self._send_value(store, [(rank, header.ticket)])
+        elif header.kind == "mean":
+            window.mean_readers.setdefault(header.number, []).append((rank, header.ticket))
+        elif header.kind == "cancel":
+            for readers in window.mean_readers.values():
+                for ticket in [ticket for reader, ticket in readers if reader == rank]:
+                    readers.remove((rank, ticket))
+                    self._send(rank, RequestHeader("gone", 0, ticket))
+            self._send(rank, done)
         elif header.kind == "lock":
             # The response is sent once the mutex is free, so that this service never blocks.
             window.waiting.append((rank, header.ticket))
         else:  # "unlock"
             window.part.mutex.give_back()
             self._send(rank, done)
+
+    def _send_value(self, store: MPIStore, readers: Sequence[tuple[int, int]]) -> None:
+        """Respond with a window's value to each (rank, ticket)."""
+        with store.serving():
+            # `look` copies the value, so later writes cannot change the response.
+            snapshot = look(store.own)
+            value, fetch = store.stage(snapshot.buffers)
+        for rank, ticket in readers:
+            done = RequestHeader("done", 0, ticket, time=snapshot.time, number=int(snapshot.weight))
+            self._after(fetch, partial(self._send, rank, done, value))
+
+    def _answer_means(self) -> None:
+        """Respond to the requests for means that are complete, even by writes in shared memory."""
+        for store, _, _, readers in list(self._open.values()):
+            for number in [one for one in readers if has_mean(store.own, store.slots, one)]:
+                with store.serving():
+                    is_complete = update_mean(store.own, store.slots, number, store.layout.dtypes)
+                if is_complete:
+                    self._send_value(store, readers.pop(number))
 
     def _grant(self) -> bool:
         """Grant free mutexes to the ranks that wait for them; return whether any was granted."""
@@ -374,6 +404,7 @@ class WindowService:
             for rank, header, message in self._transport.arrived():
                 self._dispatch(rank, header, message)
                 progressed = True
+            self._answer_means()
             progressed = self._grant() or progressed
             return self._advance_queue() or progressed
         finally:

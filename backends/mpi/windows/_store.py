@@ -47,12 +47,14 @@ from dectool.communicator.arrays._packing import own
 from dectool.communicator.windows._cells import (
     Opening,
     Remote,
+    Snapshot,
     Store,
     apply,
     clear,
     copy,
     exclusive,
     look,
+    update_mean,
     write,
 )
 from dectool.errors import WindowError
@@ -66,7 +68,7 @@ _INVITATION = struct.Struct("<3q16sq?")
 _NOWHERE = MemoryHandle(0, 0, 0, b"")
 
 _MOST_FETCHES = 2
-"""Maximum number of a window's messages that wait in device memory for their copy to the host."""
+"""Maximum number of a window's values that wait in device memory for their copy to the host."""
 
 
 @final
@@ -121,7 +123,10 @@ class MPIStore(Store):
         self._mapped: dict[int, Region] = {ops.rank: self._part}
         self._remote: dict[int, int] = {}
         self._held: dict[int, Line | None] = {}
-        self._fetches: deque[HostCopy] = deque(maxlen=_MOST_FETCHES)  # of the latest messages
+        shards = ops.size if opening.has_means else 1
+        self._fetches: deque[HostCopy] = deque(maxlen=_MOST_FETCHES * shards)  # the latest ones
+        # By mapped rank: the number of the mean that is awaited from it, its memory and receipt.
+        self._mean_reads: dict[int, tuple[int, Sequence[Any], MPIReceipt]] = {}
         service.enter(self._number, self, self._part)
 
     def _part_in(self, memory: Any) -> Region:
@@ -177,6 +182,9 @@ class MPIStore(Store):
             time.sleep(0)  # the thread does the copies, even if the program only polls
         elif self._remote or self.device is not None:
             self._service.poll()
+        if self._mean_reads:
+            with brief_work():
+                self._copy_means()
 
     def stage(self, buffers: Sequence[Any]) -> tuple[Message, HostCopy | None]:
         """Return a host message for buffers that will not change, and the copy that it awaits."""
@@ -212,7 +220,7 @@ class MPIStore(Store):
     ) -> list[Pending]:
         if self.device is not None:
             self.device.drain()
-        if len(self._fetches) == _MOST_FETCHES:
+        if len(self._fetches) == self._fetches.maxlen:
             self._engine.block(lambda: self._fetches[0].is_done, list)
         # The sends complete after this returns, when the buffers may change, so they need a copy.
         # `look` locks the window's value to copy it.
@@ -267,6 +275,32 @@ class MPIStore(Store):
         if self._engine.recorder is not None:
             self._record(source, self._ops.rank, nbytes, start)
         return True
+
+    def read_mean(self, source: int, number: int, into: Sequence[Any]) -> MPIReceipt:
+        """Request the mean of a rank's slots; :meth:`settle` looks for that of a mapped rank."""
+        if source != self._ops.rank:
+            self._engine.messages += 1
+            self._engine.bytes += sum(buffer.nbytes for buffer in into)
+        if source in self._remote:
+            header = RequestHeader("mean", self._remote[source], 0, number=number)
+            return self._ask_into(source, header, into)
+        receipt = MPIReceipt(self._ops.world(source), self._channel)
+        self._mean_reads[source] = number, into, receipt
+        return receipt
+
+    def _copy_means(self) -> None:
+        """Copy the awaited means of mapped ranks that are complete; the first reader sums one."""
+        for source, (number, into, receipt) in list(self._mean_reads.items()):
+            part = self._mapped[source]
+            start = time.perf_counter()
+            if not update_mean(part.own, part.slots, number, self.layout.dtypes):
+                continue
+            with part.own.exclusive():
+                copy(into, part.own.buffers)
+                receipt.content = Snapshot((), part.own.time, part.own.weight)
+            del self._mean_reads[source]
+            if self._engine.recorder is not None and source != self._ops.rank:
+                self._record(source, self._ops.rank, sum(b.nbytes for b in into), start)
 
     def _read_one(self, source: int) -> MPIReceipt:
         """Return a receipt for a rank's value: complete if it is mapped, else for a request.

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, final
 
+from dectool._utils._fields import OPTIONAL
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._needs import Needs
+from dectool.algorithms.asynchronous._compression import FOR_DIFFERENCES
 from dectool.algorithms.asynchronous._one_sided import (
-    WindowAlgorithm,
+    CompressingWindowAlgorithm,
     average_pair,
     random_neighbor,
 )
 from dectool.algorithms.asynchronous.gossip import PAIRS
 from dectool.communicator import Communicator
+from dectool.compression import Compressor
 
 
 @final
-@dataclass(frozen=True)
-class ADPSGD(WindowAlgorithm):
+@dataclass(frozen=True, repr=False)
+class ADPSGD(CompressingWindowAlgorithm):
     r"""Asynchronous decentralized parallel SGD.
 
     Each rank i, at its own pace, reads its model :math:`\hat x_i`, computes
@@ -34,6 +37,10 @@ class ADPSGD(WindowAlgorithm):
 
     Args:
         lr: Step size α, or a function of the step number.
+        compressor: A contractive compressor C or its name, such as ``"minmax8"``, ``"sign"`` or
+            ``"topk:0.01"``. The ranks move toward each other by C((xⱼ - xᵢ) / 2), which preserves
+            their sum. The neighbor's model is read uncompressed, so it saves at most half
+            of the bytes.
 
     Example:
         >>> import dectool
@@ -50,19 +57,21 @@ class ADPSGD(WindowAlgorithm):
     """
 
     lr: StepSize
+    compressor: Compressor | str | None = field(default=None, metadata=OPTIONAL)
 
     needs: ClassVar[Needs] = PAIRS
     exact: ClassVar[bool] = False
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""
-        comm.window(x, self.name, zero_init=True)
+        window = comm._open_window(x, self.name, zero_init=True, codec=self._codec)
+        FOR_DIFFERENCES.check(self.name, window)
         return State(x=x, k=0)
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Compute a gradient, average with a random neighbor, and apply the gradient."""
         window = self._window(comm)
         g = grad(window.value)
-        average_pair(comm, window, random_neighbor(comm, window, "ADPSGD", s.k))
+        average_pair(comm, window, random_neighbor(comm, window, "ADPSGD", s.k), k=s.k)
         window.add(-(self.lr * g), [comm.rank])
         return State(x=window.value, k=s.k + 1)

@@ -7,25 +7,30 @@ cannot hold a request, and MPI makes no progress on a request while a rank compu
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, final
 
 import numpy as np
 
 from dectool import topology
 from dectool._utils._checks import check_int, check_real
+from dectool._utils._fields import OPTIONAL
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._needs import Needs
-from dectool.algorithms.asynchronous._one_sided import WindowAlgorithm
+from dectool.algorithms.asynchronous._compression import FOR_MODELS
+from dectool.algorithms.asynchronous._one_sided import CompressingWindowAlgorithm, WindowAlgorithm
 from dectool.communicator import Communicator
+from dectool.communicator.arrays._devices import brief_work
+from dectool.communicator.windows._sharded_mean import ShardedMean
+from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 
 EVERYBODY = Needs("any")
 
 
 @final
-@dataclass(frozen=True)
-class AsynchronousModelAverage(WindowAlgorithm):
+@dataclass(frozen=True, repr=False)
+class AsynchronousModelAverage(CompressingWindowAlgorithm):
     r"""Local steps, overlapped with a non-blocking all-reduce of the models.
 
     .. math:: x_i \leftarrow x_i - \alpha \nabla f_i(x_i), \qquad
@@ -35,16 +40,20 @@ class AsynchronousModelAverage(WindowAlgorithm):
     taken since then are retained, so averaging preserves the sum of all models, and no rank waits.
     Only one average is in flight at a time, and the next one starts at least `period` steps later.
     The slowest rank limits the averaging frequency, but not the step rate of the others. With ranks
-    in lockstep, period 1 and messages that arrive within a step it is :class:`DGD` with W = 11ᵀ/n.
+    in lockstep, period 1 and averages that finish within a step it is :class:`DGD` with W = 11ᵀ/n.
     A crashed rank stops the averaging, but not the local steps; see :class:`NewestModelAverage`.
 
-    Models are sent directly to all ranks through two alternating windows, because a rank can be one
-    average (never two) ahead of another and must not overwrite an unread value. The topology is not
-    used. Each rank sends at most n - 1 d-dimensional vectors per step.
+    Each rank averages one shard of the models as soon as it has arrived, even while it computes,
+    and returns the result to all. So an average takes two latencies, and each rank sends
+    2(n - 1)/n d-dimensional vectors for it and holds about two. Lost shards are sent again, and
+    averaging resumes when a crashed rank restarts. The topology is not used.
 
     Args:
         lr: Step size α, or a function of the step number.
         period: Minimum number of steps from the start of one average to that of the next.
+        compressor: A compressor with a relative error below 10%, such as ``"minmax8"``.
+            :math:`c_i` is then the compressed model, so the sum is still preserved. The mean
+            returns uncompressed, since its error would shift all models alike.
 
     Example:
         >>> import dectool
@@ -63,6 +72,7 @@ class AsynchronousModelAverage(WindowAlgorithm):
 
     lr: StepSize
     period: int = 1
+    compressor: Compressor | str | None = field(default=None, metadata=OPTIONAL)
 
     needs: ClassVar[Needs] = EVERYBODY
     exact: ClassVar[bool] = False
@@ -74,24 +84,37 @@ class AsynchronousModelAverage(WindowAlgorithm):
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, and begin the first average."""
-        everybody = topology.complete(comm.size)
-        windows = [comm.window(x, self.name + suffix, everybody) for suffix in _TURNS]
-        windows[1].iput(x)
-        return State(x=x, c=x, average=np.array(1), under_way=np.array(True), since=np.array(0))
+        means = ShardedMean(comm, x, self.name, self._codec)
+        FOR_MODELS.check(self.name, self._window(comm))
+        c = means.start(x, 1)
+        return State(x=x, c=c, average=np.array(1), under_way=np.array(True), since=np.array(0))
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Take a gradient step, apply the average if complete, and start the next one if due."""
         x = s.x - self.lr * grad(s.x)
-        average, under_way, since, c = int(s.average), bool(s.under_way), int(s.since) + 1, s.c
+        with brief_work():
+            return self._average(comm, s, x)
+
+    def _average(self, comm: Communicator, s: State, x: Any) -> State:
+        means = self._window(comm)._mean
+        assert means is not None
+        c = s.c
+        average = int(s.average)
+        under_way = bool(s.under_way)
+        since = int(s.since) + 1
         if under_way:
-            window = self._window(comm, _TURNS[average % 2])
-            sources = window.topology.in_neighbors(comm.rank)
-            # Each window carries every second average, so average a is its put (a + 1) // 2.
-            if all(window.version(source) >= (average + 1) // 2 for source in sources):
-                x, under_way = x + (window.update() - c), False
+            mean = means.poll(c)
+            if mean is not None:
+                x = x + (mean - c)
+                under_way = False
+            elif means.newest > average:  # this rank has restarted, and skips what it has missed
+                average = means.newest
+                under_way = False
         if not under_way and since >= self.period:
-            average, under_way, since, c = average + 1, True, 0, x
-            self._window(comm, _TURNS[average % 2]).iput(c)
+            average += 1
+            under_way = True
+            since = 0
+            c = means.start(x, average)
         return State(
             x=x,
             c=c,
@@ -159,6 +182,3 @@ class NewestModelAverage(WindowAlgorithm):
         share = 1.0 / (1 + len(sources))
         mean = window.update(self_weight=share, src_weights=dict.fromkeys(sources, share))
         return State(x=mean - self.lr * g)
-
-
-_TURNS = (" even", " odd")

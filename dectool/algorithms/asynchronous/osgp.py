@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, final
 
 import numpy as np
 import scipy.sparse as sp
 
 from dectool._utils._checks import check_int
+from dectool._utils._fields import OPTIONAL
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._needs import Needs
-from dectool.algorithms.asynchronous._one_sided import WindowAlgorithm
+from dectool.algorithms.asynchronous._compression import FOR_MODELS
+from dectool.algorithms.asynchronous._one_sided import CompressingWindowAlgorithm
 from dectool.communicator import Communicator, Window
+from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 from dectool.topology import Schedule, Topology, complete, from_matrix
 
 
 @final
-@dataclass(frozen=True)
-class OSGP(WindowAlgorithm):
+@dataclass(frozen=True, repr=False)
+class OSGP(CompressingWindowAlgorithm):
     r"""Overlap stochastic gradient push.
 
     .. math:: u_i^k = s_i^k - \alpha \nabla f_i(x_i^k), \qquad
@@ -43,6 +46,9 @@ class OSGP(WindowAlgorithm):
     Args:
         lr: Step size α, or a function of the step number.
         delay: Number of steps τ that a message may be late.
+        compressor: A compressor with a relative error below 10%, such as ``"minmax8"``.
+            The sender keeps what compression drops, so push-sum's mass is conserved. Ranks agree
+            only up to that error.
 
     Example:
         >>> from dectool import algorithms
@@ -56,6 +62,7 @@ class OSGP(WindowAlgorithm):
 
     lr: StepSize
     delay: int = 1
+    compressor: Compressor | str | None = field(default=None, metadata=OPTIONAL)
 
     needs: ClassVar[Needs] = Needs("any")
     exact: ClassVar[bool] = False
@@ -68,12 +75,13 @@ class OSGP(WindowAlgorithm):
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start with value ``x`` and weight 1."""
-        schedule, state = comm._schedule, State(x=x, s=x, w=np.ones(1), k=0)
-        if schedule is None or schedule.period == 1:
-            comm.window(x, self.name, push_sum=True)
+        schedule = comm._schedule
+        union = None if schedule is None or schedule.period == 1 else _union(schedule)
+        window = comm._open_window(x, self.name, union, push_sum=True, codec=self._codec)
+        FOR_MODELS.check(self.name, window)
+        state = State(x=x, s=x, w=np.ones(1), k=0)
+        if union is None:
             return state
-        union = _union(schedule)
-        comm.window(x, self.name, union, push_sum=True)
         return state.replace(due=np.zeros(union.in_degrees.max(), np.int64))
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:

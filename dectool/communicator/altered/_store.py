@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any, final
 
 import numpy as np
@@ -75,15 +74,23 @@ class AlteredStore:
 
     def read(self, sources: Sequence[int]) -> list[Pending]:
         """Request the value of each source, as this rank receives it."""
-        alteration, ops = self._alteration.frozen(), self._ops
-
-        def alter(source: int, content: Snapshot) -> Snapshot:
-            ends = ops.world(source), ops.me
-            buffers = alteration.of_buffers(content.buffers, self._opening.layout, *ends)
-            return Snapshot(buffers, content.time)
-
         pairs = zip(sources, self._store.read(sources), strict=True)
-        return [AlteredReceipt(receipt, partial(alter, source)) for source, receipt in pairs]
+        return [self._alter_read(source, receipt, ()) for source, receipt in pairs]
+
+    def read_mean(self, source: int, number: int, into: Sequence[Buffer]) -> Pending:
+        """Request the mean of a rank's slots, as this rank receives it."""
+        receipt = self._store.read_mean(source, number, into)
+        return receipt if source == self._ops.rank else self._alter_read(source, receipt, into)
+
+    def _alter_read(self, source: int, receipt: Pending, into: Sequence[Buffer]) -> Pending:
+        alteration = self._alteration.frozen()
+        ends = self._ops.world(source), self._ops.me
+
+        def alter(content: Snapshot) -> Snapshot:
+            buffers = alteration.of_buffers(content.buffers or into, self._opening.layout, *ends)
+            return content._replace(buffers=buffers)
+
+        return AlteredReceipt(receipt, alter)
 
     def read_at_once(self, source: int, into: Sequence[Buffer]) -> bool:
         """Return ``False``, so that the window calls :meth:`read`."""

@@ -26,6 +26,7 @@ from dectool.communicator.arrays._packing import (
     Message,
     Phantom,
     add_scaled,
+    average,
     own as copied,
     scale,
 )
@@ -44,7 +45,7 @@ class Cell:
 
     Attributes:
         buffers: Flat arrays.
-        weight: Weight of push-sum.
+        weight: Weight of push-sum, or the number of the mean that a shard belongs to.
         version: Number of writes.
         received: Number of remote operations on it, including lost ones.
         time: Time at which the last written value was sent [s].
@@ -91,7 +92,7 @@ class Remote(NamedTuple):
     Attributes:
         kind: Kind of the operation.
         factor: Factor on the value.
-        weight: Weight that push-sum sends along: the sender's, scaled.
+        weight: Weight that push-sum sends along: the sender's, scaled; or the number of a mean.
         time: Time of sending [s].
     """
 
@@ -106,6 +107,7 @@ class Snapshot(NamedTuple):
 
     buffers: Sequence[Buffer]
     time: float
+    weight: float = 0.0
 
 
 def parts(buffer: Buffer) -> list[Any]:
@@ -175,7 +177,31 @@ def apply(
 def look(cell: Cell) -> Snapshot:
     """Return a copy of a cell."""
     with cell.exclusive():
-        return Snapshot(copied(cell.buffers), cell.time)
+        return Snapshot(copied(cell.buffers), cell.time, cell.weight)
+
+
+def has_mean(own: Cell, slots: dict[int, Cell], number: int) -> bool:
+    """Return whether a part has had all shards of mean ``number``; see `_sharded_mean.py`."""
+    # High ranks tend to write last, so this order ends the search early.
+    return own.weight >= number or all(slot.weight >= number for slot in reversed(slots.values()))
+
+
+def update_mean(own: Cell, slots: dict[int, Cell], number: int, dtypes: Sequence[str]) -> bool:
+    """Make ``own`` hold mean ``number`` of the slots, or a later one; return whether it does."""
+    if own.weight < number and has_mean(own, slots, number):
+        terms = list(slots.values())
+        shares = [1.0 / len(terms)] * len(terms)
+        with exclusive([own, *terms]):
+            complete = min(term.weight for term in terms)
+            if own.weight < complete:  # else another rank has just done it
+                means = [
+                    average(shares, [term.buffers[k] for term in terms], dtype)
+                    for k, dtype in enumerate(dtypes)
+                ]
+                write(own, means, 1.0, dtypes)
+                own.time = min(term.time for term in terms)
+                own.weight = complete
+    return own.weight >= number
 
 
 class Store(abc.ABC):
@@ -230,6 +256,14 @@ class Store(abc.ABC):
     @abc.abstractmethod
     def read(self, sources: Sequence[int]) -> list[Pending]:
         """Request a :class:`Snapshot` of each source's own value."""
+
+    @abc.abstractmethod
+    def read_mean(self, source: int, number: int, into: Sequence[Buffer]) -> Pending:
+        """Request a :class:`Snapshot` of a rank's value, once :func:`update_mean` succeeds there.
+
+        That may never happen. The source may be this rank, and only :meth:`settle` is sure to make
+        progress. A snapshot without buffers means that the value was written to ``into``.
+        """
 
     def read_at_once(self, source: int, into: Sequence[Buffer]) -> bool:
         """Copy a source's own value to buffers, if that beats :meth:`read`; return whether so."""
@@ -290,6 +324,7 @@ class Opening(NamedTuple):
         push_sum: Whether weights are sent along, initially 1 here and 0 in slots.
         decode: Returns the buffers of a message, decompressed if necessary.
         is_altered: Whether values change on their way, so that push-sum does not conserve mass.
+        has_means: Whether it serves :meth:`Store.read_mean`; ``sources`` then include this rank.
     """
 
     name: str
@@ -301,6 +336,7 @@ class Opening(NamedTuple):
     push_sum: bool
     decode: Callable[[Message], tuple[Buffer, ...]]
     is_altered: bool = False
+    has_means: bool = False
 
     def first_slot(self) -> tuple[Buffer, ...]:
         """Return the initial value of a slot."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -31,11 +33,17 @@ def open_window(
     name: str,
     topology: Topology,
     *,
-    push_sum: bool,
-    zero_init: bool | None,
-    compressor: Compressor | None,
+    push_sum: bool = False,
+    zero_init: bool | None = None,
+    compressor: Compressor | None = None,
+    codec: Compressor | None = None,
+    mean_of: Layout | None = None,
 ) -> Window:
-    """Create this rank's part of a window and connect it; see ``Communicator.window``."""
+    """Create this rank's part of a window and connect it; see ``Communicator.window``.
+
+    Unlike ``compressor``, ``codec`` compresses only the writes whose sender keeps the error, which
+    conserves sums. With ``mean_of``, ``x`` is a message with one shard of a value of that layout.
+    """
     ops = comm._operations
     if push_sum and (compressor is not None or zero_init is False):
         what = "zero_init=False" if compressor is None else f"compressor={compressor!r}"
@@ -43,24 +51,28 @@ def open_window(
             f"window {name!r}: push_sum=True with {what} would not conserve mass; omit it"
         )
     resident = SUMMED if compressor is None else resident_with(compressor)
-    buffers, layout = ops.pack_resident(x, resident)
+    buffers, layout = ops.pack_resident(x, resident) if mean_of is None else (x.buffers, x.layout)
     layout.require_averageable(f"window {name!r}")
+    sources = topology.in_neighbors(ops.rank) if mean_of is None else range(ops.size)
+    decode = decoder(ops, buffers, layout, compressor or codec, name)
     opening = Opening(
         name=name + comm._window_suffix,
         buffers=own(whole(buffers)),
         layout=layout,
-        sources=tuple(topology.in_neighbors(ops.rank)),
+        sources=tuple(sources),
         destinations=tuple(topology.out_neighbors(ops.rank)),
         zero=push_sum if zero_init is None else bool(zero_init),
         push_sum=push_sum,
-        decode=decoder(ops, buffers, layout, compressor, name),
+        decode=decode if codec is None else partial(_decode_if_bytes, decode),
+        has_means=mean_of is not None,
     )
     store = ops.open_window(opening)
     window = Window(comm, name, store, topology, push_sum=push_sum, compressor=compressor)
+    window._codec = codec
     try:
-        options = (bool(push_sum), opening.zero, getattr(compressor, "name", None))
+        options = (bool(push_sum), opening.zero, getattr(compressor or codec, "name", None))
         if not store.reconnect():
-            greet(ops, store, opening, options)
+            greet(ops, store, opening._replace(layout=mean_of or layout), options)
     except BaseException:
         store.close()
         raise
@@ -91,6 +103,14 @@ def decoder(
     return lambda message: like.received(message.buffers, ())
 
 
+def _decode_if_bytes(
+    decode: Callable[[Message], tuple[Buffer, ...]], message: Message
+) -> tuple[Buffer, ...]:
+    """Return the buffers of a message that may be compressed; no compressor takes 8-bit floats."""
+    is_compressed = all(buffer.itemsize == 1 for buffer in message.buffers)
+    return decode(message) if is_compressed else tuple(message.buffers)
+
+
 def greet(ops: Operations, store: Store, opening: Opening, options: tuple[Any, ...]) -> None:
     """Exchange addresses with all neighbors; check that all agree on arrays and options.
 
@@ -107,7 +127,7 @@ def greet(ops: Operations, store: Store, opening: Opening, options: tuple[Any, .
     data = np.zeros(256, np.uint8)
     data[: len(told)] = np.frombuffer(told, np.uint8)
     channel = (*ops.context, "window", opening.name)
-    peers = sorted({*opening.sources, *opening.destinations})
+    peers = sorted({*opening.sources, *opening.destinations} - {ops.rank})
     for peer in peers:
         ops.post(Message((data,), _GREETING), peer, channel)
     found = ops.wait([ops.expect(peer, channel) for peer in peers])

@@ -20,9 +20,10 @@ from dectool.communicator.arrays._packing import (
     add_scaled,
     average,
     own,
+    row_bytes,
     unpack,
 )
-from dectool.communicator.compressed._encode import compress
+from dectool.communicator.compressed._encode import compress, encode
 from dectool.communicator.operations import Missing, Pending
 from dectool.communicator.operations._plans import check_weight, check_weights, plan_of
 from dectool.communicator.windows import _cells
@@ -30,6 +31,7 @@ from dectool.communicator.windows._cells import Cell, Kind, Remote, Snapshot, St
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError, WindowError
 
 if TYPE_CHECKING:
+    from dectool.communicator.windows._sharded_mean import ShardedMean
     from dectool.compression import Compressor
     from dectool.topology import Topology
 
@@ -91,6 +93,8 @@ class Window:
         self._ops = comm._operations
         self._store = store
         self._compressor = compressor
+        self._codec: Compressor | None = None  # see `open_window`
+        self._mean: ShardedMean | None = None  # set if the window holds the shards of means
         self._plan = plan_of(topology, self._ops.rank)
         self._sent = dict.fromkeys(self._plan.destinations, 0)
         self._seen = dict.fromkeys(store.slots, 0)
@@ -237,15 +241,20 @@ class Window:
                 f"window {self.name!r} carries push-sum weights, and adding to a value would "
                 "create mass. Use set, or accumulate(x), on the rank itself"
             )
-        me, store = self._ops.rank, self._store
         factors = self._parse_ranks(ranks)
         buffers = self._buffers(x)
-        store.settle()
-        if me in factors:
-            with store.own.exclusive():
-                _cells.increase(store.own, buffers, factors.pop(me), store.layout.dtypes)
-                store.own.version += 1
+        self._store.settle()
+        self._add_own_share(buffers, factors)
         return self._ship("add", self._encode(buffers), factors, 0.0)
+
+    def _add_own_share(self, buffers: Sequence[Buffer], factors: dict[int, float]) -> None:
+        """Remove this rank from ``factors``, if it is there, and do its addition."""
+        store = self._store
+        factor = factors.pop(self._ops.rank, None)
+        if factor is not None:
+            with store.own.exclusive():
+                _cells.increase(store.own, buffers, factor, store.layout.dtypes)
+                store.own.version += 1
 
     def add(self, x: Any, ranks: Any) -> None:
         r"""Add ``x`` directly to the values of ``ranks``: :math:`x_i = x_i + w_i \delta`.
@@ -288,6 +297,8 @@ class Window:
         weight = self._store.own.weight
         if self.push_sum:
             self._store.own.weight = weight * kept
+            if self._codec is not None and factors:
+                message = self._compress_shares(message.buffers, sum(factors.values()))
         return self._ship(kind, message, factors, weight)
 
     def _ship(
@@ -295,7 +306,7 @@ class Window:
     ) -> Request[None]:
         now = self._ops.clock.now()
         shares = [
-            (dest, Remote(kind, factor, weight * factor if self.push_sum else 0.0, now))
+            (dest, Remote(kind, factor, weight * factor if weight else 0.0, now))
             for dest, factor in self._in_turn(factors)
         ]
         for dest, _ in shares:
@@ -338,6 +349,58 @@ class Window:
 
     def _check_arrived(self, contents: Sequence[Any]) -> None:
         self._check_present(contents)
+
+    # -- compressed writes whose sender keeps the error --------------------------------------------
+
+    def _compress(self, buffers: Sequence[Buffer], draw: int) -> tuple[Message, tuple[Buffer, ...]]:
+        """Return a compressed message and the values that its receivers get.
+
+        ``draw`` selects the random numbers, so that a resumed run has the same.
+        """
+        assert self._codec is not None
+        clock = self._ops.clock
+        purpose = f"window {self.name!r}"
+        rng = clock.rng(purpose, draw) if self._codec.uses_rng else None
+        coded = encode(buffers, self._store.layout, self._codec, rng, (), purpose)
+        clock.spend_on(self._codec, "compress", row_bytes(buffers))
+        clock.spend_on(self._codec, "decompress", row_bytes(buffers))
+        return Message(coded.wire, coded.wire_layout), coded.decompress_buffers()
+
+    def _compress_shares(self, buffers: Sequence[Buffer], share: float) -> Message:
+        """Compress a push-sum value of which ``share`` is sent, and keep the mass that drops."""
+        store = self._store
+        message, sent = self._compress(buffers, store.own.version)
+        with store.own.exclusive():
+            _cells.increase(store.own, buffers, share, store.layout.dtypes)
+            _cells.increase(store.own, sent, -share, store.layout.dtypes)
+        return message
+
+    def _put_compressed(self, x: Any, draw: int) -> Any:
+        """Start a put of C(x), which becomes this rank's value; return x - C(x), perhaps in x."""
+        _stop.check()
+        store = self._store
+        buffers = self._scratch(x)
+        message, sent = self._compress(buffers, draw)
+        with store.own.exclusive():
+            _cells.write(store.own, sent, 1.0, store.layout.dtypes)
+            store.own.version += 1
+        self._ship("put", message, self._factors(None, 1.0), 0.0)
+        return self._subtract(buffers, sent)
+
+    def _add_compressed(self, x: Any, ranks: Any, draw: int) -> Any:
+        """Add C(x) to the values of ``ranks``, even this one's; return x - C(x), perhaps in x."""
+        _stop.check()
+        factors = self._parse_ranks(ranks)
+        buffers = self._scratch(x)
+        message, sent = self._compress(buffers, draw)
+        self._add_own_share(sent, factors)
+        self._ship("add", message, factors, 0.0).wait()
+        return self._subtract(buffers, sent)
+
+    def _subtract(self, buffers: Sequence[Buffer], sent: Sequence[Buffer]) -> Any:
+        layout = self._store.layout
+        _cells.increase(Cell(tuple(buffers), 0.0), sent, -1.0, layout.dtypes)
+        return unpack(buffers, layout)
 
     # -- reading and averaging ---------------------------------------------------------------------
 
@@ -735,6 +798,8 @@ class Window:
         self._check_open()
         self._store.settle()
         now = float(self._ops.clock.now())
+        if self._mean is not None:
+            self._mean.unload()
         for name, kept in state["cells"].items():
             cell = self._store.own if name == "value" else self._store.slots[int(name)]
             buffers = self._buffers(kept["content"])
@@ -765,12 +830,13 @@ class Window:
                 f"window {self.name!r} was freed; create a new one with comm.window(x, name)"
             )
 
-    def _buffers(self, x: Any) -> tuple[Buffer, ...]:
+    def _buffers(self, x: Any, expected: Layout | None = None) -> tuple[Buffer, ...]:
+        expected = expected or self._store.layout
         resident = SUMMED if are_on_device(self._store.own.buffers) else ()
         buffers, layout = self._ops.pack_resident(x, resident)
-        if layout.signature != self._store.layout.signature:
+        if layout.signature != expected.signature:
             raise ContractError(
-                f"window {self.name!r} was created with {self._store.layout}, but x is {layout}; "
+                f"window {self.name!r} was created with {expected}, but x is {layout}; "
                 "pass the same structure, shapes and dtypes"
             )
         return buffers

@@ -32,6 +32,7 @@ from dectool.optim._strategy import (
     has_state,
     start_from_mean,
 )
+from dectool.optim._window_means import load_unsharded, settle_means
 
 
 @final
@@ -174,6 +175,7 @@ class Lifecycle:
             window.flush()
         if windows:  # not Window.fence, which also waits for neighbors that rejoin at a later step
             run_among_survivors(comm, lambda group: group.barrier())
+        settle_means(self._r)
 
     def rejoin(self, received: dict[str, Any]) -> None:
         """Rebuild the strategy's state on a rank that rejoins a running job.
@@ -376,11 +378,12 @@ class Lifecycle:
         else:
             # No earlier message may arrive in a window after its content is restored.
             self.fence()
-            for name, content in saved["windows"].items():
+            for name, content in load_unsharded(r, saved["windows"], _serialization.decode).items():
                 window = r.windows[name]
                 window.load_state_dict(_serialization.decode_window(content, window.value, r))
             # A restored algorithm may write to its neighbors' windows at once.
             run_among_survivors(r.comm, lambda group: group.barrier())
+            settle_means(r)
             r.select_graph(r.k)
             self.state = strategy.restored(r, state)
             # Results of exchanges in flight, which a rejoined rank has saved; see state_dict().

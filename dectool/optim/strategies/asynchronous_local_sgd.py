@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, final
 
 import torch
 
-from dectool import topology
 from dectool._utils._checks import check_real
+from dectool._utils._fields import OPTIONAL, format_call
 from dectool.communicator.arrays._devices import brief_work
+from dectool.compression import Compressor
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Periodic, RoundState
 from dectool.optim._traits import ASYNCHRONY, Traits
+from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._window_updates import add_update, clear_padding, open_sum
 
 
 @final
@@ -31,6 +34,9 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
     Args:
         every: Local steps H per round.
         lr: Outer learning rate γ.
+        compressor: A contractive compressor for the pseudo-gradients, such as ``"minmax8"``,
+            ``"sign"`` or ``"topk:0.01"``, with error feedback. The global model is read
+            uncompressed.
 
     References:
         B. Liu et al., Asynchronous local-SGD training for language modeling, 2024,
@@ -38,8 +44,9 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
     """
 
     lr: float = 0.7
+    compressor: Compressor | str | None = field(default=None, metadata=OPTIONAL)
 
-    kinds: ClassVar[Kinds] = {"start": "anchor"}
+    kinds: ClassVar[Kinds] = {"start": "anchor", "error": "local"}
     traits = Traits(
         ASYNCHRONY,
         uses_topology=False,
@@ -55,6 +62,9 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
         """Validate the arguments."""
         super().__post_init__()
         check_real(f"{self.name}: lr", self.lr, above=0)
+        object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
+
+    __repr__ = format_call
 
     @property
     def round_length(self) -> None:
@@ -62,8 +72,8 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
 
     def init(self, r: Replica) -> RoundState:
         """Open the window of the global model, and begin a round there."""
-        r.comm.window(r.position().flats, self.name, topology.star(r.comm.size), zero_init=True)
-        return RoundState(start=r.snapshot())
+        s = RoundState(start=r.snapshot())
+        return open_sum(r, s, s.start, self.name, self.compressor)
 
     def outer(self, r: Replica, s: RoundState) -> RoundState:
         """Apply this round's pseudo-gradient, and start the next round from the global model."""
@@ -72,10 +82,10 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
         # Turn `start` into the update -γ (x⁰ - x) / √n, and add it to the global model on rank 0.
         by_pieces(lambda start, x: start.sub_(x).mul_(-share), s.start, r.x)
         with brief_work():
-            window.add(s.start.flats, [0])
+            s = add_update(r, s, window, s.start)
             # Read the global model into the same memory, and load it.
             if (model := window._read_into(s.start.flats, 0)) is not None:  # if rank 0 answers
-                r.x = s.start.of(model)
+                r.x = clear_padding(window, s.start.of(model))
         # The next round starts at the model, which is still this rank's own if rank 0 is away.
         by_pieces(torch.Tensor.copy_, s.start, r.x)
         return s

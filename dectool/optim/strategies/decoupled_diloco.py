@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, final
 
 import numpy as np
@@ -12,14 +12,18 @@ import torch
 
 from dectool import topology
 from dectool._utils._checks import check_int, check_real
+from dectool._utils._fields import OPTIONAL, format_call
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import brief_work
+from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 from dectool.optim._params._pieces import by_pieces
 from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, OuterState, Strategy, Tolerance, change, nesterov
 from dectool.optim._traits import ASYNCHRONY, RARE, Traits
+from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._window_updates import add_update, clear_padding, open_sum
 
 
 class _DecoupledState(OuterState):
@@ -49,6 +53,9 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         lr: Outer learning rate γ.
         momentum: Outer momentum μ.
         batch: Batch size: one value, or one per rank.
+        compressor: A contractive compressor for the pseudo-gradients, such as ``"minmax8"``,
+            ``"sign"`` or ``"topk:0.01"``, with error feedback. The global model is read
+            uncompressed. It needs a quorum.
 
     References:
         A. Douillard et al., Decoupled DiLoCo for resilient distributed pre-training, 2026,
@@ -60,9 +67,15 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
     lr: float = 0.7
     momentum: float = 0.9
     batch: float | Sequence[float] = 1.0
+    compressor: Compressor | str | None = field(default=None, metadata=OPTIONAL)
 
     common: ClassVar[tuple[str, ...]] = ("start", "m")
-    kinds: ClassVar[Kinds] = {"start": "anchor", "m": "shared", "steps": "counter"}
+    kinds: ClassVar[Kinds] = {
+        "start": "anchor",
+        "m": "shared",
+        "steps": "counter",
+        "error": "local",
+    }
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
@@ -74,6 +87,14 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
             check_int(f"{self.name}: quorum", self.quorum, 1)
         check_real(f"{self.name}: lr", self.lr, above=0)
         check_real(f"{self.name}: momentum", self.momentum, least=0, below=1)
+        if self.compressor is not None and self.quorum is None:
+            raise ArgumentError(
+                f"{self.name}: compressor={self.compressor!r} applies to the reports of a quorum; "
+                "pass quorum, or use DiLoCo(compressor=...)"
+            )
+        object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
+
+    __repr__ = format_call
 
     @property
     def traits(self) -> Traits:
@@ -130,8 +151,9 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         # Rank 0 holds the global model, its momentum, the sum of the reported pseudo-gradients, and
         # a tally of three numbers; see _report.
         star = topology.star(n)
-        for name, x in (("model", s.start), ("momentum", s.m), ("reports", s.m)):
+        for name, x in (("model", s.start), ("momentum", s.m)):
             r.comm.window(x.flats, f"{self.name} {name}", star, zero_init=True)
+        s = open_sum(r, s, s.m, f"{self.name} reports", self.compressor)
         r.comm.window(np.zeros(3), f"{self.name} tally", star)
         # `version` counts the outer steps of the global model that this rank has last loaded.
         return s.replace(version=0)
@@ -183,7 +205,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
             windows[f"{self.name} {name}"] for name in ("model", "momentum", "reports", "tally")
         )
         with brief_work(), _raising_on_loss(r.comm), tally.lock([0]):
-            reports.add(d.flats, [0])
+            s = add_update(r, s, reports, d)
             # The tally holds the reports' total weight, their number, and the model's version.
             tally.add(np.array([weight, 1.0, 0.0]), [0])
             total_weight, count, version = (
@@ -194,6 +216,7 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
                 # Clear the sum of the reports by adding its negative.
                 by_pieces(torch.Tensor.neg_, d)
                 reports.add(d.flats, [0])
+                d = clear_padding(reports, d)
                 # x is about to be replaced, so its memory is free too.
                 dm = d.of(momentum._read_into(r.position().flats, 0))
 

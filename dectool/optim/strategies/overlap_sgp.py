@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, final
 
 import numpy as np
 
 from dectool import algorithms
 from dectool._utils._checks import check_int
+from dectool._utils._fields import OPTIONAL, format_call
 from dectool.algorithms import State
 from dectool.communicator import Window
+from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Tolerance
 from dectool.optim._traits import Traits
 from dectool.optim.strategies._on_window import OnWindow
+from dectool.optim.strategies._options import as_compressor
 
 
 @final
@@ -31,6 +34,9 @@ class OverlapSGP(OnWindow):
 
     Args:
         delay: Maximum staleness τ of a message, in steps.
+        compressor: A compressor with a relative error below 10%, such as ``"minmax8"``.
+            The sender keeps what compression drops, so push-sum's mass is conserved. Ranks agree
+            only up to that error.
 
     References:
         M. Assran, N. Loizou, N. Ballas & M. Rabbat, Stochastic gradient push for distributed deep
@@ -38,13 +44,17 @@ class OverlapSGP(OnWindow):
     """
 
     delay: int = 1
+    compressor: Compressor | str | None = field(default=None, metadata=OPTIONAL)
 
     tolerance = Tolerance(frozenset({"loss", "restart", "join"}))
     """It waits for every message of a live rank, and cannot reopen its window."""
 
     def __post_init__(self) -> None:
-        """Check the delay."""
+        """Check the delay, and look up the compressor."""
         check_int(f"{self.name}: delay", self.delay, 0, type_error=ArgumentError)
+        object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
+
+    __repr__ = format_call
 
     @property
     def traits(self) -> Traits:
@@ -57,7 +67,7 @@ class OverlapSGP(OnWindow):
     @property
     def algorithm(self) -> algorithms.OSGP:
         """The underlying algorithm."""
-        return algorithms.OSGP(lr=1.0, delay=self.delay)
+        return algorithms.OSGP(lr=1.0, delay=self.delay, compressor=self.compressor)
 
     def init(self, r: Replica) -> State:
         """Open the window, which holds the push-sum numerator s.

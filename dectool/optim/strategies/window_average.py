@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, final
 
+from dectool._utils._fields import OPTIONAL, format_call
 from dectool.algorithms import Needs, State
+from dectool.algorithms.asynchronous._compression import FOR_MODELS
 from dectool.communicator import Window
 from dectool.communicator.arrays._devices import brief_work
+from dectool.compression import Compressor
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_AT_START, Kinds, Strategy
 from dectool.optim._traits import ASYNCHRONY, Traits
+from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._window_updates import clear_padding
 
 
 @final
@@ -25,10 +30,17 @@ class WindowAverage(Strategy):
     no other rank. :class:`ATC` (adapt-then-combine) is the synchronous form. Each rank sends one
     model per neighbor and step.
 
+    Args:
+        compressor: A compressor with a relative error below 10%, such as ``"minmax8"``.
+            The average adds Σⱼ Wᵢⱼ (C(xⱼ) - C(xᵢ)) to xᵢ, so steps below the compressor's
+            resolution are not lost. Ranks agree only up to that error.
+
     References:
         B. Ying, K. Yuan, H. Hu, Y. Chen & W. Yin, BlueFog: Make decentralized algorithms practical
         for optimization and deep learning, 2021, arXiv:2111.04287.
     """
+
+    compressor: Compressor | str | None = field(default=None, metadata=OPTIONAL)
 
     needs: ClassVar[Needs] = Needs("doubly stochastic", time_varying=False)
     kinds: ClassVar[Kinds] = {}
@@ -42,9 +54,16 @@ class WindowAverage(Strategy):
     tolerance = NEEDS_ALL_AT_START
     """All neighbors open the window together."""
 
+    def __post_init__(self) -> None:
+        """Look up the compressor."""
+        object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
+
+    __repr__ = format_call
+
     def init(self, r: Replica) -> State:
         """Open the window."""
-        r.comm.window(r.x.flats, self.name)
+        window = r.comm._open_window(r.x.flats, self.name, codec=self.compressor)
+        FOR_MODELS.check(self.name, window)
         return State()
 
     def step(self, r: Replica, s: State) -> State:
@@ -53,8 +72,14 @@ class WindowAverage(Strategy):
         window = r.comm.windows[self.name]
         with brief_work():
             # One-sided: write x to the neighbors' windows, without waiting for them.
-            window.iput(r.x.flats)
-            r.x = r.x.of(window._update_into(r.x.flats, *_find_weights(r, window)))
+            if self.compressor is None:
+                window.iput(r.x.flats)
+                r.x = r.x.of(window._update_into(r.x.flats, *_find_weights(r, window)))
+            else:
+                error = window._put_compressed(r.x.flats, r.k)
+                self_weight, weights = _find_weights(r, window)
+                window.update(self_weight=self_weight, src_weights=weights)
+                r.x = clear_padding(window, r.x.of(window._add_value_to(error, 1.0)))
         return s
 
 

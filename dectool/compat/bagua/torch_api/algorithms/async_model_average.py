@@ -9,7 +9,6 @@ from typing import Any, ClassVar
 from dectool import algorithms, optim
 from dectool.algorithms import State
 from dectool.communicator import Communicator
-from dectool.communicator.arrays._devices import brief_work
 from dectool.compat.bagua.torch_api.algorithms.base import Algorithm
 from dectool.errors import ArgumentError
 
@@ -37,8 +36,7 @@ class _Background(optim.Strategy):
         if warming or options._aborted or not (due or s.under_way):
             return s
         algorithm = algorithms.AsynchronousModelAverage(1.0, 1 if due else sys.maxsize)
-        with brief_work():
-            new = algorithm.step(r.comm, s.replace(x=r.vector), _zero)
+        new = algorithm.step(r.comm, s.replace(x=r.vector), _zero)
         r.vector = new.x
         return new.replace(began=now if new.average > s.average else s.began)
 
