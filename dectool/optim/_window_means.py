@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, cast
 
+import torch
+
 from dectool.communicator import Communicator, Window
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._packing import Buffer, pack
@@ -18,7 +20,7 @@ from dectool.optim._replica import Replica
 def settle_means(r: Replica) -> None:
     """Receive each mean that all ranks have started; collective, with no write in flight.
 
-    A run then continues alike after it has saved a checkpoint, and after it has loaded that.
+    A run then continues in the same way after it saves a checkpoint as after it loads it.
     """
     for window in r.windows.values():
         if window._mean is not None:
@@ -79,6 +81,10 @@ def _to_buffers(model: Any, mean: ShardedMean) -> tuple[Buffer, ...]:
     if not isinstance(model, Buckets):
         return (model.astype(mean.layout.dtypes[0], copy=False).ravel(),)
     elements = sum(group.elements for group in mean.layout.groups)
-    is_alike = sum(map(len, model.flats)) == elements
-    buffers, _ = pack((model if is_alike else _flat.dense(model)).flats)
+    has_same_size = sum(map(len, model.flats)) == elements
+    flats = (model if has_same_size else _flat.dense(model)).flats
+    if len(flats) == len(mean.layout.dtypes):  # decoding has widened half precision
+        pairs = zip(flats, mean.layout.dtypes, strict=True)
+        flats = [flat.to(getattr(torch, dtype)) for flat, dtype in pairs]
+    buffers, _ = pack(flats)
     return buffers

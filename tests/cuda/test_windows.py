@@ -140,3 +140,25 @@ def average_once(comm, where):
 @pytest.mark.parametrize("path", PATHS)
 def test_the_asynchronous_average_is_the_mean(request, path):
     assert run(request, path, 4, average_once) == [[k + 1.5 for k in range(9)]] * 4
+
+
+def save_and_resume(comm, where, strategy, folder):
+    """Return the model one step after a checkpoint, and after that is loaded again."""
+    model, optimizer, _, step = programs.trainer(comm, where, strategy)
+    for _ in range(strategy.period):  # the last step starts the second average on all ranks
+        optimizer._lifecycle.fence()
+        step()
+    found = []
+    for action in (optim.save, optim.load):
+        action(folder, optimizer)
+        step()
+        found.append(programs.values(model).tobytes())
+    return found
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("path", PATHS)
+def test_an_average_in_flight_resumes(request, tmp_path, path):
+    strategy = algorithms.AsynchronousModelAverage(1.0, period=2)
+    for continued, resumed in run(request, path, 2, save_and_resume, strategy, str(tmp_path)):
+        assert continued == resumed

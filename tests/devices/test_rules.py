@@ -117,6 +117,24 @@ def test_each_event_is_needed(work: Any, waits: int) -> None:
             assert result(work, Forgetful(left_out)) != pytest.approx(X, abs=0.01), left_out
 
 
+def test_a_cell_stays_locked_until_its_work_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    device = CheckingDevice()
+    session = Session(device, everywhere=True)
+    values = DeviceValues(session, [session.arrays.opened(X.copy(), 0)], 0, 1)
+    values.wake = lambda: None
+    lock = threading.Lock()
+    line = LocalLine(lock, 1)
+    monkeypatch.setattr(device, "is_done", lambda event: False)
+    for acquire in (lock.acquire, pytest.fail):  # this process takes it over without waiting
+        with values.holding(line, acquire):
+            pass
+        values.unlock_finished()
+        assert lock.locked()
+    monkeypatch.undo()
+    values.unlock_finished()
+    assert not lock.locked()
+
+
 def test_what_a_transfer_uses_must_be_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     current = Streams.current
     monkeypatch.setattr(Streams, "current", lambda self, library, *used: current(self, library))

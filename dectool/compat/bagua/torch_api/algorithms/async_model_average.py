@@ -9,8 +9,10 @@ from typing import Any, ClassVar
 from dectool import algorithms, optim
 from dectool.algorithms import State
 from dectool.communicator import Communicator
+from dectool.communicator.arrays._buckets import Buckets
 from dectool.compat.bagua.torch_api.algorithms.base import Algorithm
 from dectool.errors import ArgumentError
+from dectool.optim._params import _flat
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,11 @@ class _Background(optim.Strategy):
         new = algorithm.step(r.comm, s.replace(x=r.vector), _zero)
         r.vector = new.x
         return new.replace(began=now if new.average > s.average else s.began)
+
+    def restored(self, r: optim.Replica, saved: dict[str, Any]) -> State:
+        s = State(**saved)
+        # A checkpoint restores half precision as float32.
+        return s.replace(c=_flat.round_like(s.c, r.x)) if isinstance(s.c, Buckets) else s
 
 
 _zero: Any = lambda x: 0.0  # noqa: E731
