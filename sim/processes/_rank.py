@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Self, cast, final
 import numpy as np
 
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
-from dectool.communicator.arrays._packing import Buffer, Layout
+from dectool.communicator.arrays._packing import Buffer, Layout, Phantom
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Ticket
 from dectool.communicator.operations._rounds import Rounds, aligned_blocks
@@ -456,6 +456,12 @@ class RemoteStore(Store):
         """Start remote operations on other ranks' cells."""
         pending = self.clock.after_work(self.mirror, "send", message, shares, extra)
         return cast("list[Pending]", pending)
+
+    def read_mean(self, source: int, number: int, into: Sequence[Buffer]) -> Pending:
+        """Request the mean of a rank's slots; the simulator needs only the size of ``into``."""
+        sizes = [Phantom(buffer.shape, buffer.itemsize) for buffer in into]
+        pending = self.clock.after_work(self.mirror, "read_mean", source, number, sizes)
+        return cast("Pending", pending)
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> Missing | None:
         """Block until ``done()`` is true."""

@@ -69,7 +69,15 @@ def test_ranks_that_gather_sparse_messages_end_equal_after_a_rejoin(elastic):
     assert_equal(real.values, real.values[:1] * 3)
 
 
-@pytest.mark.parametrize("strategy", [optim.AWC(), optim.ADPSGD()], ids=repr)
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        optim.AWC(),
+        optim.ADPSGD(),
+        pytest.param(algorithms.AsynchronousModelAverage(1.0), marks=pytest.mark.nightly),
+    ],
+    ids=repr,
+)
 def test_a_gossiping_rank_rejoins_with_a_trained_model(elastic, strategy):
     real = run(elastic(), programs.train, strategy, 80, {(1, 30): KILL}, True, "range")
     assert real.faults.crashed == ()

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import dectool
-from dectool import optim, sim, topology
+from dectool import algorithms, optim, sim, topology
 from dectool.errors import ArgumentError, BackendError, DeadlockError
 from dectool.sim.processes import _start
 from dectool.testing import CHECKS, BackendRunner
@@ -69,6 +69,7 @@ def train(comm, strategy):
         optim.OverlapSGP(),
         optim.AsynchronousLocalSGD(2),
         optim.DecoupledDiLoCo(2, quorum=2),
+        algorithms.AsynchronousModelAverage(1.0, compressor="minmax8"),
     ],
     ids=abbreviate,
 )
