@@ -155,12 +155,13 @@ class ShardedMean:
 
     def _is_lost(self, owner: int) -> bool:
         """Return whether an owner may lack this rank's shard, and none is in flight."""
-        if owner not in self._writes:
-            return True
-        if not self._ops.loses:
-            return False
-        ended = [write for write in self._writes[owner] if self._ops.arrived(write)]
-        return any(isinstance(content, Missing) for content in self._ops.wait(ended))
+        writes = self._writes.get(owner)
+        if writes and all(map(self._ops.arrived, writes)):
+            if any(isinstance(content, Missing) for content in self._ops.wait(writes)):
+                del self._writes[owner]
+            else:
+                self._writes[owner] = ()
+        return owner not in self._writes
 
     # -- checkpoints -------------------------------------------------------------------------------
 
