@@ -277,7 +277,8 @@ def test_asynchronous_averages_keep_their_interval_and_wait_for_no_straggler():
         seconds, sent = comm.now(), comm.bytes_sent
         for _ in range(35):
             step(model, optimizer, 1.0)
-        found = comm.now() - seconds, (comm.bytes_sent - sent) / 8
+        # The only weight is padded to two shards; an average sends one and gets one back.
+        found = comm.now() - seconds, (comm.bytes_sent - sent) / (2 * 8)
         model.bagua_algorithm.abort(model)
         return found
 
