@@ -178,3 +178,11 @@ def test_a_script_has_the_key_of_version_0_4():
     runner = ScriptRunner(Options("train.py", ("--lr", "1")), "origin", "digest")
     job = partial(runner.run, dectool.optim.LocalSGD(5), {}, {"network": sim.AlphaBeta(1e-4, 1e7)})
     assert _earlier_runs.fingerprint_earlier(job)[:12] == "83a627e72ce2"
+
+
+@pytest.mark.parametrize("digest", [fingerprint, _earlier_runs.fingerprint_earlier])
+def test_a_revision_changes_the_keys_of_its_class(monkeypatch, digest):
+    algorithm = algorithms.AsynchronousModelAverage(0.1)
+    revised = digest(algorithm)
+    monkeypatch.delattr(type(algorithm), "_revision")
+    assert digest(algorithm) != revised

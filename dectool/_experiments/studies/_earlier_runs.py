@@ -24,6 +24,7 @@ from dectool._experiments.studies._fingerprint import (
     fingerprint,
     is_users,
     list_contents,
+    list_revision,
     list_state,
 )
 from dectool._utils._fields import list_fields
@@ -224,6 +225,7 @@ def _list_parts(version: str, value: Any) -> Iterator[Any]:
     elif isinstance(value, (CodeType, FunctionType, type)):
         yield from _list_code(value)
     elif own_name and dataclasses.is_dataclass(value):
+        yield from list_revision(kind)
         yield from (getattr(value, field.name) for field in list_fields(value) if field.init)
     elif own_name == "_FromFile":
         key = Hasher(partial(_list_parts, version), None).digest(value.__wrapped__).hex()

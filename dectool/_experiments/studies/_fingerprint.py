@@ -228,6 +228,11 @@ def _is_generated(kind: type, name: str, member: Any) -> bool:
     )
 
 
+def list_revision(kind: type) -> list[tuple[str, int]]:
+    """Return the part of a key that marks one of dectool's classes whose results have changed."""
+    return [("revision", kind._revision)] if hasattr(kind, "_revision") else []
+
+
 def _describe_own(value: Any) -> Iterator[Any]:
     """Yield the state of one of dectool's objects, without what has its default."""
     kind: type = type(value)
@@ -243,6 +248,7 @@ def _describe_own(value: Any) -> Iterator[Any]:
             return
         state = parts.pop(1)
         yield from parts
+    yield from list_revision(kind)
     defaults = list_defaults(kind)
     for name in sorted(state):
         if not _is_default(state[name], defaults.get(name.lstrip("_"))):

@@ -76,6 +76,7 @@ class AsynchronousModelAverage(CompressingWindowAlgorithm):
 
     needs: ClassVar[Needs] = EVERYBODY
     exact: ClassVar[bool] = False
+    _revision: ClassVar[int] = 2  # studies repeat the runs that another one has stored
 
     def __post_init__(self) -> None:
         """Check the parameters."""
