@@ -34,9 +34,11 @@ COMPRESSORS = ("cast:bfloat16", "minmax8", "sign", "qsgd:4", "topk:0.01")
 
 WINDOWS: dict[str, Any] = {
     "WindowAverage": optim.WindowAverage(),
+    "WindowAverage, minmax8": optim.WindowAverage("minmax8"),
     "OverlapSGP": optim.OverlapSGP(),
     "ADPSGD": optim.ADPSGD(),
     "AsynchronousLocalSGD, a round": optim.AsynchronousLocalSGD(1),
+    "DecoupledDiLoCo, a round": optim.DecoupledDiLoCo(1, quorum=2),
     "asynchronous model average": AsyncModelAverageAlgorithm(sync_interval_ms=0),
 }
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, final
+from typing import Any, ClassVar, final
 
 import numpy as np
 
@@ -93,6 +93,8 @@ class GPU(ComputeModel):
     interference: float = 0.02
     jitter: float = 0.02
     source: str = ""
+
+    _revision: ClassVar[int] = 2  # studies repeat the runs that another one has stored
 
     def __post_init__(self) -> None:
         """Check the arguments, and convert units."""

@@ -71,3 +71,10 @@ def test_a_round_of_sparse_loco(ranks):
     costs = measure(ranks, optim.SparseLoCo(1), 2, "CuPy", rounds=1)
     assert (costs.launches, costs.waits) == (4138, 0)
     check_plan(optim.SparseLoCo(1), 2, costs)
+
+
+@pytest.mark.nightly
+def test_a_window_strategy_is_charged_its_wait(ranks):
+    strategy = optim.WindowAverage("minmax8")
+    planned = dectool.run(count_as_planned, n=2, args=[strategy]).values[0]
+    assert planned.waits == measure(ranks, strategy, 2, "PyTorch", rounds=1).waits == 1

@@ -35,6 +35,7 @@ class Run(NamedTuple):
     weights: np.ndarray
     overlapped: list[int]  # the steps whose backward pass has sent buckets, on real processes
     last_step: float  # its duration
+    last_bytes: int
 
 
 def use_small_buckets(r):
@@ -63,7 +64,7 @@ def train(comm, where, kind, edit, overlap=True):
         if k == 0:
             use_small_buckets(model._steppers[0].r)
     weights = torch.cat([p.detach().cpu().flatten() for p in module.parameters()])
-    return Run(weights.numpy(), overlapped, comm.now() - start)
+    return Run(weights.numpy(), overlapped, comm.now() - start, comm.bytes_sent - sent)
 
 
 @pytest.mark.slow
@@ -78,7 +79,7 @@ def test_overlap_changes_only_the_time(kind, edit):
     assert early.weights.tobytes() == late.weights.tobytes()
     if edit == "clipping":
         # Nothing is sent in vain but one more flag, in at most 8 rounds of an all-reduce.
-        assert 0 <= round(1e4 * (early.last_step - late.last_step)) <= 8
+        assert 0 <= early.last_bytes - late.last_bytes <= 8
     else:
         assert early.last_step - 1.0 < 0.75 * (late.last_step - 1.0)
 

@@ -14,6 +14,7 @@ from dectool._utils._work import CODEC_LAUNCHES, StepLaunches
 from dectool.compression import Cast, Compressor
 from dectool.optim._params._pieces import group_tensors
 from dectool.optim._replica import Replica
+from dectool.optim._strategy import Periodic
 from dectool.optim.strategies._stacks import TensorStack
 from dectool.optim.strategies.all_reduce import AllReduce
 from dectool.optim.strategies.diloco import DiLoCo
@@ -24,11 +25,13 @@ from dectool.optim.strategies.sparse_loco import SparseLoCo
 
 
 def count_launches(strategy: Any, r: Replica, k: int) -> StepLaunches:
-    """Return the counts of step k; zeros for a strategy that is not in :data:`COUNTERS`."""
-    count = COUNTERS.get(type(strategy))
-    if count is None or r.comm.size == 1 or strategy._is_local_step(k):
+    """Return the counts of step k; outside of :data:`COUNTERS`, only the wait of windows."""
+    if r.comm.size == 1 or strategy._is_local_step(k):
         return StepLaunches()
-    return count(strategy, r)
+    if type(strategy) in COUNTERS:
+        return COUNTERS[type(strategy)](strategy, r)
+    is_between_rounds = isinstance(strategy, Periodic) and (k + 1) % strategy.every
+    return StepLaunches(waits=int(bool(r.windows) and not is_between_rounds))
 
 
 def _count_means(r: Replica, C: Compressor | None, buckets: int, *, feedback: bool) -> StepLaunches:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import ClassVar
 
 import numpy as np
 import torch
@@ -42,6 +43,7 @@ class FrozenAdam(Strategy[AdamState]):
     # It may change when a run resumes.
     overlap: bool = field(default=True, repr=False, kw_only=True, metadata=OPTIONAL)
 
+    _revision: ClassVar[int] = 2  # studies repeat the runs that another one has stored
     tolerance = NEEDS_ALL_RANKS
     """It needs every rank."""
 
