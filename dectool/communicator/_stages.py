@@ -15,9 +15,17 @@ from dectool.communicator import _surviving
 from dectool.communicator._request import Request
 from dectool.communicator.arrays._arrays import close_array
 from dectool.communicator.arrays._buckets import Buckets
-from dectool.communicator.arrays._devices import SUMMED, are_on_device, resident_with
+from dectool.communicator.arrays._devices import MOVED, SUMMED, are_on_device, resident_with
 from dectool.communicator.arrays._joined import Joined
-from dectool.communicator.arrays._packing import Borrowed, Layout, Scratch
+from dectool.communicator.arrays._packing import (
+    Borrowed,
+    Layout,
+    Message,
+    Scratch,
+    row,
+    stack,
+    unpack,
+)
 from dectool.communicator.operations import ByMessages, _error_feedback, _hierarchical
 from dectool.communicator.operations._coded_collectives import compressed_allreduce
 
@@ -94,6 +102,31 @@ def mean_with_feedback(
         return result, data[0], after
 
     return _start_mean(comm, work, buffers, layout, blocking)
+
+
+def exchange_with_all(comm: Communicator, x: Any, *, scatters: bool) -> Request[Any]:
+    """Start :meth:`Communicator.alltoall`, or else ``allgather``; the result is not in a list.
+
+    All messages leave at once, since a round for each rank would cost every bucket n latencies.
+    """
+    buffers, layout = comm._operations.pack_resident(x, MOVED, int(scatters))
+
+    def work(ops: ByMessages, data: Sequence[Any]) -> Sequence[Any]:
+        if ops.has_native_collectives(data) or (ops.placement is not None and not scatters):
+            return ops.alltoall(data, layout) if scatters else ops.allgather(data, layout)
+        messages = [
+            Message([row(buffer, k) if scatters else buffer for buffer in data], layout)
+            for k in range(ops.size)
+        ]
+        mine = messages[ops.rank]
+        sends = [pair for pair in enumerate(messages) if pair[0] != ops.rank]
+        received = ops.wait(ops.exchange(sends, sends, (*ops.context, "alltoall(direct)"), mine))
+        received.insert(ops.rank, mine)
+        columns = zip(*(message.buffers for message in received), strict=True)
+        return [stack(column, like) for column, like in zip(columns, mine.buffers, strict=True)]
+
+    pending = cast(ByMessages, comm._operations).start_collective(work, Scratch(buffers))
+    return Request(comm, [pending], lambda results: unpack(results[0], layout))
 
 
 def neighbors(comm: Communicator, x: Any, topology: Topology) -> Request[Any]:

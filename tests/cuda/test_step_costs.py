@@ -22,7 +22,7 @@ LAUNCHES = {
     "AllReduce, qsgd:4": 458,
     "AllReduce, topk:0.01": 826,
     "QAdam": 242,
-    "OneBitAdam": 348,
+    "OneBitAdam": 328,
     "PowerSGD": 941,
     "LocalSGD, a round": 17,
     "DiLoCo, minmax8, a round": 279,

@@ -40,7 +40,7 @@ class Run(NamedTuple):
 
 def use_small_buckets(r):
     r.auto_bytes = 1100
-    r.spans = split_by_tensors(r.x, 4400)
+    r.spans = split_by_tensors(r.x, 1100)
 
 
 def train(comm, where, kind, edit, overlap=True):

@@ -10,11 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from dectool._utils._work import CODEC_LAUNCHES, StepLaunches
 from dectool.compression import Cast, Compressor
 from dectool.optim._params._pieces import group_tensors
 from dectool.optim._replica import Replica
-from dectool.optim._strategy import Periodic
 from dectool.optim.strategies._stacks import TensorStack
 from dectool.optim.strategies.all_reduce import AllReduce
 from dectool.optim.strategies.diloco import DiLoCo
@@ -30,8 +31,10 @@ def count_launches(strategy: Any, r: Replica, k: int) -> StepLaunches:
         return StepLaunches()
     if type(strategy) in COUNTERS:
         return COUNTERS[type(strategy)](strategy, r)
-    is_between_rounds = isinstance(strategy, Periodic) and (k + 1) % strategy.every
-    return StepLaunches(waits=int(bool(r.windows) and not is_between_rounds))
+    if not r.windows:
+        return StepLaunches()
+    every = np.max(getattr(strategy, "every", 1))  # ranks may have their own
+    return StepLaunches(waits=int((k + 1) % every == 0))
 
 
 def _count_means(r: Replica, C: Compressor | None, buckets: int, *, feedback: bool) -> StepLaunches:
@@ -92,7 +95,7 @@ def _count_qadam(strategy: Any, r: Replica) -> StepLaunches:
 
 
 def _count_one_bit_adam(strategy: Any, r: Replica) -> StepLaunches:
-    return StepLaunches(56 * _count_groups(r, 4) + _count_adam(r))
+    return StepLaunches(52 * _count_groups(r, strategy._spans_per_bucket) + _count_adam(r))
 
 
 def _count_sparse_loco(strategy: Any, r: Replica) -> StepLaunches:

@@ -43,6 +43,7 @@ class FrozenAdam(Strategy[AdamState]):
     # It may change when a run resumes.
     overlap: bool = field(default=True, repr=False, kw_only=True, metadata=OPTIONAL)
 
+    _spans_per_bucket: ClassVar[int] = 1  # the size of its buckets, in those of a replica
     _revision: ClassVar[int] = 2  # studies repeat the runs that another one has stored
     tolerance = NEEDS_ALL_RANKS
     """It needs every rank."""
@@ -102,7 +103,7 @@ class FrozenAdam(Strategy[AdamState]):
             and r.sync == "backward"
             and r.comm is r.pipeline.comm
             and r.comm.size > 1
-            and len(r.spans) > len(r.x)
+            and len(r.spans) > self._spans_per_bucket * len(r.x)
             and not r.comm._operations.survives
         )
         if may_overlap and min(s.steps) >= self.warmup and r.concurrent:

@@ -10,7 +10,7 @@ from typing import Any, final
 import torch
 from torch import Tensor
 
-from dectool.communicator import Communicator
+from dectool.communicator import Communicator, _stages
 from dectool.optim.strategies._sign_codecs import SignCodec, count_block_bytes
 
 
@@ -55,7 +55,7 @@ class SignMean:
             signs, scales = self._describe(bucket, n)
         else:
             signs, scales = self._join([codec.compress() for codec in bucket])
-        self._scatters.append((bucket, self._start("alltoall", signs, scales.repeat(n, 1))))
+        self._scatters.append((bucket, self._start((signs, scales.repeat(n, 1)), scatters=True)))
         # The second phase waits for the first. With this lag, it seldom stalls the backward pass.
         if len(self._scatters) > -(-len(self._buckets) // 2):
             self._reduce()
@@ -69,7 +69,7 @@ class SignMean:
         else:
             parts = _split(bucket, signs, scales / self._comm.size)
             message = self._join([codec.reduce(*terms) for codec, *terms in parts])
-        self._gathers.append(self._start("allgather", *message))
+        self._gathers.append(self._start(message, scatters=False))
 
     def wait(self) -> None:
         """Start and complete all remaining communication."""
@@ -88,10 +88,11 @@ class SignMean:
             for codec, *message in _split(codecs, signs, norms.sum(0)):
                 codec.decompress(*message)
 
-    def _start(self, collective: str, *message: Tensor) -> Any:
+    def _start(self, message: tuple[Tensor, Tensor], *, scatters: bool) -> Callable[[], Any]:
+        comm = self._comm
         if len(self._buckets) > 1:
-            return getattr(self._comm, f"i{collective}")(message).wait
-        result = getattr(self._comm, collective)(message)  # faster if nothing overlaps
+            return _stages.exchange_with_all(comm, message, scatters=scatters).wait
+        result = comm.alltoall(message) if scatters else comm.allgather(message)
         return lambda: result
 
     def _join(self, messages: Sequence[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:

@@ -60,6 +60,7 @@ class OneBitAdam(FrozenAdam):
 
     warmup: int = 100
 
+    _spans_per_bucket: ClassVar[int] = 4  # messages are small, and each bucket costs many launches
     kinds: ClassVar[Kinds] = {
         "m": "shared",
         "v": "statistic",
@@ -100,7 +101,7 @@ class OneBitAdam(FrozenAdam):
         # Buckets are runs of tensors of one dtype. Their size does not affect the result.
         runs = groupby(tensors, lambda i: z[i].dtype)
         keys = {i: k for k, (_, run) in enumerate(runs) for i in run}
-        buckets = group_tensors(r.trained, keys, 4 * r.auto_bytes)
+        buckets = group_tensors(r.trained, keys, self._spans_per_bucket * r.auto_bytes)
         codecs = [_create_codecs(r, bucket, z, s.server_error, m) for bucket in buckets]
         mean = SignMean(r.apart, codecs) if early else SignMean(r.comm, [[*chain(*codecs)]])
 
