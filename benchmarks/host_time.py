@@ -3,6 +3,7 @@
 No GPU is used. On the CUDA stub, PyTorch's and dectool's code runs up to each launch. The model has
 the 161 parameter tensors of ResNet-50, and computes nothing. Figures are those of rank 0, beyond a
 step without communication. Each strategy takes turns with PyTorch's DDP, which its time refers to.
+The messages of windows really pass between the hosts, so their tensors have a 16th of the size.
 
     .venv-cuda/bin/python -m benchmarks.host_time [--ranks 2 4 8] [--only minmax8]
 """
@@ -47,6 +48,7 @@ WAYS: dict[str, Any] = {
     **{f"hook, {name}": name for name in COMPRESSORS},
     "AllReduce": optim.AllReduce(),
     **{f"AllReduce, {name}": optim.AllReduce(compressor=name) for name in COMPRESSORS},
+    "AllReduce, minmax8, 25 MiB": optim.AllReduce(compressor="minmax8", bucket_bytes=25 << 20),
     "QAdam": optim.QAdam(warmup=1),
     "OneBitAdam": optim.OneBitAdam(warmup=1),
     "PowerSGD": optim.PowerSGD(),
@@ -103,9 +105,10 @@ class _Layer(torch.autograd.Function):
 class Model(torch.nn.Module):
     """A chain of layers that only allocate their gradients."""
 
-    def __init__(self, device: str) -> None:
+    def __init__(self, device: str, divisor: int = 1) -> None:
         super().__init__()
-        self.weights = torch.nn.ParameterList(torch.empty(s, device=device) for s in list_shapes())
+        shapes = [(rows // divisor, *rest) for rows, *rest in list_shapes()]
+        self.weights = torch.nn.ParameterList(torch.empty(s, device=device) for s in shapes)
 
     def forward(self, batch: Any) -> Any:
         """Return a loss without a value."""
@@ -119,7 +122,8 @@ def build_step(comm: Any, way: Any, kind: type) -> Callable[[], Any]:
     """Return a function that takes a step after a warm-up, and returns its costs."""
     from tests.cuda.stub.dry_run import is_dry, read_costs
 
-    model: Any = Model("cuda")
+    has_windows = type(way) in map(type, WINDOWS.values())
+    model: Any = Model("cuda", 16 if has_windows else 1)
     optimizer = kind(model.parameters(), 1e-3)
     if is_ddp := isinstance(way, str):
         model = torch.nn.parallel.DistributedDataParallel(
@@ -133,13 +137,20 @@ def build_step(comm: Any, way: Any, kind: type) -> Callable[[], Any]:
 
     def step(*, moves_data: bool = False) -> Any:
         before = read_costs()
+        if has_windows:  # another thread copies the neighbors' messages, which belong to this step
+            comm.barrier()
+            before[-1] = read_costs()[-1]
         is_dry.value = not moves_data
         loss = model(comm.rank)
         is_dry.value = True
         loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        return read_costs() - before
+        after = read_costs()
+        if has_windows:
+            model._steppers[0].lifecycle.fence()
+            after[0] = read_costs()[0]
+        return after - before
 
     # DDP broadcasts the order of its buckets in its second step, and times its first ten.
     for k in range(12 if is_ddp else 5):

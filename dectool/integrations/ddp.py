@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import socket
 import warnings
@@ -20,6 +21,7 @@ from dectool._utils._torch_compat import copy_all, start_all_gather, start_reduc
 from dectool.backends.devices._cuda import use_torch_stream
 from dectool.communicator._random import generator
 from dectool.compression import Compressor
+from dectool.compression._relative_error import measure_error
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.integrations._group_mean import GroupMean
 from dectool.optim._engine._scaling import flag_overflow
@@ -29,6 +31,9 @@ __all__ = ["compression_hook"]
 
 _FORMAT = 1
 
+_LARGE_BLOCK = 1 << 25
+"""Elements that may share a scale: half of a bucket with a large embedding."""
+
 _Bucket = tuple[int, ...]
 """The parameters of a bucket, numbered in the order in which DDP has first passed them."""
 
@@ -36,7 +41,7 @@ _Bucket = tuple[int, ...]
 def compression_hook(
     compressor: Compressor | str = "minmax8",
     *,
-    error_feedback: bool = True,
+    error_feedback: bool | None = None,
     scaler: torch.amp.GradScaler | None = None,
     process_group: dist.ProcessGroup | None = None,
     seed: int = 0,
@@ -52,13 +57,15 @@ def compression_hook(
 
     A backward pass whose mean is not finite leaves the errors unchanged. On several nodes with
     equal numbers of ranks, only the traffic between nodes is compressed. On GPUs, the mean overlaps
-    with the backward pass; on CPUs it does not.
+    with the backward pass; on CPUs it does not. As with PyTorch's own hooks, the sum is divided by
+    the number of all ranks, even within ``join(divide_by_initial_world_size=False)``.
 
     Args:
         compressor: "minmax8", "sign", "qsgd", "topk" or a cast to 16 bits, as a compressor or as a
             string such as "topk:0.01".
         error_feedback: Whether compression errors are added to the next gradient. They take the
-            memory of one float32 model, and of two during the backward pass.
+            memory of one float32 model, and of two during the backward pass. Default: yes, unless
+            they would grow without bound, as for "qsgd" with few levels and no ``block``.
         scaler: The script's ``GradScaler``, so that the errors follow changes of the loss scale.
         process_group: The group of the model, if it is not the default one. All its traffic is then
             compressed.
@@ -72,19 +79,19 @@ def compression_hook(
     if C is None or not C.device_dtypes:
         raise ArgumentError(
             f"compression_hook: compressor={compressor!r} has no fused kernels; use 'minmax8', "
-            "'sign', 'qsgd:4', 'topk:0.01', 'cast:bfloat16' or 'cast:float16'"
+            "'sign', 'qsgd:7,norm=max,block=64', 'topk:0.01', 'cast:bfloat16' or 'cast:float16'"
         )
+    if error_feedback is None:
+        error_feedback = measure_error(C, _LARGE_BLOCK) < 1
     check_flag("compression_hook: error_feedback", error_feedback)
     check_int("compression_hook: seed", seed, 0)
     if not (scaler is None or hasattr(scaler, "scale")):
         raise ArgumentTypeError(f"compression_hook: scaler={scaler!r} must be a GradScaler")
-    reducer = _Reducer(C, error_feedback, scaler, process_group, seed)
-    # DDP rejects a function whose annotations are strings.
-    return lambda state, bucket: reducer.reduce(state, bucket)
+    return _Hook(C, error_feedback, scaler, process_group, seed)
 
 
 @final
-class _Reducer:
+class _Hook:
     """The hook of one model.
 
     ``state["errors"]`` has for each bucket the start of this rank's shard, the start of its block
@@ -95,6 +102,10 @@ class _Reducer:
     def __init__(
         self, C: Compressor, error_feedback: bool, scaler: Any, group: Any, seed: int
     ) -> None:
+        # DDP expects a function, and rejects annotations that are strings.
+        self.__name__ = self.__qualname__ = "compression_hook"
+        self.__signature__ = inspect.signature(lambda state, bucket: None)
+        self._arguments = C, error_feedback, scaler, group, seed
         self._C = C
         self._error_feedback = error_feedback
         self._scaler = scaler
@@ -115,8 +126,12 @@ class _Reducer:
         self._results: dict[_Bucket, Tensor] = {}
         self._pending: dict[_Bucket, tuple[Any, Any]] = {}
 
+    def __reduce__(self) -> tuple[type, tuple[Any, ...]]:
+        """Pickle only the arguments, so that a whole model can be saved or copied."""
+        return _Hook, self._arguments
+
     @torch.no_grad()
-    def reduce(self, state: Any, bucket: Any) -> torch.futures.Future[Tensor]:
+    def __call__(self, state: Any, bucket: Any) -> torch.futures.Future[Tensor]:
         """Replace a bucket's gradients by their mean; on a GPU, on a side stream."""
         flat = bucket.buffer()
         cuda: Any = torch.cuda

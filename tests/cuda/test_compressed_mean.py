@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import numpy as np
 import pytest
 import torch
 
 import dectool
 from dectool import compression, optim
+from dectool.backends.devices import _module
 from dectool.communicator import _stages
+from dectool.errors import BackendError
 from tests.cuda.checks import checked, natively
 from tests.integrations.hook_checks import CHECKS, run_check
 from tests.optim.test_momentum_overlap import EDITS, STRATEGIES, train
@@ -110,3 +114,19 @@ def test_stacks_of_tensors_give_the_results_of_single_ones(gpus, strategy):
 @pytest.mark.parametrize("check", CHECKS)
 def test_the_ddp_hook(gpus, check, tmp_path):
     gpus.run(checked, args=(run_check, check, str(tmp_path)), n=4, timeout=120)
+
+
+def test_a_rank_without_nvrtc_uses_operators_and_the_host(gpus):
+    def program(comm, where):
+        x = torch.linspace(-1, 1 + comm.rank, 100).to(where)
+        results = [comm.allreduce(x, compressor=compression.get(C)) for C in ("sign", "minmax8")]
+        return torch.cat(results).tolist()
+
+    def without_nvrtc(comm, where):
+        with mock.patch.object(
+            _module, "load_module", side_effect=BackendError("no NVRTC")
+        ) as load:
+            return program(comm, where), load.call_count
+
+    expected = dectool.run(program, n=2, args=["cpu"]).values[0]
+    assert gpus.run(checked, args=[without_nvrtc], n=2, timeout=60).values[0] == (expected, 1)

@@ -67,10 +67,13 @@ def test_launches_depend_on_neither_ranks_nor_transport(ranks, name):
 
 
 @pytest.mark.nightly
-def test_a_round_of_sparse_loco(ranks):
-    costs = measure(ranks, optim.SparseLoCo(1), 2, "CuPy", rounds=1)
-    assert (costs.launches, costs.waits) == (4138, 0)
-    check_plan(optim.SparseLoCo(1), 2, costs)
+@pytest.mark.parametrize(
+    ("name", "counts"), [("SparseLoCo, a round", (4138, 0)), ("SGP", (205, 17))]
+)
+def test_other_strategies_with_known_counts(ranks, name, counts):
+    costs = measure(ranks, WAYS[name], 2, "CuPy", rounds=1)
+    assert (costs.launches, costs.waits) == counts
+    check_plan(WAYS[name], 2, costs)
 
 
 @pytest.mark.nightly

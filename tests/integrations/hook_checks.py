@@ -72,24 +72,25 @@ def loses_nothing(comm, where):
 
 
 def resumes(comm, where):
-    model = wrap(where, state := {}, "qsgd:64")
+    model = wrap(where, state := {}, "qsgd:64,block=50")
     for k in range(3):
         average(model, draw(comm.rank, k))
+    torch.save(model, io.BytesIO())
     torch.save(state, file := io.BytesIO())
 
     def load():
         return torch.load(io.BytesIO(file.getvalue()), "cpu", weights_only=True)
 
-    resumed = wrap(where, load(), "qsgd:64")
+    resumed = wrap(where, load(), "qsgd:64,block=50")
     for k in range(3, 5):
         g = draw(comm.rank, k)
         assert torch.equal(average(resumed, g), average(model, g))
     with pytest.raises(ArgumentError, match="load the state on all ranks"):
-        average(wrap(where, {} if comm.rank else load(), "qsgd:64"), g)
+        average(wrap(where, {} if comm.rank else load(), "qsgd:64,block=50"), g)
     with pytest.raises(ArgumentError, match=r"shape \[576\] is not in the hook's state"):
-        average(wrap(where, load(), "qsgd:64", sizes=[576]), g)
+        average(wrap(where, load(), "qsgd:64,block=50", sizes=[576]), g)
     with pytest.warns(RuntimeWarning, match="state of rank 7 of 8"):
-        average(wrap(where, load() | {"owner": [7, 8, 8]}, "qsgd:64"), g)
+        average(wrap(where, load() | {"owner": [7, 8, 8]}, "qsgd:64,block=50"), g)
 
 
 def follows_a_scaler(comm, where):
@@ -112,7 +113,14 @@ def follows_a_scaler(comm, where):
     assert torch.equal(torch.cat([*scaled.parameters()]).cpu(), expected)
 
 
-CHECKS = [equals_the_strategy, loses_nothing, resumes, follows_a_scaler]
+def keeps_errors_bounded(comm, where):
+    """With error feedback, this compressor would triple the error in each step."""
+    model = wrap(where, None, "qsgd:1", sizes=[576])
+    first, *_, last = (average(model, draw(comm.rank, k)).norm() for k in range(6))
+    assert last < 2 * first
+
+
+CHECKS = [equals_the_strategy, keeps_errors_bounded, loses_nothing, resumes, follows_a_scaler]
 
 
 def run_check(comm, where, check, folder):

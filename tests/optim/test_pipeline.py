@@ -427,3 +427,16 @@ def test_compressed_gossip_reaches_consensus_after_a_change_of_the_topology(stra
 
     for x in dectool.run(train, topology=topology.ring(5)).values:
         torch.testing.assert_close(x, 2 + torch.linspace(0, 1, 16))
+
+
+def test_error_feedback_that_would_diverge_warns():
+    def program(comm, **options):
+        model = torch.nn.Linear(64, 64)
+        sgd = torch.optim.SGD(model.parameters())
+        optim.DistributedOptimizer(
+            sgd, comm, optim.AllReduce(compressor="qsgd:4", **options), model
+        )
+
+    with pytest.warns(RuntimeWarning, match="will diverge; pass error_feedback=False"):
+        dectool.run(program, n=2)
+    dectool.run(lambda comm: program(comm, error_feedback=False), n=2)

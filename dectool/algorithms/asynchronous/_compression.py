@@ -7,19 +7,11 @@ vector, since the worst-case bounds of most compressors are far from their typic
 
 from __future__ import annotations
 
-import functools
-import math
 from typing import NamedTuple
 
-import numpy as np
-
 from dectool.communicator import Window
-from dectool.communicator.arrays._arrays import Leaf
-from dectool.compression import Compressor
+from dectool.compression._relative_error import measure_error
 from dectool.errors import ArgumentError
-
-_SAMPLE = 1 << 16
-"""Maximum number of elements on which the error is measured."""
 
 
 class ErrorLimit(NamedTuple):
@@ -34,7 +26,7 @@ class ErrorLimit(NamedTuple):
         count = max((buffer.size for buffer in window._store.own.buffers), default=0)
         if compressor is None or not count:
             return
-        error = _measure_error(compressor, count)
+        error = measure_error(compressor, count)
         if error >= self.error:
             raise ArgumentError(
                 f"{who}: compressor={compressor.name!r} has a relative error of {error:.0%} on "
@@ -52,18 +44,3 @@ FOR_DIFFERENCES = ErrorLimit(
     "each message would add more error than it removes; use a contractive compressor, such as "
     "'minmax8', 'sign' or 'topk:0.01'",
 )
-
-
-@functools.lru_cache(maxsize=8)  # simulated ranks share it
-def _measure_error(compressor: Compressor, count: int) -> float:
-    """Return the relative error on a Gaussian vector of ``count`` elements."""
-    rng = np.random.default_rng(0)
-    size = min(count, _SAMPLE)
-    x = rng.standard_normal((1, size), np.float32)
-    payload = compressor.compress_buffer(x, Leaf("numpy", "float32", (size,)), (), rng)
-    decoded = np.asarray(compressor.decompress_buffer(payload))
-    error = float(np.linalg.norm(decoded - x) / np.linalg.norm(x))
-    # The variance of an unbiased compressor may grow with the size.
-    of_sample = compressor.variance(size)
-    of_all = compressor.variance(count)
-    return error * math.sqrt(of_all / of_sample) if of_all and of_sample else error

@@ -16,12 +16,14 @@ from dectool._utils._work import CODEC_LAUNCHES, StepLaunches
 from dectool.compression import Cast, Compressor
 from dectool.optim._params._pieces import group_tensors
 from dectool.optim._replica import Replica
+from dectool.optim.strategies import _coordinatewise
 from dectool.optim.strategies._stacks import TensorStack
 from dectool.optim.strategies.all_reduce import AllReduce
 from dectool.optim.strategies.diloco import DiLoCo
 from dectool.optim.strategies.local_sgd import LocalSGD
 from dectool.optim.strategies.one_bit_adam import OneBitAdam
 from dectool.optim.strategies.qadam import QAdam
+from dectool.optim.strategies.sgp import SGP
 from dectool.optim.strategies.sparse_loco import SparseLoCo
 
 
@@ -104,12 +106,19 @@ def _count_sparse_loco(strategy: Any, r: Replica) -> StepLaunches:
     return StepLaunches(per_round // (2 if strategy.delay else 1))
 
 
+def _count_sgp(strategy: Any, r: Replica) -> StepLaunches:
+    """The host reads the push-sum weight of each bucket."""
+    buckets = len(_coordinatewise._spans(r))
+    return StepLaunches(12 * buckets + 1, waits=buckets)
+
+
 COUNTERS: dict[type, Callable[[Any, Replica], StepLaunches]] = {
     AllReduce: _count_all_reduce,
     LocalSGD: _count_round,
     DiLoCo: _count_round,
     QAdam: _count_qadam,
     OneBitAdam: _count_one_bit_adam,
+    SGP: _count_sgp,
     SparseLoCo: _count_sparse_loco,
 }
 """The strategies with known counts. A plan records the operators of any other on a small model."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, ClassVar, final
 
@@ -9,6 +10,7 @@ from dectool._utils._checks import check_flag, check_int
 from dectool.algorithms import State
 from dectool.communicator.operations._collectives import FAMILIES, check_algorithm
 from dectool.compression import Cast, Compressor, Identity
+from dectool.compression._relative_error import measure_error
 from dectool.optim._pipeline._gradients import GradientBuckets
 from dectool.optim._pipeline._mean import ERRORS, init_errors, restore_errors
 from dectool.optim._replica import Replica
@@ -106,8 +108,22 @@ class AllReduce(Strategy[State]):
     def init(self, r: Replica) -> State:
         """Initialize the error feedback to zero."""
         # Create the buckets now, so that the first backward pass already fills them.
-        self._buckets(r)
-        return init_errors(r) if self._has_errors else State()
+        spans = self._buckets(r).spans
+        if not self._has_errors:
+            return State()
+        block = max((span.numel for span in spans), default=0) // r.comm.size
+        C: Any = self.compressor
+        # Only unbiased compressors scale their values up. A dry run has no values to diverge.
+        may_grow = C.unbiased and block and not r.trained[0].is_meta
+        if may_grow and r.comm.rank == 0 and (error := measure_error(C, block)) >= 1:
+            warnings.warn(
+                f"{self.name}: compressor={C.name!r} has a relative error of {error:.0%} on this "
+                "model, so error feedback will diverge; pass error_feedback=False, or use a more "
+                "accurate compressor, such as 'qsgd:7,norm=max,block=64'",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+        return init_errors(r)
 
     def _buckets(self, r: Replica) -> GradientBuckets:
         """Return the replica's gradient buckets for these options."""
