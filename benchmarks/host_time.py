@@ -39,7 +39,7 @@ WINDOWS: dict[str, Any] = {
     "OverlapSGP": optim.OverlapSGP(),
     "ADPSGD": optim.ADPSGD(),
     "AsynchronousLocalSGD, a round": optim.AsynchronousLocalSGD(1),
-    "DecoupledDiLoCo, a round": optim.DecoupledDiLoCo(1, quorum=2),
+    "DecoupledDiLoCo, a round": optim.DecoupledDiLoCo(1, quorum=1),
     "asynchronous model average": AsyncModelAverageAlgorithm(sync_interval_ms=0),
 }
 
