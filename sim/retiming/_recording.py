@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from types import FrameType
 from typing import Any, Self, cast, final
 
+from dectool._utils._work import StepLaunches
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator._timeline import Stamp, Timeline
 from dectool.communicator.arrays._packing import Buffer, Layout
@@ -175,6 +176,13 @@ class LoggingClock(SimClock):
         """Log a compression or a sum, and let its time pass."""
         self._frame.add(Call.SPEND, what, int(nbytes), compressor)
         self._run(super().spend, what, nbytes, compressor)
+
+    def charge_launches(self, count: Callable[[], StepLaunches]) -> None:
+        """Log launches and waits even without a GPU, since the run may be timed again on one."""
+        launches = count()
+        for what, number in (("launch", launches.operators), ("wait", launches.waits)):
+            if number:
+                self.spend(what, number)
 
     def spend_on(self, compressor: Compressor, what: str, nbytes: int) -> None:
         """Do :meth:`spend` with the compressor's name, which another network may have a use for."""
