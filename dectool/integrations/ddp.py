@@ -144,7 +144,8 @@ class _Hook:
             if not self._results:
                 self._begin_pass(state, flat.device)
             if flat.is_sparse:
-                dist.all_reduce(flat.div_(self._world.size()), group=self._world)
+                flat.div_(self._world.size())
+                dist.all_reduce(flat, group=self._world)
             elif flat.numel():
                 self._reduce_bucket(self._number(bucket.parameters()), flat)
             if bucket.is_last() and self._results:
