@@ -9,7 +9,7 @@ import warnings
 import zlib
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from typing import Any, final
+from typing import Any, cast, final
 
 import torch
 import torch.distributed as dist
@@ -181,7 +181,7 @@ class _Hook:
 
     def _connect(self, device: torch.device) -> None:
         """Check that the ranks agree, and create the groups within and between nodes."""
-        world: Any = self._world or dist.group.WORLD
+        world = cast(Any, self._world or dist.group.WORLD)
         saved = self._state.get("step"), [*self._state.get("errors", ())]
         settings = self._C.name, self._error_feedback, saved
         node = socket.gethostname(), os.environ.get("GROUP_RANK")

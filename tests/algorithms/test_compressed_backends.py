@@ -14,7 +14,7 @@ GRAPH = topology.erdos_renyi(5, 0.6, seed=3)
 NAMES = [
     name
     for name, kind in algorithms.ALGORITHMS.items()
-    if "compressor" in kind.__dataclass_fields__
+    if "compressor" in kind.__dataclass_fields__ and not kind.asynchronous  # never "stacked"
 ]
 RANDOM = ["qsgd:4", "randomk:0.5"]
 
