@@ -9,7 +9,7 @@ import warnings
 import zlib
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from typing import Any, cast, final
+from typing import Any, final
 
 import torch
 import torch.distributed as dist
@@ -181,7 +181,7 @@ class _Hook:
 
     def _connect(self, device: torch.device) -> None:
         """Check that the ranks agree, and create the groups within and between nodes."""
-        world = cast(Any, self._world or dist.group.WORLD)
+        world: Any = self._world or dist.group.WORLD
         saved = self._state.get("step"), [*self._state.get("errors", ())]
         settings = self._C.name, self._error_feedback, saved
         node = socket.gethostname(), os.environ.get("GROUP_RANK")
@@ -198,7 +198,7 @@ class _Hook:
         nodes = [[k for k, x in enumerate(names) if x == name] for name in dict.fromkeys(names)]
         self._world = self._between = world
         are_equal = len(set(map(len, nodes))) == 1
-        if world is dist.group.WORLD and are_equal and 1 < len(nodes) < world.size():
+        if world is dist.group.WORLD and are_equal and 1 < len(nodes) < len(names):
             create: Any = dist.new_subgroups_by_enumeration
             self._node, _ = create(nodes)
             self._between, _ = create([*map(list, zip(*nodes, strict=True))])
