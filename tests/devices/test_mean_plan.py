@@ -1,4 +1,4 @@
-"""Where CUDA kernels are missing, PyTorch's operators run the plan of a mean with the same bits."""
+"""The PyTorch fallback of a compressed mean is bitwise identical to the reference kernels."""
 
 from __future__ import annotations
 

@@ -360,7 +360,7 @@ class WindowService:
     def _answer_means(self) -> None:
         """Respond to the requests for means that are complete, even by writes in shared memory."""
         for store, _, _, readers in list(self._open.values()):
-            for number in [one for one in readers if has_mean(store.own, store.slots, one)]:
+            for number in [k for k in readers if has_mean(store.own, store.slots, k)]:
                 with store.serving():
                     is_complete = update_mean(store.own, store.slots, number, store.layout.dtypes)
                 if is_complete:
