@@ -49,6 +49,9 @@ class History(ColumnTable):
         records: Logged metrics, one array per column (see :data:`dectool.metrics.COLUMNS`) with one
             entry per recorded step. The ``metrics`` of the run follow, and "accuracy" for a neural
             network classifier. "gradients" counts per-sample gradients, summed over the ranks.
+            "communication_rounds" is the ranks' mean number of exchanges. Operations that are in
+            flight together are one exchange, as are a step's single messages and window accesses
+            until a peer recurs in the same direction. Barriers and locks are none.
         state: Algorithm state at the last recorded step. Maps each name to an array of shape (n,
             ...), or to a scalar shared by all ranks. Lists and dicts hold such values. A value
             whose shape or structure differs between ranks is a list with one entry per rank.
@@ -70,8 +73,9 @@ class History(ColumnTable):
         about: Mapping[str, Any],
         faults: FaultReport | None = None,
     ) -> None:
-        # Records of format 1 do not count gradients.
-        records = {"gradients": np.full(len(records["step"]), np.nan), **records}
+        # Older files do not count gradients or rounds.
+        unknown = np.full(len(records["step"]), np.nan)
+        records = {"gradients": unknown, "communication_rounds": unknown.copy(), **records}
         self.records = {name: np.asarray(records[name]) for name in (*COLUMNS, *records)}
         self._streams: list[dict[str, Any]] = []
         self.faults = faults
@@ -193,7 +197,8 @@ class History(ColumnTable):
         Args:
             y: Column to plot. Default: "distance", or "objective" if the optimum is unknown, or
                 "consensus_error" for a run without a problem.
-            x: "step", "time" (also "seconds"), "bytes", "messages" or "gradients".
+            x: "step", "time" (also "seconds"), "bytes", "messages", "gradients" or
+                "communication_rounds" (also "rounds", unless a metric has that name).
             ax: Axes to plot on; default: new axes. A figure without a layout engine is switched to
                 constrained layout, because the legend is placed below the axes.
             line: Passed to matplotlib's ``plot``.

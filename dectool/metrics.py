@@ -174,7 +174,8 @@ def check_metrics(metrics: Any, taken: Collection[str] = ()) -> Metrics:
             raise ArgumentTypeError(
                 f"metrics contains {name!r}: {function!r}; expected functions by name, {example}"
             )
-        if name in (*COLUMNS, "seconds", *taken):
+        # Papers differ in what they call a round, so a user's count may replace the built-in one.
+        if name in (*COLUMNS, "seconds", *taken) and name != "communication_rounds":
             raise ArgumentError(
                 f"metrics contains {name!r}, which is a built-in column; choose another name, such "
                 f"as 'my_{name}'"

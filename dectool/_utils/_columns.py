@@ -22,6 +22,7 @@ COLUMNS = (
     "change",
     "alive",
     "gradients",
+    "communication_rounds",
 )
 """The columns of a history, in order."""
 

@@ -23,6 +23,7 @@ from dectool.communicator._checks import (
     check_topology_size,
     default_topology,
 )
+from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator._job import Settings
 from dectool.communicator._request import Request
 from dectool.communicator.altered._access import unaltered
@@ -97,6 +98,7 @@ class Communicator:
     def __init__(self, operations: Operations, settings: Settings | None = None) -> None:
         self._operations = operations
         self._clock = operations.clock
+        self._exchanges = ExchangeLog()  # shared with its groups
         self._topology: Topology | None = None
         self._schedule: Schedule | None = None
         if settings is not None:
@@ -336,6 +338,7 @@ class Communicator:
         buffers, layout = pack(x)
         channel = (*ops.context, "message", tag)
         ops.post(Message(own(buffers), layout), check_peer(dest, ops.size, "dest"), channel)
+        self._exchanges.add_message("to", int(dest))
         return Request(self, (), _nothing)
 
     def recv(self, source: int, tag: int = 0) -> Any:
@@ -353,6 +356,7 @@ class Communicator:
         self._require_single_ranks("irecv and recv")
         channel = (*ops.context, "message", tag)
         pending = ops.expect(check_peer(source, ops.size, "source"), channel)
+        self._exchanges.add_message("from", int(source))
         return Request(self, [pending], lambda messages: _content(messages[0]))
 
     def sendrecv(self, x: Any, dest: Any, source: Any, tag: int = 0) -> Any:
@@ -367,11 +371,17 @@ class Communicator:
         works on every backend. Without a source the result is ``None``.
         """
         _stop.check()
+        with self._exchanges.as_one_round():
+            self._exchanges.add_exchange()
+            return self._start_sendrecv(x, dest, source, tag)
+
+    def _start_sendrecv(self, x: Any, dest: Any, source: Any, tag: int) -> Request[Any]:
         if type(x) is Buckets:
             return x.start(self.isendrecv, dest, source, tag)
         if self._operations.lead:
             buffers, layout = self._operations.pack(x)
-            return self._request(self._operations.permute(buffers, dest, source), layout)
+            pending, finish = self._operations.permute(buffers, dest, source)
+            return Request(self, pending, lambda received: unpack(finish(received), layout))
         if dest is not None and dest != -1:
             self.isend(x, dest, tag)
         if source is None or source == -1:
@@ -408,6 +418,7 @@ class Communicator:
             buffers, layout = pack(sends[dest])
             ops.post(Message(own(buffers), layout), check_peer(dest, ops.size, "sends"), channel)
         pending = [ops.expect(source, channel) for source in expected]
+        self._exchanges.add_exchange()
 
         def finish(messages: Sequence[Message]) -> dict[int, Any]:
             return dict(zip(expected, map(_content, messages), strict=True))
@@ -480,9 +491,10 @@ class Communicator:
             given |= {"dst_weights": dst_weights, "compressor": compressor, "missing": missing}
             if len(x) == 1 or self._operations.one_by_one:
                 if out is None:
-                    return x.each(self.neighbor_allreduce, topology, **given)
-                for bucket, into in zip(x, out, strict=True):
-                    self.neighbor_allreduce(bucket, topology, out=into, **given)
+                    return self._by_bucket(x, self.neighbor_allreduce, topology, **given)
+                with self._exchanges.as_one_round():
+                    for bucket, into in zip(x, out, strict=True):
+                        self.neighbor_allreduce(bucket, topology, out=into, **given)
                 out.changed()
                 return out
             averaged = x.start(self.ineighbor_allreduce, topology, **given).wait()
@@ -643,7 +655,7 @@ class Communicator:
             ContractError: The leading axis is not the number of in-neighbors, or ``own`` has a
                 different shape or dtype.
         """
-        plan = self._plan(topology)
+        plan = self._plan(topology, sends=False)
         ops = self._operations
         # In a step on a device, the edges and the own value are certain to be in the same memory.
         resident = () if current_device.get() is None else SUMMED
@@ -699,6 +711,7 @@ class Communicator:
         if not layout.averageable:
             layout.require_averageable("pair_gossip")
         plan = ops.pair_plan(peer, self_weight, peer_weight)
+        self._exchanges.add_operation()
         return unpack(ops.average(buffers, layout, plan), layout)
 
     def ipair_gossip(
@@ -718,6 +731,7 @@ class Communicator:
             return x.start(self.ipair_gossip, peer, self_weight, peer_weight, **given)
         ops = self._operations
         plan = ops.pair_plan(peer, self_weight, peer_weight)
+        self._exchanges.add_operation()
         if missing is not None:
             plan = ops.tolerating(plan, checked_policy(missing))
         if compressor is not None or is_payload(x):
@@ -757,7 +771,9 @@ class Communicator:
             UnsupportedOperation: The nodes do not have the same number of ranks.
         """
         if type(x) is Buckets:
-            return x.each(self.hierarchical_neighbor_allreduce, topology, compressor=compressor)
+            return self._by_bucket(
+                x, self.hierarchical_neighbor_allreduce, topology, compressor=compressor
+            )
         resident = SUMMED if compressor is None else resident_with(compressor)
         buffers, layout = self._hierarchical_argument(x, topology, compressor, resident)
         coding = self._coding(compressor)
@@ -791,6 +807,7 @@ class Communicator:
             )
         buffers, layout = self._operations.pack_resident(x, resident)
         layout.require_averageable("hierarchical_neighbor_allreduce")
+        self._exchanges.add_neighbors(topology)
         if compressor is None:
             return buffers, layout
         check_compressor(compressor, "hierarchical_neighbor_allreduce")
@@ -952,7 +969,9 @@ class Communicator:
             [1.5, 1.5, 1.5, 1.5]
         """
         if type(x) is Buckets:
-            return x.each(self.allreduce, op, algorithm, compressor=compressor, number=number)
+            return self._by_bucket(
+                x, self.allreduce, op, algorithm, compressor=compressor, number=number
+            )
         ops = self._operations
         buffers, layout = self._allreduce_argument(x, op, algorithm, compressor)
         if ops.survives:
@@ -1007,6 +1026,7 @@ class Communicator:
         self, x: Any, dtypes: Collection[str], compressor: Compressor | None
     ) -> tuple[tuple[Buffer, ...], Layout]:
         _stop.check()
+        self._exchanges.add_operation()
         if compressor is None:
             return self._operations.pack_collective(x, dtypes)
         return self._operations.pack_resident(x, resident_with(compressor))
@@ -1053,7 +1073,7 @@ class Communicator:
                 shapes or dtypes.
         """
         if type(x) is Buckets:
-            return x.each(self.reduce_scatter, op)
+            return self._by_bucket(x, self.reduce_scatter, op)
         if self._operations.survives:
             return self.ireduce_scatter(x, op).wait()
         buffers, layout = self._rows_argument(x, "reduce_scatter", resident_in(op))
@@ -1087,10 +1107,10 @@ class Communicator:
         """
         _stop.check()
         if type(x) is Buckets:
-            return x.each(self.allgather)
+            return self._by_bucket(x, self.allgather)
         if self._operations.survives:
             return self.iallgather(x).wait()
-        buffers, layout = self._operations.pack_collective(x, MOVED)
+        buffers, layout = self._pack_collective(x, MOVED, None)
         return unpack(self._operations.allgather(buffers, layout), layout)
 
     def iallgather(self, x: Any) -> Request[Any]:
@@ -1098,7 +1118,7 @@ class Communicator:
         _stop.check()
         if type(x) is Buckets:
             return x.start(self.iallgather)
-        buffers, layout = self._operations.pack_collective(x, MOVED)
+        buffers, layout = self._pack_collective(x, MOVED, None)
         return self._start_collective(
             lambda ops, mine, _: ops.allgather(mine, layout),
             buffers,
@@ -1120,7 +1140,7 @@ class Communicator:
                 shapes or dtypes.
         """
         if type(x) is Buckets:
-            return x.each(self.alltoall)
+            return self._by_bucket(x, self.alltoall)
         if self._operations.survives:
             return self.ialltoall(x).wait()
         buffers, layout = self._rows_argument(x, "alltoall", MOVED)
@@ -1142,6 +1162,7 @@ class Communicator:
         ops = self._operations
         pack = ops.pack_resident if operation == "alltoall" else ops.pack_collective
         buffers, layout = pack(x, resident, 1)
+        self._exchanges.add_operation()
         axis = len(ops.lead)
         for buffer in buffers:
             if buffer.shape[axis] != ops.size:
@@ -1169,7 +1190,7 @@ class Communicator:
             ContractError: Ranks pass different shapes or dtypes.
         """
         if type(x) is Buckets:
-            return x.each(self.broadcast, root, compressor=compressor)
+            return self._by_bucket(x, self.broadcast, root, compressor=compressor)
         ops = self._operations
         if ops.survives:
             return self.ibroadcast(x, root, compressor=compressor).wait()
@@ -1472,6 +1493,8 @@ class Communicator:
         src_weights: Any = None,
         dst_weights: Any = None,
         missing: str | None = None,
+        *,
+        sends: bool = True,
     ) -> Any:
         """Return the backend's plan of an operation: who sends to whom, with which weights."""
         _stop.check()
@@ -1491,6 +1514,10 @@ class Communicator:
             needed = self_weight is None or dst_weights is None
             graph = self._graph(topology) if needed else None
             plan = self._operations.given_plan(graph, self_weight, src_weights, dst_weights)
+        if graph is None:
+            self._exchanges.add_operation()
+        elif sends:
+            self._exchanges.add_neighbors(graph)
         if missing is None:
             return plan
         return self._operations.tolerating(plan, checked_policy(missing))
@@ -1510,7 +1537,19 @@ class Communicator:
     def _request(self, started: Started, layout: Layout) -> Request[Any]:
         """Return the request for a non-blocking operation whose result has this layout."""
         pending, finish = started
-        return Request(self, pending, lambda received: unpack(finish(received), layout))
+        self._exchanges.is_in_flight = True
+        return Request(self, pending, lambda received: self._end_round(finish(received), layout))
+
+    def _end_round(self, result: Sequence[Buffer], layout: Layout) -> Any:
+        """Unpack the result of a non-blocking operation."""
+        self._exchanges.is_in_flight = False
+        return unpack(result, layout)
+
+    def _by_bucket(
+        self, x: Buckets, operation: Callable[..., Any], *args: Any, **options: Any
+    ) -> Any:
+        with self._exchanges.as_one_round():
+            return x.each(operation, *args, **options)
 
     def _start_collective(
         self,
@@ -1527,11 +1566,12 @@ class Communicator:
         if not self._operations.survives:
             return self._in_background(lambda ops, mine: work(ops, mine, everyone), buffers, layout)
         needs = () if alone is None else needs or everyone
+        self._exchanges.is_in_flight = True
         return _surviving.start(
             self,
             work,
             buffers,
-            lambda result: unpack(result, layout),
+            lambda result: self._end_round(result, layout),
             only_reads=only_reads,
             needs=needs,
             alone=alone,
@@ -1544,7 +1584,8 @@ class Communicator:
         layout: Layout,
     ) -> Request[Any]:
         pending: Pending = self._operations.start_collective(work, buffers)
-        return Request(self, [pending], lambda results: unpack(results[0], layout))
+        self._exchanges.is_in_flight = True
+        return Request(self, [pending], lambda results: self._end_round(results[0], layout))
 
 
 def _receive_into(out: Any, layout: Layout, average: Callable[[int], Buffer]) -> Bucket:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, final
 
 from dectool.communicator import _stop
+from dectool.communicator._exchanges import ExchangeLog
 
 if TYPE_CHECKING:
     from dectool.communicator.operations import Operations, Pending
@@ -18,6 +19,7 @@ class Owner(Protocol):
     """The part of a :class:`Communicator` that its requests and windows use."""
 
     _operations: Operations
+    _exchanges: ExchangeLog
     _members: tuple[int, ...] | None
     _windows: dict[str, Any]
     _window_suffix: str

@@ -15,6 +15,7 @@ _LABELS = {
     "time": "time [s]",
     "bytes": "bytes sent",
     "messages": "messages sent",
+    "communication_rounds": "communication rounds",
     "gradients": "gradient evaluations (samples)",
     "gap": r"$f(\bar x) - f(x^*)$",
     "objective": r"$f(\bar x)$",

@@ -22,8 +22,9 @@ if TYPE_CHECKING:
 _Names = tuple[str, ...]
 _Array = np.ndarray[Any, np.dtype[np.float64]]
 
-COSTS = ("step", "time", "bytes", "messages", "gradients")
+COSTS = ("step", "time", "bytes", "messages", "gradients", "communication_rounds")
 """Cumulative columns, which increase in every run."""
+_ALIASES = {"seconds": "time", "rounds": "communication_rounds"}
 _BEYOND = 30.0
 """Diverged curves are cut off at this multiple of the largest other value."""
 _CROWD = 12
@@ -228,27 +229,27 @@ def _space_markers(number: int, many: int = 1) -> tuple[float, float]:
 
 
 def _resolve_columns(tables: Sequence[Mapping[str, Any]], *names: str) -> tuple[str, ...]:
-    """Validate column names, and resolve the alias "seconds" to "time"."""
+    """Validate column names, and resolve the aliases that are not columns themselves."""
     columns = [*dict.fromkeys([*KNOWN, *(name for table in tables for name in table)])]
     for name in names:
-        if name not in (*columns, "seconds"):
+        if name not in (*columns, *_ALIASES):
             hint = nearest(name, columns)
             known = "" if hint.startswith("known") else f" Available: {', '.join(columns)}"
             raise ArgumentError(f"no column {name!r}; {hint}{known}")
-    return tuple("time" if name == "seconds" else name for name in names)
+    return tuple(name if name in columns else _ALIASES[name] for name in names)
 
 
 def _check_known(y: str, x: str, tables: Sequence[Mapping[str, Any]]) -> None:
     """Raise if the runs have no values for a column."""
     for axis, name in (("y", y), ("x", x)):
-        may_lack = name in (*AGAINST_OPTIMUM, "objective", "gradients")
+        may_lack = name in (*AGAINST_OPTIMUM, "objective", *COSTS)
         empty = (
             name not in t or (may_lack and len(t[name]) and np.isnan(t[name]).all()) for t in tables
         )
         if not tables or not (all(empty) or any(name not in table for table in tables)):
             continue
         why = "the problem does not provide it"
-        if name == "gradients":
+        if name in COSTS:
             why = "the run was saved by a release that did not count them"
         elif main_column(tables[0]) == "consensus_error":
             why = "the run has no problem"

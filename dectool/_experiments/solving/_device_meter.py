@@ -16,6 +16,7 @@ import numpy as np
 
 from dectool._device_arrays._placement import current_device, to_host
 from dectool._experiments.solving._streams import SideStreams
+from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator.altered._access import unaltered
 from dectool.metrics import AGAINST_OPTIMUM
 from dectool.problems import Composite
@@ -83,6 +84,7 @@ class DeviceMeter:
         previous: Any,
     ) -> None:
         self._comm = unaltered(comm)._dup("records")
+        self._comm._exchanges = ExchangeLog()  # measuring is no part of the algorithm
         self._device = device
         self._problem = problem
         self._judged = measurement.judged.problem

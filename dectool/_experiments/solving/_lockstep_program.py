@@ -16,6 +16,7 @@ from dectool._experiments.solving._streams import UNUSED, Draws, save_streams
 from dectool.algorithms import Algorithm
 from dectool.algorithms._states import gather
 from dectool.communicator import _ambient
+from dectool.communicator._exchanges import ExchangeLog
 
 if TYPE_CHECKING:
     from dectool._experiments.solving._program import Program
@@ -37,6 +38,7 @@ def run_in_lockstep(program: Program, comm: Communicator) -> None:
 
         def step(k: int, states: list[Any]) -> list[Any]:
             comm.topology, grad.step = program.schedule.at(k), k
+            comm._exchanges.begin_step()
             jobs = zip(ranks, states, strict=True)
             return lockstep.run([partial(rank.step, k, state) for rank, state in jobs])
 
@@ -45,7 +47,7 @@ def run_in_lockstep(program: Program, comm: Communicator) -> None:
             return [one[0] if one else UNUSED for one in saved] if any(saved) else []
 
         counts: Any = _Counts(lockstep, ranks)
-        reporter = Reporter(program, comm, counts, False, save)
+        reporter = Reporter(program, comm, counts, False, save, [rank.exchanges for rank in ranks])
 
         def observe(k: int, states: list[Any]) -> None:
             gathered: Any = _Gathered(states, program.problem.dim)
@@ -67,6 +69,7 @@ class _Rank:
         self._is_constant = is_plain and not self._algorithm._schedules()
         comm: Any = RankCommunicator(lockstep, rank)
         self._comm = comm
+        self.exchanges: ExchangeLog = comm._exchanges
         self.grad: Any = RankOracle(lockstep, partial(program.create_oracle, comm), rank)
 
     def begin(self) -> Any:
@@ -79,6 +82,7 @@ class _Rank:
 
     def step(self, k: int, state: Any) -> Any:
         algorithm = self._algorithm if self._is_constant else self._algorithm.at(k)
+        self.exchanges.begin_step()
         return algorithm.step(self._comm, state, self.grad)
 
     def save_streams(self) -> list[dict[str, Any]]:

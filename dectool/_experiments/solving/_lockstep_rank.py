@@ -20,6 +20,7 @@ from dectool._experiments.solving._lockstep import (
 from dectool._experiments.solving._vectorize import OPERATIONS, SAME_ON_ALL_RANKS
 from dectool.communicator import Clock, Communicator
 from dectool.communicator._checks import check_elapsed
+from dectool.communicator._exchanges import ExchangeLog
 from dectool.problems import Oracle
 
 _SHARED = frozenset(SAME_ON_ALL_RANKS) - {"barrier", "computing"}
@@ -94,6 +95,7 @@ class RankCommunicator:
         local_size = lockstep.comm.local_size
         vars(self).update(
             _lockstep=lockstep,
+            _exchanges=ExchangeLog(),  # of its own messages; "stacked" counts the rest
             _clock=RankClock(lockstep, rank),
             rank=rank,
             size=lockstep.comm.size,
@@ -149,16 +151,20 @@ class RankCommunicator:
     def send(self, x: Any, dest: int, tag: int = 0) -> None:
         """See :meth:`dectool.Communicator.send`."""
         self._lockstep.send(x, self.rank, self._check_peer(dest), tag)
+        self._exchanges.add_message("to", int(dest))
 
     def recv(self, source: int, tag: int = 0) -> Any:
         """See :meth:`dectool.Communicator.recv`."""
-        return self._lockstep.call((self._check_peer(source), self.rank, tag), (RECEIVE, (), {}))
+        self._exchanges.add_message("from", self._check_peer(source))
+        return self._lockstep.call((int(source), self.rank, tag), (RECEIVE, (), {}))
 
     def sendrecv(self, x: Any, dest: Any, source: Any, tag: int = 0) -> Any:
         """See :meth:`dectool.Communicator.sendrecv`."""
-        if dest is not None and dest != -1:
-            self.send(x, dest, tag)
-        return None if source is None or source == -1 else self.recv(source, tag)
+        with self._exchanges.as_one_round():
+            self._exchanges.add_exchange()
+            if dest is not None and dest != -1:
+                self.send(x, dest, tag)
+            return None if source is None or source == -1 else self.recv(source, tag)
 
     def per_rank(self, function: Callable[[int], Any]) -> Any:
         """See :meth:`dectool.Communicator.per_rank`."""

@@ -144,12 +144,16 @@ class Program:
 
         def step(k: int, state: State) -> Any:
             comm.topology, grad.step = self.schedule.at(k), k
+            comm._exchanges.begin_step()
+            if self.duration is not None:
+                on_host.hold_counts(k)
             if self.duration is not None and has_own_code:
                 state = snapshot(state)  # the state before a step may be recorded after it
             return call(k, "step", state)
 
         save = partial(save_streams, comm._clock, np.size(comm.rank), draws)
-        reporter: Any = Reporter(self, comm, grad, batched, save)
+        on_host = Reporter(self, comm, grad, batched, save)
+        reporter: Any = on_host
         wrap: Callable[[Any], Any] = batch_state if batched else _unchanged
         if device is not None and self.measurement is not None:
             reporter = DeviceReporter(reporter, device, self.measurement)

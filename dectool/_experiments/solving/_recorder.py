@@ -14,6 +14,7 @@ import numpy as np
 from dectool._experiments.solving._among import Judged, judged_by
 from dectool._experiments.solving._checkpoint import Checkpoint, check_windows
 from dectool._experiments.solving._divergence import find_far_away, find_growth
+from dectool._experiments.solving._mean_count import MeanCount
 from dectool._experiments.solving._meter import Meter
 from dectool._experiments.solving._report import Report
 from dectool._experiments.solving._streams import UNUSED, SideStreams, name_saved
@@ -82,6 +83,8 @@ class HistoryRecorder:
         self.faults: FaultReport | None = None
         self._last: Observation | None = None
         self._gradients = np.zeros(problem.size, np.int64)
+        past_rounds = 0.0 if resume is None else resume.last["communication_rounds"]
+        self._rounds = MeanCount(problem.size, past_rounds)
         if resume is not None:
             self._columns = dict(resume.records)
             self._offset = {name: resume.last[name] for name in self._offset}
@@ -126,6 +129,7 @@ class HistoryRecorder:
             "bytes": observation.bytes + int(self._offset["bytes"]),
             "messages": observation.messages + int(self._offset["messages"]),
             "gradients": self._count_gradients(observation, reports, alive),
+            "communication_rounds": self._count_rounds(observation, reports, alive),
         }
         judged = self.among if alive is None else self._find_survivors(alive)
         if summary is None:
@@ -221,6 +225,13 @@ class HistoryRecorder:
         self._offset["gradients"] += int(before[now < before].sum())  # a restart counts from 0
         self._gradients[ranks] = now
         return int(self._offset["gradients"]) + int(self._gradients.sum())
+
+    def _count_rounds(
+        self, observation: Observation, reports: list[Report], alive: _Array | None
+    ) -> float:
+        if observation.stacked:
+            return self._rounds.of_all(reports[0].rounds)
+        return self._rounds.update([one.rounds for one in reports], alive)
 
     def _time_of(self, observation: Observation) -> float:
         if self.interval is not None:

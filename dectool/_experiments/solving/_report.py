@@ -16,6 +16,7 @@ from dectool._experiments.solving._vectorize import gather_state
 from dectool._utils._origin import is_builtin
 from dectool.algorithms._states import map_leaves, snapshot
 from dectool.communicator import StopRun, Window
+from dectool.communicator._exchanges import ExchangeLog
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ class Report(NamedTuple):
         is_whole: Whether ``state`` is a copy of the whole state, with its streams and aliases.
         fallbacks: The warnings of CPU fallbacks so far, if the run has a device.
         summary: The default metrics, if the ranks compute them; ``state`` may then lack x.
+        rounds: Number of communication rounds in this run; an array if the ranks have their own.
+        steps: Number of steps, if the rank runs at its own pace for a duration.
     """
 
     state: Mapping[str, Any]
@@ -54,6 +57,8 @@ class Report(NamedTuple):
     is_whole: bool
     fallbacks: Sequence[str] = ()
     summary: Summary | None = None
+    rounds: Any = 0
+    steps: int = 0
 
 
 @final
@@ -67,6 +72,7 @@ class Reporter:
         grad: The rank's oracle.
         batched: Whether the states consist of :class:`Batched` values.
         save_streams: Returns the states of the random generators, from which a run can resume.
+        rank_logs: The point-to-point messages of ranks in lockstep, which bypass ``comm``.
     """
 
     program: Program
@@ -74,10 +80,16 @@ class Reporter:
     grad: Oracle
     batched: bool
     save_streams: Callable[[], list[dict[str, Any]]]
+    rank_logs: Sequence[ExchangeLog] = ()
 
     def __post_init__(self) -> None:
         self._stacked = bool(np.ndim(self.comm.rank))
         self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
+        self._held: tuple[int, int] | None = None
+
+    def hold_counts(self, step: int) -> None:
+        """Keep the counts from before a step, for the records whose times fall within it."""
+        self._held = step, self.comm._exchanges.rounds
 
     def report(self, step: int, state: State) -> None:
         """Report the state after a number of steps.
@@ -108,8 +120,21 @@ class Reporter:
         streams = self.save_streams() if keep else []
         aliases = _find_aliases(state) if keep and not is_builtin(type(program.algorithm)) else {}
         fallbacks = () if program.device is None else program.device.fallbacks
+        steps, shared = self._held or (0, self.comm._exchanges.rounds)
+        rounds: Any = shared
+        if self.rank_logs:
+            rounds = shared + np.array([log.rounds for log in self.rank_logs])
         return Report(
-            values, grad.number, grad.evaluations, streams, aliases, windows, keep, fallbacks
+            values,
+            grad.number,
+            grad.evaluations,
+            streams,
+            aliases,
+            windows,
+            keep,
+            fallbacks,
+            rounds=rounds,
+            steps=steps,
         )
 
     def _gathered(self, state: State) -> dict[str, Any]:
