@@ -34,18 +34,13 @@ def check_program(program: Any) -> None:
         )
 
 
-def checked_size(n: int | None, topology: Any) -> int:
+def checked_size(n: int | None, topology: Topology | Schedule | None) -> int:
     """Return the number of ranks, given by ``n`` or the topology.
 
     Raises:
         ArgumentError: Neither is given, or they differ.
-        ArgumentTypeError: ``n`` is no integer, or ``topology`` no topology.
+        ArgumentTypeError: ``n`` is no integer.
     """
-    if topology is not None and not isinstance(topology, (Topology, Schedule)):
-        raise ArgumentTypeError(
-            f"topology is a {type(topology).__name__}; expected a Topology or a Schedule "
-            "(topology.from_graph and topology.from_matrix create one)"
-        )
     if n is None:
         if topology is None:
             raise ArgumentError("the number of ranks is unknown; pass n= or topology=")

@@ -22,15 +22,16 @@ from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool.communicator import Communicator, Settings, _ambient
 from dectool.communicator.operations._missing import checked_policy
-from dectool.errors import ArgumentError, BackendError
+from dectool.errors import ArgumentError, ArgumentTypeError, BackendError
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 
 TIMEOUT = 1800.0
 """Default timeout of a script [s], that of ``torch.distributed``."""
 
 
 def init(
-    topology: Topology | Schedule | Callable[[int], Topology | Schedule] | None = None,
+    topology: Topology | Schedule | Callable[[int], Topology | Schedule] | Any = None,
     *,
     seed: int = 0,
     timeout: float = TIMEOUT,
@@ -100,7 +101,7 @@ def init(
             select_gpu(int(os.environ.get("LOCAL_RANK", "0")))
         comm._operations.engine.devices.deterministic |= deterministic  # type: ignore[attr-defined]
     if topology is not None:
-        graph = topology if isinstance(topology, (Topology, Schedule)) else _made(topology, comm)
+        graph = _made(topology, comm)
         checked_size(comm.size, graph)
         if is_new and _ambient.script is not None and comm.backend == "elastic":
             comm._operations.worker.agree_on_topology(graph)  # type: ignore[attr-defined]
@@ -152,12 +153,15 @@ def _join_from_variables(timeout: float) -> None:
 
 
 def _made(topology: Any, comm: Communicator) -> Any:
-    if not callable(topology):
+    if callable(topology):
+        return convert_topology(topology(comm.size))
+    try:
+        return convert_topology(topology)
+    except ArgumentTypeError as error:
         raise ArgumentError(
             f"topology={topology!r} must be a topology, or a function of the world size such as "
             "dectool.topology.ring"
-        )
-    return topology(comm.size)
+        ) from error
 
 
 def torchrun_variables(

@@ -27,6 +27,7 @@ from dectool.communicator.operations._missing import checked_policy
 from dectool.errors import ArgumentError, ContractError
 from dectool.fault_report import FaultReport
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 
 BACKENDS = names()
 DETECTION = 0.01
@@ -97,7 +98,7 @@ def run(
     n: int | None = None,
     *,
     backend: str | BaseCluster = "sim",
-    topology: Topology | Schedule | None = None,
+    topology: Topology | Schedule | Any = None,
     network: NetworkModel | None = None,
     compute: ComputeModel | None = None,
     faults: Sequence[Fault] | FaultReport = (),
@@ -130,6 +131,7 @@ def run(
             also applies to "elastic", except ``hosts`` and ``launcher``.
         topology: Topology of neighbor operations; default: a ring. A schedule starts at step 0;
             select another step with ``comm.topology = comm.schedule.at(k)``.
+            For a NetworkX graph or a matrix, see :func:`dectool.topology.as_schedule`.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by
             "mpi", which uses the real network.
         compute: Model of the duration of a ``with comm.computing():`` block; default: zero. On
@@ -247,6 +249,8 @@ def start(
     agent = checked_launcher(launcher, machines)
     network = checked_model("network", network, "NetworkModel")
     node_sizes = None if network is None else network.node_sizes
+    if topology is not None:
+        topology = convert_topology(topology)
     if n is None and topology is None:
         if isinstance(backend, BaseCluster):
             n = backend.n

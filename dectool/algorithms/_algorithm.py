@@ -27,6 +27,7 @@ from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 
 _S = TypeVar("_S", bound="State")
 
@@ -285,6 +286,8 @@ class Algorithm(abc.ABC):
             >>> algorithms.SSDA.for_problem(q, topology.ring(2), momentum=0.5)
             SSDA(lr=1.0, momentum=0.5)
         """
+        if topology is not None:
+            topology = convert_topology(topology)
         return cls(**{**cls.suggested(problem, topology), **parameters})
 
     @property

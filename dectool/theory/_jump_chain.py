@@ -105,7 +105,7 @@ def exponential_cycle_time(
     rates = 1.0 / check_seconds("mean", mean, n)
     turns = n if np.ptp(rates) == 0.0 and all(_is_circulant(n, *step) for step in steps) else 1
     most = check_count("max_states", max_states, 1)
-    return _Chain(topology.name, n, steps, rates, ahead, turns, most).cycle_time()
+    return _Chain(as_schedule(topology).name, n, steps, rates, ahead, turns, most).cycle_time()
 
 
 def _is_circulant(n: int, receivers: Ints, senders: Ints) -> bool:

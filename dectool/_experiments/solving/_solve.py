@@ -43,6 +43,7 @@ from dectool.problems._overrides import overrides
 from dectool.problems._samplers import check_sampler
 from dectool.problems.objectives._on_device import evaluate_on
 from dectool.topology import Schedule, Topology, as_schedule, ring
+from dectool.topology.io._argument import convert_topology
 
 if TYPE_CHECKING:
     import torch
@@ -61,7 +62,7 @@ def solve(
     algorithm: Algorithm,
     problem: Problem | None = None,
     *,
-    topology: Topology | Schedule | None = None,
+    topology: Topology | Schedule | Any = None,
     steps: int | None = None,
     duration: float | None = None,
     backend: str | BaseCluster | None = None,
@@ -100,8 +101,9 @@ def solve(
         problem: The objective :math:`f(x) = \frac1n \sum_i f_i(x)`, where rank i knows :math:`f_i`.
             Omit it if the algorithm has its own data. ``x0`` then gives the shape of x, ``grad``
             cannot be called, and the objective, its gradient, the gap and the distances are NaN.
-        topology: Communication graph and mixing weights: a topology, or a schedule with one per
-            step; default: a ring.
+        topology: Communication graph and mixing weights: a topology, a schedule with one per
+            step, or a NetworkX graph or a matrix (see :func:`dectool.topology.as_schedule`);
+            default: a ring.
         steps: Total number of steps per rank, including those completed before ``resume``.
         duration: Time to run [s], instead of ``steps``, for asynchronous algorithms: each rank
             takes as many steps as it can. Virtual time in a simulation, wall-clock time on "mpi".
@@ -232,6 +234,8 @@ def solve(
     from dectool.algorithms import check_needs
 
     backend = default_backend(network) if backend is None else backend
+    if topology is not None:
+        topology = convert_topology(topology)
     problem = stand_in(x0, topology, resume, batch_size) if problem is None else problem
     counted = {"record_every": record_every, "resume": resume, "checkpoint": checkpoint}
     limit = check_duration(algorithm, steps, duration, record_interval, counted)
@@ -265,6 +269,7 @@ def solve(
         "parameters": _plain(algorithm.parameters()),
         "problem": problem.name,
         "topology": schedule.name,
+        "weights": schedule.at(0).weights,
         "size": problem.size,
         "backend": backend_name,
         "device": "cpu" if gpu is None else gpu.name,

@@ -15,6 +15,7 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._checkpoint._manifest import ShardPosition
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 
 
 class WorkerGroups(NamedTuple):
@@ -68,6 +69,8 @@ def divide(
         rank for rank in range(world.size) if rank // stride % num_workers == worker_index
     ]
     peer_group = world.subgroup(f"peers {number}", peers)
+    if topology is not None:
+        topology = convert_topology(topology)
     if isinstance(topology, Schedule):
         peer_group._schedule = topology
     if topology is not None:

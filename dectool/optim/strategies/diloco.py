@@ -25,6 +25,7 @@ from dectool.optim._traits import RARE, Traits, shards_under
 from dectool.optim.strategies._base import OuterSteps, check_accurate
 from dectool.optim.strategies._options import as_compressor, resolved
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 
 
 @final
@@ -75,6 +76,8 @@ class DiLoCo(OuterSteps[OuterState]):
     def __post_init__(self) -> None:
         """Validate the arguments."""
         super().__post_init__()
+        if self.topology is not None:
+            object.__setattr__(self, "topology", convert_topology(self.topology))
         object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
         check_flag(f"{self.name}: offload", self.offload)
 

@@ -18,6 +18,7 @@ from dectool.optim._traits import GOSSIP, Traits
 from dectool.optim.strategies._base import check_accurate
 from dectool.optim.strategies._options import as_compressor, resolved
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 
 
 @final
@@ -57,6 +58,8 @@ class Hierarchical(Strategy):
 
     def __post_init__(self) -> None:
         """Validate the arguments."""
+        if self.topology is not None:
+            object.__setattr__(self, "topology", convert_topology(self.topology))
         object.__setattr__(self, "compressor", as_compressor(self.name, self.compressor))
         if self.update not in ("atc", "awc"):
             raise ArgumentError(f"{self.name}: update={self.update!r} must be 'atc' or 'awc'")

@@ -18,6 +18,7 @@ from dectool.optim._strategy import Kinds, Strategy, Tolerance, start_from_mean
 from dectool.optim._traits import ASYNCHRONY, GOSSIP, Traits
 from dectool.optim.strategies._from_algorithm import as_strategy
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 
 
 @final
@@ -41,6 +42,8 @@ class PerNode(Strategy):
 
     def __post_init__(self) -> None:
         """Check the strategy between nodes."""
+        if self.topology is not None:
+            object.__setattr__(self, "topology", convert_topology(self.topology))
         object.__setattr__(self, "between", as_strategy(self.between))
         if self.between.defers:
             raise ArgumentError(

@@ -9,13 +9,14 @@ import numpy as np
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.topology import Topology
+from dectool.topology.io._argument import convert_topology
 
 CURVATURES = (1.0, 2.0, 3.0, 4.0, 1.0, 2.0, 3.0, 4.0)
 
 
 def resolve_topology(topology: Topology | None, default: Topology) -> Topology:
     """Return the topology, or ``default`` if it is None; raise ArgumentTypeError on other types."""
-    found = default if topology is None else topology
+    found = default if topology is None else convert_topology(topology)
     if not isinstance(found, Topology):
         raise ArgumentTypeError(
             f"topology is {found!r}; expected a Topology, such as topology.ring(8) or "

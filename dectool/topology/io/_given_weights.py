@@ -66,13 +66,15 @@ def read_weights(graph: nx.Graph[Any], labels: tuple[Any, ...], attribute: str) 
     return W
 
 
-def warn_if_weighted(values: Any, settle: str, stacklevel: int) -> None:
+def warn_if_weighted(
+    values: Any, settle: str, stacklevel: int, rule: str = "metropolis_hastings"
+) -> None:
     """Warn that edge weights are ignored, if any of them differs from 1."""
     known = next((value for value in values if value is not None and value != 1), None)
     if known is not None:
         warnings.warn(
             f"the edges have weights, such as {known}, which are not used: W is computed from the "
-            f"graph structure by metropolis_hastings. {settle}; weights='metropolis_hastings' "
+            f"graph structure by {rule}. {settle}; weights={rule!r} "
             "silences this warning",
             RuntimeWarning,
             stacklevel=stacklevel + 1,

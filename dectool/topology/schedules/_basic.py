@@ -13,6 +13,7 @@ from dectool.errors import ArgumentError
 from dectool.topology._edges import Ints, list_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
+from dectool.topology.io._argument import convert_topology
 from dectool.topology.io._convert import undirected_base
 from dectool.topology.schedules._law import Law
 from dectool.topology.schedules._matching_law import matching_law
@@ -168,21 +169,27 @@ def random_matching(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedu
     return Schedule(make, size=base.size, period=None, name=name, law=make.law, base=base)
 
 
-def as_schedule(topology: Topology | Schedule) -> Schedule:
-    """Convert a topology to a static schedule; a schedule is returned unchanged.
+def as_schedule(topology: Topology | Schedule | Any) -> Schedule:
+    """Convert a topology, a graph or a matrix to a static schedule; keep a schedule unchanged.
+
+    A matrix of zeros and ones is an adjacency matrix (:func:`from_graph`), and any other is W
+    (:func:`from_matrix`). A graph gets Metropolis weights, or "uniform" ones if an edge has no
+    reverse, and the schedule's name says which.
 
     Args:
-        topology: Topology or Schedule.
+        topology: Topology, Schedule, NetworkX graph, or matrix (dense, nested lists or sparse).
 
     Raises:
-        ArgumentTypeError: The argument is neither a Topology nor a Schedule.
+        ArgumentTypeError: The argument is none of these.
+        TopologyError: The graph is not connected, or W is not stochastic.
 
     Example:
         >>> from dectool import topology
         >>> as_schedule(topology.ring(4)).period
         1
     """
-    return topology if isinstance(topology, Schedule) else static(topology)
+    converted = convert_topology(topology)
+    return converted if isinstance(converted, Schedule) else static(converted)
 
 
 @dataclass(frozen=True)
