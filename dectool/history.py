@@ -91,7 +91,7 @@ class History(ColumnTable):
         name = "gap" if main == "distance" else main
         return (
             f"<History of {self.about['algorithm']} on {self.about['topology']}: "
-            f"{int(last['step'])} steps, {name} {last[name]:.3g}, "
+            f"{self.step} steps, {name} {last[name]:.3g}, "
             f"time {last['time']:.4g} s, {self.status}>"
         )
 
@@ -133,8 +133,8 @@ class History(ColumnTable):
 
     @property
     def step(self) -> int:
-        """The last recorded step."""
-        return int(self.records["step"][-1])
+        """The last recorded step; with a duration, the ranks' mean number of steps, rounded."""
+        return round(float(self.records["step"][-1]))
 
     @property
     def last(self) -> dict[str, float]:
@@ -178,7 +178,8 @@ class History(ColumnTable):
         steps = self.records["step"]
         finite = np.isfinite(values)
         largest = values[finite].max(initial=0.0)
-        use = np.flatnonzero(finite & (values > low * largest))
+        is_new = np.diff(steps, prepend=-1) > 0  # a timed run may record a step several times
+        use = np.flatnonzero(finite & is_new & (values > low * largest))
         use = use[3 * len(use) // 4 :]
         if len(use) < 3:
             return float("nan")
@@ -281,6 +282,6 @@ def ended_by(records: Mapping[str, Any]) -> str:
     """
     away = float(records["worst_distance"][-1])
     if math.isnan(away) and math.isfinite(records["consensus_error"][-1]):  # no known optimum
-        return f"the objective is {records['objective'][-1]:.3g} at step {int(records['step'][-1])}"
+        return f"the objective is {records['objective'][-1]:.3g} at step {records['step'][-1]:.0f}"
     how = f"is {away:.3g} from the optimum" if math.isfinite(away) else "is not finite"
-    return f"x of rank {int(records['worst_rank'][-1])} {how} at step {int(records['step'][-1])}"
+    return f"x of rank {int(records['worst_rank'][-1])} {how} at step {records['step'][-1]:.0f}"

@@ -13,6 +13,22 @@ N, RING = 8, topology.ring(8)
 PROBLEM = problems.Quadratic(h=np.arange(1.0, 9.0)[:, None], b=np.arange(8.0)[:, None])
 
 
+class Alone(algorithms.Algorithm):
+    """Never communicates, changes x in place, and cannot be vectorized after its second step."""
+
+    def init(self, comm, x, grad):
+        return algorithms.State(x=x)
+
+    def step(self, comm, s, grad):
+        lr = 0.01 if grad.step > 1 and comm.rank == 0 else 0.02
+        s.x[:] -= lr * grad(s.x)
+        return s
+
+
+class Unstated(Alone):
+    asynchronous = True
+
+
 def solve(algorithm=None, **options):
     options = {"duration": 20.0, "backend": "sim", "compute": sim.Constant(1.0), **options}
     algorithm = algorithms.NewestModelAverage(lr=0.02) if algorithm is None else algorithm
@@ -22,7 +38,7 @@ def solve(algorithm=None, **options):
 def test_records_are_of_equal_times():
     history = solve(record_interval=4.0)
     assert history.records["time"].tolist() == [0.0, 4.0, 8.0, 12.0, 16.0, 20.0]
-    assert history.records["step"].tolist() == [0, 1, 2, 3, 4, 5]
+    assert history.records["step"].tolist() == [0, 4, 8, 12, 16, 20]
     assert history.status == "completed"
     assert history.about["duration"] == 20.0
     assert len(solve().records["time"]) == 101
@@ -33,6 +49,31 @@ def test_slow_ranks_do_not_hold_up_the_others():
     ranks = sim.PerRank([1.0] * 7 + [4.0])
     history = solve(algorithms.ADPSGD(lr=0.02), compute=ranks, record_interval=10.0)
     assert history.state["k"].tolist() == [20] * 7 + [5]
+    assert history.last["step"] == history.last["communication_rounds"] == 145 / 8
+    assert "18 steps" in repr(history)
+
+
+@pytest.mark.filterwarnings("ignore:.*cannot do for all ranks at once")
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+@pytest.mark.parametrize("algorithm", [algorithms.DGD(lr=0.02), Alone()])
+def test_a_synchronous_run_has_the_records_of_its_steps(algorithm, backend):
+    options = {"backend": backend, "compute": sim.PerRank([4.0] + [1.0] * 7)}
+    timed = solve(algorithm, record_interval=3.0, stop={"change": 1e-9}, **options)
+    counted = solve(algorithm, duration=None, steps=5, **options)
+    assert timed.status == "completed"
+    assert timed["time"].tolist() == [0, 3, 6, 9, 12, 15, 18, 20]
+    assert timed["step"].tolist() == [0, 0, 1, 2, 3, 3, 4, 5]
+    for name in ("distance", "bytes", "gradients", "communication_rounds"):
+        assert timed[name].tolist() == counted[name][timed["step"]].tolist()
+    np.testing.assert_array_equal(timed.x, counted.x)
+
+
+def test_a_synchronous_run_on_processes_ends_at_one_step(cluster):
+    method = algorithms.EXTRA(lr=0.02)
+    timed = solve(method, backend=cluster, duration=0.2, compute=sim.Constant(0.02))
+    assert timed.last["time"] == 0.2
+    assert timed.step <= 10
+    np.testing.assert_array_equal(timed.x, solve(method, duration=None, steps=timed.step).x)
 
 
 def test_a_record_shows_the_last_step_that_is_done():
@@ -93,8 +134,9 @@ def test_dead_ranks_do_not_hold_up_the_others():
         ({"record_interval": 21.0}, ArgumentError, "longer than duration=20.0"),
         ({"record_every": 2}, ArgumentError, "record_every=2 counts steps"),
         ({"duration": None, "steps": 5, "record_interval": 1.0}, ArgumentError, "record_every="),
-        ({"algorithm": algorithms.DGD(lr=0.1)}, ArgumentError, "DGD is synchronous.*steps="),
-        ({"algorithm": algorithms.OSGP(lr=0.1)}, ArgumentError, "OSGP is synchronous.*steps="),
+        ({"algorithm": algorithms.DGD(lr=0.1), "compute": None}, LivelockError, "never elapses"),
+        ({"algorithm": Unstated()}, ArgumentError, "Set waits = False"),
+        ({"algorithm": Alone(), "compute": None}, LivelockError, "never elapses"),
         ({"backend": "stacked", "compute": None}, UnsupportedOperation, "use backend='sim'"),
         ({"compute": None}, LivelockError, "steps take no time, and duration= never elapses"),
     ],

@@ -205,7 +205,7 @@ class Algorithm(abc.ABC):
             accessed through ``grad.prox_regularizer``.
         asynchronous: Whether ranks step at their own pace, which only "sim" and "mpi" support.
         waits: Whether a step may wait for a step of another rank. Then all ranks must take the same
-            number of steps, and ``solve`` accepts ``steps`` but no ``duration``.
+            number of steps, also in a run with a ``duration``.
         evenly: Whether a step evaluates the same number of gradients on every rank, as required by
             a training loop with the same number of batches per rank.
         resumable: Whether a run can resume from the state; false if values are pending in windows.

@@ -81,8 +81,7 @@ def solve(
         float | None,
         make_option(
             "TIME",
-            "Run time, such as 500ms or 2 (seconds), instead of --steps (asynchronous "
-            "algorithms only).",
+            "Run time, such as 500ms or 2 (seconds), instead of --steps.",
             parse=seconds,
         ),
     ] = None,

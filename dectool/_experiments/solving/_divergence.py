@@ -46,7 +46,7 @@ def find_far_away(columns: _Columns, problem: Problem, variance: float) -> str |
     if not last > FAR * max(known, minima) > 0.0:
         return None
     return (
-        f"x of rank {columns['worst_rank'][-1]} at step {columns['step'][-1]} is "
+        f"x of rank {columns['worst_rank'][-1]} at step {columns['step'][-1]:.0f} is "
         f"{columns['worst_distance'][-1]:.3g} from the optimum, the largest distance so far"
     )
 
@@ -72,6 +72,6 @@ def find_growth(columns: _Columns, first: float, early: float, last: float) -> s
     if not (has_risen and has_grown) or gradient[-1] < gradient[0]:
         return None
     return (
-        f"the objective at step {columns['step'][-1]} is {objective[-1]:.3g}, more than {FAR:g} "
+        f"the objective at step {columns['step'][-1]:.0f} is {objective[-1]:.3g}, more than {FAR:g} "
         "times its initial size, and the iterates have grown"
     )

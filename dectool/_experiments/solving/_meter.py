@@ -76,7 +76,7 @@ class Meter:
             record.update(zip(columns, row, strict=True))
         self._previous, self._waiting = iterates[-1], []
 
-    def drop_after(self, step: int) -> None:
+    def drop_after(self, step: float) -> None:
         """Remove the records of later steps from the queue."""
         self._waiting = [one for one in self._waiting if one[0]["step"] <= step]
 

@@ -1,10 +1,9 @@
 """Pace of a solve: a number of steps for each rank, or steps until a time.
 
 With ``steps`` records compare ranks at one step. With a duration they compare them at one time:
-each has the state after the last step that a rank had done by then. That is for algorithms whose
-steps wait for nobody (``Algorithm.waits``); else the first rank to stop would leave others waiting.
-Stepping on until all ranks have recorded does not help: on MPI a rank may still be in a step that
-needs one that has gone.
+each has the state after the last step that a rank had done by then. If steps wait for other ranks
+(``Algorithm.waits``), the first rank to stop would leave them waiting, so a record has the last
+step that all ranks had done; see :mod:`._timer`.
 """
 
 from __future__ import annotations
@@ -12,9 +11,12 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
 
 from dectool._utils._checks import check_seconds
+from dectool._utils._origin import is_builtin
 from dectool.backends import backend_of
 from dectool.communicator import Communicator
 from dectool.communicator.altered._access import unaltered
@@ -40,10 +42,47 @@ class Duration:
     Args:
         interval: Time between records [s].
         records: Number of intervals.
+        end: Time of the last record [s], whose interval may be shorter.
+        most_at_one_time: Number of steps in a row that may take no time.
     """
 
     interval: float
     records: int
+    end: float
+    most_at_one_time: int = _MOST_AT_ONE_TIME
+
+    def time_of(self, record: int) -> float:
+        """Return the time [s] of the record with this index."""
+        return min(record * self.interval, self.end)
+
+    def is_past(self, record: int, time: float) -> bool:
+        """Return whether a step that ends at ``time`` is too late for a record, beyond rounding."""
+        return self.time_of(record) < time * (1.0 - _ROUNDING)
+
+
+@final
+class Standstill:
+    """Notices that more than ``most`` steps in a row take no time."""
+
+    def __init__(self, who: str, most: int) -> None:
+        self._who = who
+        self._most = most
+        self._time = 0.0
+        self._steps = 0
+
+    def check(self, time: float) -> None:
+        """Note the time at the end of a step.
+
+        Raises:
+            LivelockError: Steps take no time, so the run would never end.
+        """
+        self._steps = self._steps + 1 if time == self._time else 0
+        self._time = time
+        if self._steps > self._most:
+            raise LivelockError(
+                f"{self._who} took {self._steps} steps at t = {time:.4g} s: without compute= or "
+                "network= steps take no time, and duration= never elapses"
+            )
 
 
 def by_steps(
@@ -69,6 +108,32 @@ def by_steps(
             observe(k + 1, state)
 
 
+def by_common_time(
+    comm: Communicator, step: Step, observe: Observe, state: State, duration: Duration
+) -> None:
+    """Do and observe steps until the recorder stops the run.
+
+    A simulated rank that needs no message runs ahead of the recorder, so it must end by itself.
+
+    Raises:
+        LivelockError: Steps take no time, so the run would never end.
+    """
+    # One rank may be idle for long while others communicate, as in gossip between random pairs.
+    standstill = Standstill("a rank", duration.most_at_one_time * comm.size)
+    k = comm._operations.enter(0)
+    if k == 0:
+        observe(0, state)
+    while True:
+        state = step(k, state)
+        k += 1
+        time = float(np.max(comm.now()))
+        observe(k, state)
+        if duration.is_past(duration.records, time):
+            return
+        standstill.check(time)
+        comm._operations.enter(k)
+
+
 def by_time(
     comm: Communicator, step: Step, observe: Observe, state: State, duration: Duration
 ) -> None:
@@ -80,23 +145,20 @@ def by_time(
         LivelockError: Steps take no time, so the run would never end.
     """
     observe(0, state)
-    due, k, still = 1, 0, 0
-    time, ops = comm.now(), unaltered(comm)._operations
+    due, k = 1, 0
+    ops = unaltered(comm)._operations
+    standstill = Standstill(f"rank {comm.rank}", duration.most_at_one_time)
     while due <= duration.records:
         later = step(k, state)
-        k, before, time = k + 1, time, comm.now()
-        while due <= duration.records and due * duration.interval < time * (1.0 - _ROUNDING):
+        k += 1
+        time = comm.now()
+        while due <= duration.records and duration.is_past(due, time):
             observe(due, state)
             due += 1
         state = later
         if isinstance(ops, Membership):
             ops.reach_step(k)
-        still = still + 1 if time == before else 0
-        if still > _MOST_AT_ONE_TIME:
-            raise LivelockError(
-                f"rank {comm.rank} took {still} steps at t = {time:.4g} s: without compute= or "
-                "network= steps take no time, and duration= never elapses"
-            )
+        standstill.check(time)
 
 
 def check_duration(
@@ -119,7 +181,7 @@ def check_duration(
     if (steps is None) == (duration is None):
         raise ArgumentError(
             f"steps={steps} and duration={duration}: specify exactly one, such as steps=500 or "
-            "(for asynchronous algorithms) duration=10.0 seconds"
+            "duration=10.0 seconds"
         )
     if duration is None:
         if interval is not None:
@@ -129,10 +191,12 @@ def check_duration(
         return None
     if not isinstance(algorithm, Algorithm):
         return None
-    if algorithm.waits:
+    is_unstated = _declares(algorithm, "asynchronous") and not _declares(algorithm, "waits")
+    if algorithm.asynchronous and algorithm.waits and is_unstated:
         raise ArgumentError(
-            f"duration={duration}: {algorithm.name} is synchronous, so all ranks must take the "
-            "same number of steps; use steps="
+            f"duration={duration}: {algorithm.name} has asynchronous = True, but does not say "
+            "whether a step waits for another rank's step. Set waits = False in the class to let "
+            "each rank take as many steps as it can, or waits = True for equal numbers of steps"
         )
     for name, value in others.items():
         if value is not None:
@@ -145,7 +209,23 @@ def check_duration(
         each = check_seconds("record_interval", interval, above=0)
     if each > seconds:
         raise ArgumentError(f"record_interval={interval} is longer than duration={duration}")
-    return Duration(each, math.floor(seconds / each + 1e-9))
+    if algorithm.waits:
+        records = math.ceil(seconds / each - _ROUNDING)
+        # Without a compute model, local steps take no time.
+        return Duration(each, records, seconds, _MOST_AT_ONE_TIME + count_period(algorithm))
+    records = math.floor(seconds / each + _ROUNDING)
+    return Duration(each, records, records * each)
+
+
+def count_period(algorithm: Algorithm) -> int:
+    """Return the steps in an algorithm's period; 1 if a user's ``period`` is no whole number."""
+    period: Any = algorithm.period
+    return period if isinstance(period, int) else 1
+
+
+def _declares(algorithm: Algorithm, attribute: str) -> bool:
+    """Return whether a class of the user sets an attribute."""
+    return any(attribute in vars(kind) for kind in type(algorithm).__mro__ if not is_builtin(kind))
 
 
 def check_pace(algorithm: Algorithm, backend: Any, resume: Any, checkpoint: Any) -> None:

@@ -15,7 +15,7 @@ from dectool._experiments.solving._attributes import Instances
 from dectool._experiments.solving._batched import NotVectorized
 from dectool._experiments.solving._by_rank import ArraysByRank
 from dectool._experiments.solving._device import SolveDevice, mention_idle_gpus
-from dectool._experiments.solving._pace import Duration, by_steps, by_time
+from dectool._experiments.solving._pace import Duration, by_common_time, by_steps, by_time
 from dectool._experiments.solving._report import DeviceReporter, Reporter
 from dectool._experiments.solving._streams import Draws, name_saved, restore_streams, save_streams
 from dectool._experiments.solving._vectorize import (
@@ -54,10 +54,11 @@ class Program:
         resume: The history to continue, if any.
         batch_size: Number of samples in a minibatch.
         sampler: Name of the generator of minibatches.
-        steps: Number of the last step, or of the last record if there is a ``duration``.
+        steps: Number of the last step, or of the last record of a timed run.
         record_every: Steps between records.
         keep_every: Steps between the records from which the run may later be resumed.
-        duration: The length of a timed run.
+        duration: The length of a timed run whose ranks step at their own pace.
+        common_duration: The length of a timed run whose ranks take the same steps.
         seed: Seed of the run.
         reports_state: Whether the recorder needs the whole state at every record.
         indexes_by_rank: Whether arrays of one item per rank are batched, for ``a[comm.rank]``.
@@ -79,6 +80,7 @@ class Program:
     record_every: int
     keep_every: int
     duration: Duration | None
+    common_duration: Duration | None = None
     seed: int = 0
     reports_state: bool = False
     indexes_by_rank: bool = False
@@ -216,6 +218,9 @@ class Program:
         state: Any,
     ) -> None:
         """Take the steps from :attr:`first` on, and observe the states that are recorded."""
+        if self.common_duration is not None:
+            by_common_time(comm, step, observe, state, self.common_duration)
+            return
         by_steps(
             comm,
             step,

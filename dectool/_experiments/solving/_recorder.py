@@ -16,8 +16,10 @@ from dectool._experiments.solving._checkpoint import Checkpoint, check_windows
 from dectool._experiments.solving._divergence import find_far_away, find_growth
 from dectool._experiments.solving._mean_count import MeanCount
 from dectool._experiments.solving._meter import Meter
+from dectool._experiments.solving._pace import Duration
 from dectool._experiments.solving._report import Report
 from dectool._experiments.solving._streams import UNUSED, SideStreams, name_saved
+from dectool._experiments.solving._timer import RecordTimer
 from dectool.algorithms import State
 from dectool.algorithms._states import encode, gather, snapshot
 from dectool.communicator import Observation
@@ -39,7 +41,7 @@ class HistoryRecorder:
 
     Args:
         problem: The problem to solve.
-        steps: Number of the last step.
+        steps: Number of the last step, or of the last record of a timed run.
         start: The starting points, flat.
         about: Description of the run; see :class:`dectool.History`.
         among: The ranks to measure, as long as they are alive.
@@ -48,7 +50,8 @@ class HistoryRecorder:
         stop: Function of a record that returns whether to stop.
         resume: History that the run resumes.
         checkpoint: File and interval of checkpoints.
-        interval: Time between records [s], if the run has a duration.
+        duration: The times of the records, if the run is timed.
+        timer: Selects the records of a timed run whose ranks report every step.
         live: Whether it needs each record during the run.
     """
 
@@ -62,7 +65,8 @@ class HistoryRecorder:
     stop: Callable[[dict[str, float]], bool] | None
     resume: History | None
     checkpoint: Checkpoint | None
-    interval: float | None
+    duration: Duration | None
+    timer: RecordTimer | None
     live: bool
 
     def __post_init__(self) -> None:
@@ -85,6 +89,8 @@ class HistoryRecorder:
         self._gradients = np.zeros(problem.size, np.int64)
         past_rounds = 0.0 if resume is None else resume.last["communication_rounds"]
         self._rounds = MeanCount(problem.size, past_rounds)
+        self._mean_steps = MeanCount(problem.size)
+        self._steps_done = math.nan
         if resume is not None:
             self._columns = dict(resume.records)
             self._offset = {name: resume.last[name] for name in self._offset}
@@ -111,6 +117,18 @@ class HistoryRecorder:
 
     def collect(self, observation: Observation) -> bool:
         """Measure one step; return whether to stop."""
+        if self.timer is not None:
+            due = self.timer.select(observation)
+            return any(self._record(steps, one) for steps, one in due) or self.timer.is_over
+        if self.duration is not None and not observation.stacked:
+            reports, alive = _reports(observation)
+            mean = self._mean_steps.update([one.steps for one in reports], alive)
+            return self._record(mean, observation)
+        steps = observation.step if self.duration is None else observation.values.steps
+        return self._record(steps, observation)
+
+    def _record(self, steps_done: float, observation: Observation) -> bool:
+        """Take a record; in a timed run, the observation's ``step`` is the record's index."""
         last = self._last
         if last and last.stacked and observation.step <= last.step:
             return False  # a run that "stacked" could not finish repeats its first steps
@@ -124,7 +142,7 @@ class HistoryRecorder:
                 self._write_checkpoint(step)
             return True
         record: dict[str, float] = {
-            "step": step,
+            "step": steps_done,
             "time": self._time_of(observation),
             "bytes": observation.bytes + int(self._offset["bytes"]),
             "messages": observation.messages + int(self._offset["messages"]),
@@ -138,19 +156,23 @@ class HistoryRecorder:
             record |= summary.columns
             norm = summary.norm
             nonfinite = summary.nonfinite
+        if self.timer is not None and steps_done == self._steps_done:
+            self._meter.flush()
+            record["change"] = math.nan  # no step has ended, and 0 would pass for convergence
         if self.metrics and nonfinite is None and judged is not None:
             record |= self._streams.call(partial(self._measure_own, observation, judged.mask))
         elif self.metrics:
             record |= dict.fromkeys(self.metrics, math.nan)
         self._new.append(record)
         self._last = observation
+        self._steps_done = steps_done
         self.advance(step)
         if summary is not None and observation.time > _LONG_RUN:
             self._warn_of_fallbacks()
         if nonfinite is not None:
             # The last finite checkpoint stays, as this state cannot be resumed.
             self._status = "diverged"
-            self._where = f"x of rank {nonfinite} at step {step} is not finite"
+            self._where = f"x of rank {nonfinite} at step {steps_done:.0f} is not finite"
             return True
         if not self.optimum and 2 * step <= self.steps:
             self._early = max(self._early, norm)
@@ -234,8 +256,8 @@ class HistoryRecorder:
         return self._rounds.update([one.rounds for one in reports], alive)
 
     def _time_of(self, observation: Observation) -> float:
-        if self.interval is not None:
-            return observation.step * self.interval
+        if self.duration is not None:
+            return self.duration.time_of(observation.step)
         return observation.time + self._offset["time"]
 
     def _write_checkpoint(self, step: int) -> None:
@@ -268,7 +290,7 @@ class HistoryRecorder:
         """
         if self._last is None or "x" not in _reports(self._last)[0][0].state:
             return None
-        step = self._last.step
+        step = self._last.step if self.duration is None else self._steps_done
         self._meter.drop_after(step)
         self._new = [record for record in self._new if record["step"] <= step]
         history = self._history("interrupted")

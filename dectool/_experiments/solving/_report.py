@@ -193,7 +193,7 @@ class DeviceReporter:
         if not self._measurement.is_deferred:
             self._meter.measure(x, summary)
         is_checkpoint = program.keep_every < program.steps and step % program.keep_every == 0
-        keep = is_checkpoint or step == program.steps
+        keep = is_checkpoint or step == program.steps or program.common_duration is not None
         try:
             self._observe(step, state, x, summary, keep)
         except StopRun:

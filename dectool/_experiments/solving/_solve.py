@@ -27,6 +27,7 @@ from dectool._experiments.solving._interrupt import KeepRecords
 from dectool._experiments.solving._no_problem import stand_in
 from dectool._experiments.solving._oracle import check_oracle
 from dectool._experiments.solving._pace import check_duration, check_pace
+from dectool._experiments.solving._timer import RecordTimer
 from dectool._runtime._arguments import checked_faults, default_backend
 from dectool._runtime._pool import TIMEOUT, BaseCluster
 from dectool._runtime._run import DETECTION, start as start_run
@@ -105,8 +106,9 @@ def solve(
             step, or a NetworkX graph or a matrix (see :func:`dectool.topology.as_schedule`);
             default: a ring.
         steps: Total number of steps per rank, including those completed before ``resume``.
-        duration: Time to run [s], instead of ``steps``, for asynchronous algorithms: each rank
-            takes as many steps as it can. Virtual time in a simulation, wall-clock time on "mpi".
+        duration: Time to run [s], instead of ``steps``: virtual time in a simulation, wall-clock
+            time on "mpi". If ``algorithm.waits`` is false, each rank takes as many steps as it
+            can. Otherwise the run ends with the last step that all ranks complete in that time.
         backend: "stacked" (fast, synchronous), "sim" (discrete-event simulation), "mpi" (real
             processes), "elastic" (the same without MPI), or an open :class:`dectool.Cluster`.
             Default: "stacked", or "sim" if ``network`` is a :class:`dectool.sim.Fabric`. If your
@@ -154,7 +156,7 @@ def solve(
             Default: 1, or 1/50 of the steps for a :class:`dectool.problems.Network`.
         record_interval: Logging interval [s] when ``duration`` is used; default:
             ``duration / 100``. Each record reflects the states of all ranks at that time, and its
-            "step" is the record index.
+            "step" is their mean number of steps.
         stop: Early stopping criterion, checked at each record: thresholds such as ``{"gap": 1e-6}``
             (every named metric must be at or below its threshold), or a function of the record.
         check: Whether to raise if the topology or the local functions violate the algorithm's
@@ -296,9 +298,10 @@ def solve(
             "detection": detection,
             "missing": missing,
         }
+    common = limit if algorithm.waits else None
     reports_state = any(map(_takes_state, metrics.values()))
     # With reports_state, ranks would otherwise keep the states of all records until the end.
-    is_live = rule is not None or target is not None or reports_state
+    is_live = rule is not None or target is not None or reports_state or common is not None
     keep_every = target.every if target is not None else steps or 1
     measurement = None
     if gpu is not None:
@@ -307,8 +310,8 @@ def solve(
     if gpu is not None and gpu.runs_steps:
         is_live |= algorithm.waits and not algorithm.asynchronous
         measurement = Measurement(judged, optimum, not is_live, needs_iterates=bool(metrics))
-    elif rule is not None:  # the run may end at any record, and then needs its state
-        keep_every = 1
+    elif rule is not None or common is not None:
+        keep_every = 1  # the run may end at any record, and then needs its state
     program = Program(
         algorithm,
         problem,
@@ -320,7 +323,8 @@ def solve(
         steps,
         record_every,
         keep_every,
-        limit,
+        None if algorithm.waits else limit,
+        common_duration=common,
         seed=seed,
         reports_state=reports_state,
         channel=users_channel,
@@ -358,7 +362,8 @@ def solve(
             stop=rule,
             resume=history,
             checkpoint=target,
-            interval=None if limit is None else limit.interval,
+            duration=limit,
+            timer=None if common is None else RecordTimer(common),
             live=is_live,
         )
         recorder.advance = advance
