@@ -111,6 +111,7 @@ class Communicator:
     def _begin(self) -> None:
         self._latest: tuple[Topology | None, Any] = (None, None)
         self._groups: dict[str, Self] = {}
+        self._is_node = False
         self._windows: dict[str, Window] = {}
         self._members: tuple[int, ...] | None = None
         self._window_suffix = ""  # separates equally named windows of two optimizers
@@ -157,6 +158,7 @@ class Communicator:
         """Communicator of the ranks on this rank's node."""
         if "node" not in self._groups:
             self._groups["node"] = self._group(self._operations.node)
+            self._groups["node"]._is_node = True
         return self._groups["node"]
 
     @property
@@ -807,7 +809,7 @@ class Communicator:
             )
         buffers, layout = self._operations.pack_resident(x, resident)
         layout.require_averageable("hierarchical_neighbor_allreduce")
-        self._exchanges.add_neighbors(topology)
+        self._exchanges.add_neighbors(topology, is_own=True)
         if compressor is None:
             return buffers, layout
         check_compressor(compressor, "hierarchical_neighbor_allreduce")
@@ -1026,7 +1028,7 @@ class Communicator:
         self, x: Any, dtypes: Collection[str], compressor: Compressor | None
     ) -> tuple[tuple[Buffer, ...], Layout]:
         _stop.check()
-        self._exchanges.add_operation()
+        self._exchanges.add_operation(within_node=self._is_node)
         if compressor is None:
             return self._operations.pack_collective(x, dtypes)
         return self._operations.pack_resident(x, resident_with(compressor))
@@ -1517,7 +1519,7 @@ class Communicator:
         if graph is None:
             self._exchanges.add_operation()
         elif sends:
-            self._exchanges.add_neighbors(graph)
+            self._exchanges.add_neighbors(graph, is_own=graph is not self._topology)
         if missing is None:
             return plan
         return self._operations.tolerating(plan, checked_policy(missing))

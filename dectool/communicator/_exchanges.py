@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, final
 
 if TYPE_CHECKING:
+    from dectool.communicator._used_graphs import UsedGraphs
     from dectool.topology import Topology
 
 
@@ -17,37 +18,52 @@ class ExchangeLog:
     Attributes:
         rounds: Number of rounds so far.
         is_in_flight: Whether the latest operation is pending, so that the next joins its round.
+        graphs: Is told of the graphs that the current step uses, if they are checked.
     """
 
     def __init__(self) -> None:
         self.rounds = 0
+        self.graphs: UsedGraphs | None = None
         self.is_in_flight = False
         self._peers: set[tuple[str, int]] = set()
 
-    def begin_step(self) -> None:
+    def begin_step(self, graphs: UsedGraphs | None) -> None:
         """End the current round; none spans two steps, so a resumed run counts the same."""
+        self.graphs = graphs
+        if graphs is not None:
+            graphs.steps += 1
         self.is_in_flight = False
         self._peers.clear()
 
-    def add_neighbors(self, graph: Topology) -> None:
+    def add_neighbors(self, graph: Topology, *, is_own: bool) -> None:
         """Note a neighbor operation; on a graph without edges, it is a local step."""
+        if self.graphs is not None:
+            self.graphs.add(graph, "own" if is_own else "step")
         if len(graph.W.data) > graph.size or graph.max_degree:
             self._count()
 
-    def add_operation(self) -> None:
+    def add_operation(self, *, within_node: bool = False) -> None:
         """Note a collective, or an average with explicit peers."""
+        if not within_node:
+            self._settle()
+        elif self.graphs is not None:
+            self.graphs.joins_nodes = True
         self._count()
 
     def add_message(self, direction: str, peer: int) -> None:
         """Note a point-to-point message, whose direction is "to" or "from"."""
+        self._settle()
         self._count_transfers(direction, (peer,))
 
-    def add_window(self, direction: str, peers: Collection[int]) -> None:
+    def add_window(self, graph: Topology, direction: str, peers: Collection[int]) -> None:
         """Note writes to, or reads from, the windows of some peers."""
+        if self.graphs is not None:
+            self.graphs.add(graph, "window")
         self._count_transfers(direction, peers)
 
     def add_exchange(self) -> None:
         """Note point-to-point messages that one call sends and receives."""
+        self._settle()
         self.rounds += 1
 
     @contextmanager
@@ -57,6 +73,10 @@ class ExchangeLog:
         yield
         self.rounds = min(self.rounds, before + 1)
         self._peers.clear()
+
+    def _settle(self) -> None:
+        if self.graphs is not None:
+            self.graphs.settle()
 
     def _count(self) -> None:
         if not self.is_in_flight:

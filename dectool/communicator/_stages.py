@@ -89,6 +89,7 @@ def mean_with_feedback(
 
     ``mean_error`` is one of the blocks of the ``owners``, so other members start without it.
     """
+    comm._exchanges.add_operation()
     buffers, layout = comm._operations.pack_resident(z, resident_with(compressor))
     if mean_error is not None:
         buffers += comm._operations.pack_resident(mean_error, resident_with(compressor))[0]
@@ -109,6 +110,7 @@ def exchange_with_all(comm: Communicator, x: Any, *, scatters: bool) -> Request[
 
     All messages leave at once, since a round for each rank would cost every bucket n latencies.
     """
+    comm._exchanges.add_operation()
     buffers, layout = comm._operations.pack_resident(x, MOVED, int(scatters))
 
     def work(ops: ByMessages, data: Sequence[Any]) -> Sequence[Any]:

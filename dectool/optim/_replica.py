@@ -519,7 +519,9 @@ class Replica:
             comm.neighbor_allreduce(self.x, out=self.x)
         else:
             for bucket in self.x:
-                if not ops.average_in_place(bucket.opened(0), bucket.layout, comm.topology):
+                if ops.average_in_place(bucket.opened(0), bucket.layout, comm.topology):
+                    comm._exchanges.add_neighbors(comm.topology, is_own=False)
+                else:
                     comm.neighbor_allreduce(bucket, out=bucket)
         self.changed()
 

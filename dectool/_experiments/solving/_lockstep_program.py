@@ -17,6 +17,7 @@ from dectool.algorithms import Algorithm
 from dectool.algorithms._states import gather
 from dectool.communicator import _ambient
 from dectool.communicator._exchanges import ExchangeLog
+from dectool.communicator._used_graphs import UsedGraphs
 
 if TYPE_CHECKING:
     from dectool._experiments.solving._program import Program
@@ -30,6 +31,7 @@ def run_in_lockstep(program: Program, comm: Communicator) -> None:
         NotVectorized: It needs the event simulator, or it raises an error.
     """
     grad = program.create_oracle(comm)
+    graphs = UsedGraphs()
     with Lockstep(comm, grad, program.generators) as lockstep:
         ranks = [_Rank(program, lockstep, rank) for rank in range(comm.size)]
         if len(set(program.past_draws)) > 1:
@@ -38,7 +40,7 @@ def run_in_lockstep(program: Program, comm: Communicator) -> None:
 
         def step(k: int, states: list[Any]) -> list[Any]:
             comm.topology, grad.step = program.schedule.at(k), k
-            comm._exchanges.begin_step()
+            comm._exchanges.begin_step(graphs)
             jobs = zip(ranks, states, strict=True)
             return lockstep.run([partial(rank.step, k, state) for rank, state in jobs])
 
@@ -69,6 +71,7 @@ class _Rank:
         self._is_constant = is_plain and not self._algorithm._schedules()
         comm: Any = RankCommunicator(lockstep, rank)
         self._comm = comm
+        self._graphs = UsedGraphs()
         self.exchanges: ExchangeLog = comm._exchanges
         self.grad: Any = RankOracle(lockstep, partial(program.create_oracle, comm), rank)
 
@@ -82,7 +85,7 @@ class _Rank:
 
     def step(self, k: int, state: Any) -> Any:
         algorithm = self._algorithm if self._is_constant else self._algorithm.at(k)
-        self.exchanges.begin_step()
+        self.exchanges.begin_step(self._graphs)
         return algorithm.step(self._comm, state, self.grad)
 
     def save_streams(self) -> list[dict[str, Any]]:

@@ -30,6 +30,7 @@ from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import select, snapshot
 from dectool.communicator import _ambient
+from dectool.communicator._used_graphs import UsedGraphs
 from dectool.problems import Oracle, Problem
 
 if TYPE_CHECKING:
@@ -135,6 +136,7 @@ class Program:
             (VectorizedCommunicator(comm), VectorizedOracle(grad)) if batched else (comm, grad)
         )
 
+        graphs = UsedGraphs()
         arrays = ArraysByRank(algorithm, comm.size) if self.indexes_by_rank else None
 
         def call(k: int, name: str, value: Any) -> Any:
@@ -146,7 +148,7 @@ class Program:
 
         def step(k: int, state: State) -> Any:
             comm.topology, grad.step = self.schedule.at(k), k
-            comm._exchanges.begin_step()
+            comm._exchanges.begin_step(graphs)
             if self.duration is not None:
                 on_host.hold_counts(k)
             if self.duration is not None and has_own_code:

@@ -23,10 +23,12 @@ from dectool._experiments.solving._timer import RecordTimer
 from dectool.algorithms import State
 from dectool.algorithms._states import encode, gather, snapshot
 from dectool.communicator import Observation
+from dectool.communicator._used_graphs import describe_split
 from dectool.fault_report import FaultReport
 from dectool.history import UNFINISHED, History
 from dectool.metrics import Metrics, _takes_state, measure_own
 from dectool.problems import Problem
+from dectool.topology import Schedule
 
 _Array = np.ndarray[Any, Any]
 
@@ -271,6 +273,19 @@ class HistoryRecorder:
         elif step == 0:  # a state that cannot be saved is reported before any work is lost
             for name, value in self._gather()[0].items():
                 encode(value, name, {})
+
+    def warn_if_split(self, schedule: Schedule, period: int) -> None:
+        """Warn if the run's graphs do not connect its ranks; ``period`` is the algorithm's."""
+        if self._last is None:
+            return
+        used = [one for report in _reports(self._last)[0] for one in report.graphs]
+        # The steps before a resume may have had graphs or collectives that a shorter part lacks.
+        least = max(period, 0 if self.resume is None else self.resume.step)
+        if all(one.steps < least for one in used):
+            return
+        if message := describe_split(used, self.about["algorithm"], schedule, self.problem.size):
+            hint = "Pass check=False if this is intended"
+            warnings.warn(f"{message}. {hint}", RuntimeWarning, stacklevel=3)
 
     def history(self) -> History:
         """Return the history; warn if the run has diverged, or has fallen back to the CPU."""

@@ -17,6 +17,7 @@ from dectool._utils._origin import is_builtin
 from dectool.algorithms._states import map_leaves, snapshot
 from dectool.communicator import StopRun, Window
 from dectool.communicator._exchanges import ExchangeLog
+from dectool.communicator._used_graphs import UsedGraphs
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class Report(NamedTuple):
         summary: The default metrics, if the ranks compute them; ``state`` may then lack x.
         rounds: Number of communication rounds in this run; an array if the ranks have their own.
         steps: Number of steps, if the rank runs at its own pace for a duration.
+        graphs: The graphs that its steps have used, if the state is whole.
     """
 
     state: Mapping[str, Any]
@@ -59,6 +61,7 @@ class Report(NamedTuple):
     summary: Summary | None = None
     rounds: Any = 0
     steps: int = 0
+    graphs: Sequence[UsedGraphs] = ()
 
 
 @final
@@ -124,6 +127,7 @@ class Reporter:
         rounds: Any = shared
         if self.rank_logs:
             rounds = shared + np.array([log.rounds for log in self.rank_logs])
+        logs = [self.comm._exchanges, *self.rank_logs] if keep else []
         return Report(
             values,
             grad.number,
@@ -135,6 +139,7 @@ class Reporter:
             fallbacks,
             rounds=rounds,
             steps=steps,
+            graphs=[log.graphs for log in logs if log.graphs is not None],
         )
 
     def _gathered(self, state: State) -> dict[str, Any]:

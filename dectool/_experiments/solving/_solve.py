@@ -26,7 +26,7 @@ from dectool._experiments.solving._device import check_device
 from dectool._experiments.solving._interrupt import KeepRecords
 from dectool._experiments.solving._no_problem import stand_in
 from dectool._experiments.solving._oracle import check_oracle
-from dectool._experiments.solving._pace import check_duration, check_pace
+from dectool._experiments.solving._pace import check_duration, check_pace, count_period
 from dectool._experiments.solving._timer import RecordTimer
 from dectool._runtime._arguments import checked_faults, default_backend
 from dectool._runtime._pool import TIMEOUT, BaseCluster
@@ -160,7 +160,8 @@ def solve(
         stop: Early stopping criterion, checked at each record: thresholds such as ``{"gap": 1e-6}``
             (every named metric must be at or below its threshold), or a function of the record.
         check: Whether to raise if the topology or the local functions violate the algorithm's
-            assumptions, and to warn if a resumed run has other settings.
+            assumptions, and to warn if a resumed run has other settings, or if the graphs that
+            the run has used do not connect its ranks.
         progress: Whether to show a progress bar; default: on a terminal and in a notebook.
         resume: A history of the same algorithm and problem to resume from, or the path of a saved
             history or checkpoint. The iterates are bitwise identical to those of an uninterrupted
@@ -383,6 +384,8 @@ def solve(
                 "them to settings.observer, and its start function return that as Outcome.observer"
             )
         outcome.observer.faults = outcome.faults
+        if check:
+            outcome.observer.warn_if_split(schedule, count_period(algorithm))
         return outcome.observer.history()
 
 

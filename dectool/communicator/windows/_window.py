@@ -311,7 +311,7 @@ class Window:
         ]
         for dest, _ in shares:
             self._sent[dest] += 1
-        self._comm._exchanges.add_window("to", factors)
+        self._comm._exchanges.add_window(self.topology, "to", factors)
         pending = self._store.send(message, shares, 8 if self.push_sum else 0)
         if len(self._outstanding) > self._most_outstanding:
             self._outstanding = [one for one in self._outstanding if not self._ops.arrived(one)]
@@ -418,7 +418,7 @@ class Window:
             src_weights, 1.0, self._plan.sources, "src_weights", "in-neighbors"
         )
         self._store.settle()
-        self._comm._exchanges.add_window("from", factors)
+        self._comm._exchanges.add_window(self.topology, "from", factors)
         pending = self._store.read(list(factors))
 
         def finish(contents: Sequence[Snapshot]) -> None:
@@ -526,7 +526,7 @@ class Window:
         It takes the messages of a :meth:`get`, but leaves the slot alone.
         """
         store, into = self._store, self._scratch(x)
-        self._comm._exchanges.add_window("from", {rank} - {self._ops.rank})
+        self._comm._exchanges.add_window(self.topology, "from", {rank} - {self._ops.rank})
         if rank == self._ops.rank:
             with store.own.exclusive():
                 _cells.copy(into, store.own.buffers)

@@ -17,6 +17,7 @@ from dectool.algorithms import State
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError, ContractError, DataError, MessageLostError
 from dectool.optim._engine import _serialization
+from dectool.optim._engine._connectivity import ConnectivityCheck
 from dectool.optim._engine._loads import LoadDetector, WeightLoad, fingerprint
 from dectool.optim._engine._overlap import Overlap
 from dectool.optim._params._collectives import allreduce_survivors, run_among_survivors
@@ -52,6 +53,7 @@ class Lifecycle:
         state: The state after the last step.
         started: Whether :meth:`start` has been called.
         overlap: Sends the strategy's messages before the step.
+        connectivity: Checks that the strategy's graphs connect the workers.
     """
 
     def __init__(
@@ -74,6 +76,7 @@ class Lifecycle:
             r.pipeline.deferred = DeferredAverage(r, model)
         self.state = State()
         self.started = False
+        self.connectivity = ConnectivityCheck(r.comm, strategy)
         hooked = None if follows_module else model  # a wrapper reports its forward passes
         # Sends the strategy's messages ahead of the step, while gradients are computed.
         self.overlap = Overlap(r, hooked, strategy, lambda: strategy.send_early(r, self.state))
@@ -135,7 +138,8 @@ class Lifecycle:
         # The strategy waits for the messages that were sent early, instead of sending again.
         r.started = self.overlap.take_request()
         try:
-            self.state = self._strategy.step(r, self.state)
+            with self.connectivity.follow(r):
+                self.state = self._strategy.step(r, self.state)
         except MessageLostError as error:
             # The user has asked to tolerate lost messages, so explain why this one is fatal.
             if r.comm.missing != "error":

@@ -529,6 +529,7 @@ class StrategyStepper:
 
     def keep_average(self) -> None:
         """Replace the parameters and buffers by their mean; collective."""
+        self.lifecycle.connectivity.has_averaged = True
         with torch.no_grad(), self.shards_synced():
             self.r.vector = allreduce_survivors(self.r.comm, self.lifecycle.iterate())
             self.model.share_buffers("mean")
