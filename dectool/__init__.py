@@ -3,7 +3,8 @@
 :func:`run_script` runs an unchanged PyTorch script with a strategy of :mod:`dectool.optim`,
 :func:`run` a function of a :class:`Communicator`, and :func:`solve` an algorithm on a problem. Each
 runs on a simulated cluster, on MPI processes or on elastic ones, which survive failures.
-:func:`compare` and :func:`plan` help to choose a strategy.
+:func:`compare` and :func:`plan` help to choose a strategy, and :func:`study` runs the experiments
+of a paper.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from types import ModuleType as _ModuleType
 
 from dectool import topology
 from dectool._experiments._compare import compare
+from dectool._experiments._study import study
 from dectool._experiments.solving._solve import solve
 from dectool._runtime._cluster import Cluster
 from dectool._runtime._elastic import Elastic
@@ -50,6 +52,7 @@ __all__ = [
     "run",
     "run_script",
     "solve",
+    "study",
     "topology",
 ]
 

@@ -447,8 +447,8 @@ def test_binary_file(tmp_path):
 
 def test_later_format(tmp_path):
     path = tmp_path / "later.json"
-    path.write_text('{"format": 3}')
-    with pytest.raises(DataError, match="has format 3, but this version reads up to 2"):
+    path.write_text('{"format": 4}')
+    with pytest.raises(DataError, match="has format 4, but this version reads up to 3"):
         Comparison.load(path)
 
 

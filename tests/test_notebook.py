@@ -160,7 +160,7 @@ def test_destress_beats_its_baselines(monkeypatch: pytest.MonkeyPatch) -> None:
     *_, runs, figure = (
         c for c in with_outputs("paper_to_figure", monkeypatch).cells if "outputs" in c
     )
-    losses = dict(re.findall(r"(\S+): loss (\S+),", "".join(outputs(runs, "text/plain"))))
+    losses = dict(re.findall(r"(\S+) +(\S+) \(lr=", "".join(outputs(runs, "text/plain"))))
     assert sorted(losses, key=lambda name: float(losses[name])) == ["DESTRESS", "GT-SARAH", "DSGD"]
     assert len(outputs(figure, "image/png")) == 1
 

@@ -11,7 +11,7 @@ from matplotlib import pyplot
 from matplotlib.figure import Figure
 
 from dectool import topology
-from dectool._experiments.studies._fingerprint import fingerprint
+from dectool.backends._jobs._fingerprint import fingerprint
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 mpl.use("Agg")

@@ -12,8 +12,8 @@ import pytest
 import dectool
 from dectool import sim, topology
 from dectool._experiments.studies._execution import Execution
-from dectool._experiments.studies._fingerprint import fingerprint
 from dectool._experiments.studies._storage import Reader
+from dectool.backends._jobs._fingerprint import fingerprint
 from dectool.comparison._bandwidths import FACTORS
 from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
 from dectool.sim.retiming._log import logging_run

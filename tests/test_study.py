@@ -17,7 +17,7 @@ import pytest
 import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool._experiments.studies._execution import Execution, Trial
-from dectool._experiments.studies._fingerprint import fingerprint
+from dectool.backends._jobs._fingerprint import fingerprint
 from dectool.comparison import Run
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -159,7 +159,7 @@ def test_the_key_follows_code_and_globals_but_not_comments_or_caches():
 
 @pytest.mark.slow
 def test_the_key_is_the_same_in_another_process():
-    module = "dectool._experiments.studies._fingerprint"
+    module = "dectool.backends._jobs._fingerprint"
     code = f"{SOURCE}\nfrom {module} import *\nprint(fingerprint(train))"
     env = {**os.environ, "PYTHONHASHSEED": "7"}
     printed = subprocess.check_output([sys.executable, "-c", code], env=env, text=True)

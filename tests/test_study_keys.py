@@ -14,7 +14,8 @@ import pytest
 import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool._experiments.studies import _earlier_runs, _execution, _storage
-from dectool._experiments.studies._fingerprint import Hasher, fingerprint
+from dectool.backends._jobs._fingerprint import fingerprint
+from dectool.backends._jobs._hashing import Hasher
 
 SOURCE = """
 import dataclasses, enum, functools, math, types, typing

@@ -1,4 +1,4 @@
-"""Pickling programs for the ranks, and their results for the driver."""
+"""Pickling programs for ranks and workers, and their results for the driver."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import pickle
 import random
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import _lru_cache_wrapper, cache, lru_cache
 from pathlib import Path
@@ -19,7 +20,8 @@ from typing import Any
 import numpy as np
 
 from dectool._utils._optional import require
-from dectool._utils._unpickling import create_unpickler, unpickle
+from dectool._utils._unpickling import Channel, create_unpickler, unpickle
+from dectool.backends._jobs._modules import QualifiedName, apply
 from dectool.backends.devices import has_device
 from dectool.communicator import Settings
 from dectool.errors import ArgumentTypeError, BackendError
@@ -30,8 +32,47 @@ _registry_lock = threading.RLock()
 _PYTHON_GENERATOR = random._inst
 
 
-def pack_job(program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> bytes:
-    """Pickle a program with its arguments and settings.
+def pack_code(value: Any, changes: Mapping[QualifiedName, Any] | None = None) -> bytes:
+    """Pickle a value for another process, with the user's code that it uses.
+
+    The definitions of scripts and notebooks go by value. Modules are imported by the receiver,
+    which applies ``changes`` to them; default: those of the modules that the value uses.
+    """
+    if changes is None:
+        from dectool.backends._jobs._manifest import find_used  # ranks need not import it
+
+        changes = find_used(value).changes
+    sent = []
+    for name, change in changes.items():
+        try:
+            sent.append(dumps((name, change)))
+        except Exception as error:
+            warnings.warn(
+                f"{'.'.join(name)} was changed, but cannot be sent to other processes "
+                f"({error}); they use the value from its source file",
+                stacklevel=2,
+            )
+    file = io.BytesIO()
+    pickler = pickler_class()(file)
+    pickler.dump(sent)
+    dump_with_names(pickler, value)
+    return file.getvalue()
+
+
+def unpack_code(packed: bytes, channel: Channel = "parent or child") -> Any:
+    """Apply the changes that :func:`pack_code` has sent, and return its value."""
+    unpickler = create_unpickler(io.BytesIO(packed), channel)
+    apply(unpickler.load())
+    return load_with_names(unpickler)
+
+
+def pack_job(
+    program: Callable[..., Any],
+    args: Sequence[Any],
+    settings: Settings,
+    changes: Mapping[QualifiedName, Any] | None = None,
+) -> bytes:
+    """Pickle a program with its arguments and settings; see :func:`pack_code`.
 
     Raises:
         ArgumentTypeError: One of them cannot be pickled; the message names it.
@@ -41,9 +82,7 @@ def pack_job(program: Callable[..., Any], args: Sequence[Any], settings: Setting
     parts += [("an argument of run or solve", settings)]
     with _pickle_module_by_value(program):
         try:
-            file = io.BytesIO()
-            dump_with_names(pickler_class()(file), (program, tuple(args), settings))
-            return file.getvalue()
+            return pack_code((program, tuple(args), settings), changes)
         except Exception as error:
             # Pickle the parts one by one, to name the one that fails.
             for name, part in parts:
@@ -58,8 +97,7 @@ def pack_job(program: Callable[..., Any], args: Sequence[Any], settings: Setting
 
 def unpack_job(packed: bytes) -> tuple[Callable[..., Any], Sequence[Any], Settings]:
     """Return the arguments of :func:`pack_job`."""
-    unpickler = create_unpickler(io.BytesIO(packed), "parent or child")
-    program, args, settings = load_with_names(unpickler)
+    program, args, settings = unpack_code(packed)
     return program, args, settings
 
 
@@ -203,6 +241,11 @@ def pickler_class() -> Any:
                 return getattr, (random, "_inst")
             if value is np.random.mtrand._rand:
                 return getattr, (np.random.mtrand, "_rand")
+            # SciPy's ufuncs name no module, and pickle may find one in the script that imports it.
+            if isinstance(value, np.ufunc):
+                special = sys.modules.get("scipy.special")
+                if getattr(special, value.__name__, None) is value:
+                    return getattr, (special, value.__name__)
             return super().reducer_override(value)
 
     return Pickler

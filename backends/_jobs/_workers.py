@@ -33,6 +33,7 @@ from dectool._utils._script_patches import RECORDED_WARNINGS
 from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
+from dectool.backends._jobs._pack import pack_code, unpack_code
 from dectool.communicator._supervision import RunStoppedError, Supervisor
 from dectool.errors import BackendError
 
@@ -113,7 +114,7 @@ class WorkerPool:
             self._server.close()
 
     def run(
-        self, jobs: Sequence[Job], count: int, pack: Callable[[Any], bytes] = cloudpickle.dumps
+        self, jobs: Sequence[Job], count: int, pack: Callable[[Any], bytes] = pack_code
     ) -> Results:
         """Yield the results of jobs as they finish; closing the generator interrupts the rest.
 
@@ -125,7 +126,7 @@ class WorkerPool:
         Args:
             jobs: What to do.
             count: Most jobs at a time, which share the cores of simulations.
-            pack: Pickles the list of jobs.
+            pack: Pickles the list of jobs, with :func:`pack_code`.
         """
         packed = pack(list(jobs))
         waiting = deque(range(len(jobs)))
@@ -345,7 +346,7 @@ def _serve(caller: Connection) -> None:
                     with UsersTraceback():
                         # The batch is unpickled once, and here, so that an error in it is reported
                         # as the job's.
-                        jobs = jobs or unpickle(packed, "parent or child")
+                        jobs = jobs or unpack_code(packed)
                         packed = b""
                         data = cloudpickle.dumps(
                             _JobResult(jobs[submission.number](), warned=warned)

@@ -17,6 +17,7 @@ from dectool._io._run_directory import RunDirectory
 from dectool._utils._processes import ONE_THREAD
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._forkserver import ForkServer
+from dectool.backends._jobs._manifest import create_manifest, find_used
 from dectool.backends._jobs._output import forward_output
 from dectool.backends._jobs._pack import dumps, pack_job, source_of
 from dectool.backends.elastic._checkpoint_site import find_run_directory
@@ -68,7 +69,9 @@ def run_site(
     slots = options.slots or tuple(range(settings.size))
     _check_slots(slots, settings, options)
     # The observer stays in this process; workers send it their records.
-    job = pack_job(program, args, settings._replace(observer=None))
+    sent = program, args, settings._replace(observer=None)
+    used = find_used(sent)
+    job = pack_job(*sent, used.changes)
     # Checkpoints of format 1 are named after this hash of the program and its arguments.
     if options.command is not None:
         key = hashlib.sha256(dumps((program, args))).hexdigest()
@@ -84,6 +87,7 @@ def run_site(
         # compared with the one that wrote the checkpoints.
         if options.command is not None and options.checkpoints.resume == "auto":
             run_directory.check_command(options.command, settings.size)  # before the program runs
+            run_directory.warn_of_values(options.command)
         directory = stack.enter_context(create_private_directory())
         # A run on one machine keeps its keys in a file, and needs no server.
         if not options.join:
@@ -106,6 +110,7 @@ def run_site(
             cwd=os.getcwd(),
             path=sys.path,
             env={**ONE_THREAD, **os.environ, **settings.env},
+            manifest=create_manifest(used),
         )
         output = stack.enter_context(forward_output())
         # Each slot's worker records its progress in a file, which the launcher reads if it dies.

@@ -6,6 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from html import escape
 from typing import Any
 
@@ -18,6 +19,18 @@ _DELAY = 0.5
 """Seconds before a notebook shows a bar: a short run leaves no trace in its cell."""
 _PERIOD = 0.2
 """Seconds between two pictures of a bar in a notebook, each a message to the browser."""
+
+_is_hidden = ContextVar("dectool_hides_progress", default=False)
+
+
+@contextmanager
+def hide_progress() -> Iterator[None]:
+    """Draw no bar by default inside the block, which is part of something that has its own."""
+    token = _is_hidden.set(True)
+    try:
+        yield
+    finally:
+        _is_hidden.reset(token)
 
 
 def progress_bar(
@@ -36,7 +49,9 @@ def progress_bar(
         ...     advance(5)
     """
     notebook = _in_notebook()
-    if not (notebook or sys.stderr.isatty() if show is None else show):
+    if show is None:
+        show = not _is_hidden.get() and (notebook or sys.stderr.isatty())
+    if not show:
         return nullcontext(lambda step, note="", total=None, left=None: None)
     return (_notebook_bar if notebook else _terminal_bar)(label, total, unit)
 

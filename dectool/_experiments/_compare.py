@@ -7,6 +7,7 @@ import itertools
 import math
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from numbers import Real
@@ -35,6 +36,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.metrics import Metrics
 from dectool.problems import Problem
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 
 if TYPE_CHECKING:
     import numpy as np
@@ -103,7 +105,8 @@ def compare(
     It compares algorithms on a problem, or training strategies on a function or an unchanged
     script; see :doc:`/comparing`. An invalid combination of an algorithm has the status "refused",
     and a training run that raises an exception "failed"; neither ends the study. The results do not
-    depend on the number of processes.
+    depend on the number of processes. For a grid per algorithm, or several problems, see
+    :func:`dectool.study`.
 
     The metrics of a training function are averaged over the ranks that report them and never crash.
     One named "loss" is taken to be the training loss. Blocks of ``optimizer.averaged()`` count
@@ -133,7 +136,7 @@ def compare(
             baseline's time, which one more run of each setting measures; "steps" gives all the
             same. Default: "time", unless ``seeds`` is ``None`` and there is no ``target``. At equal
             time, a strategy gets whole rounds, and at most 100 times the baseline's steps.
-        duration: Time per run [s], for asynchronous algorithms; see :func:`dectool.solve`.
+        duration: Time per run on a problem [s]; see :func:`dectool.solve`.
         networks: Network models, as a list or a mapping; default: messages arrive instantly.
         computes: Compute-time models, as a list or a mapping; default: gradients take no time, and
             the work of a script takes its measured time.
@@ -187,8 +190,9 @@ def compare(
             tolerance is checked only at recorded steps.
         record_interval: Logging interval [s] when ``duration`` is used.
         check: Whether to reject a topology that violates the algorithm's assumptions.
-        resume: A directory of checkpoints to continue from; runs that have none start anew. It need
-            not exist if it is also ``checkpoint``.
+        resume: A directory of checkpoints to continue from; it need not exist if it is also
+            ``checkpoint``. A run starts anew after a change of its code, or of any option other
+            than its length and where it runs.
         checkpoint: A directory in which each run on a problem keeps a checkpoint.
         checkpoint_every: Steps between checkpoints, a multiple of ``record_every``.
         ranks_per_node: Ranks on each node; default: 1, or as a fabric places them.
@@ -315,8 +319,18 @@ def _dimension(
     if one in settings or many is None:
         many = [settings.pop(one, None)]
     if one == "topology":
+        if isinstance(many, Mapping):
+            many = {name: _convert_graph(graph) for name, graph in many.items()}
+        elif isinstance(many, list | tuple):
+            many = [*map(_convert_graph, many)]
         return named(what, many, lambda graph: none if graph is None else _name_graph(graph))
     return named(what, many, lambda model: none if model is None else repr(model))
+
+
+def _convert_graph(graph: Any) -> Any:
+    with suppress(ArgumentTypeError):  # a function or None, or else the checks name the argument
+        return convert_topology(graph)
+    return graph
 
 
 def _name_graph(graph: Any) -> str:

@@ -17,6 +17,7 @@ import os
 import re
 import shutil
 import time
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -35,6 +36,10 @@ FORMAT_1_FILE = re.compile(r"run-([0-9a-f]{12})-step-(\d+)\.safetensors")
 RESUME = "--resume (resume='force')"
 RESTART = "--restart (resume=False)"
 
+VALUE = "value of "
+"""Begins the name of a variable in :attr:`Command.sent_code`. A change of one does not stop a run,
+since a variable such as a start time differs at every start."""
+
 _LOCK = "lock"
 _CHECKPOINT = re.compile(r"step-(\d+)-([0-9a-f]+)")
 
@@ -51,7 +56,8 @@ class Command(NamedTuple):
         settings: What else than its code and size tells it from others, such as "arguments".
         root: The directory of the user's code, which is no part of the identity; empty if none.
         script: The path under ``root`` of the file that each worker reads as it starts, if any.
-        sent_code: Hashes of code that workers get from their launcher instead, by name.
+        sent_code: Hashes of code that workers get from their launcher instead, by name. The first
+            is the program's, and the only one in a record of version 0.5.
         format1_key: What names the file of format 1, besides size, seed and the main file.
         may_share_name: Whether it runs without checkpoints if a live run has the same name.
     """
@@ -101,10 +107,11 @@ class RunRecord(NamedTuple):
     finished: bool = False
 
     def list_edits(self, command: Command) -> list[str]:
-        """Return the files that have changed since the record was written."""
-        now = command.hash_code(self.code)
-        edited = [name for name, digest in self.code.items() if now[name] != digest]
-        return edited + [n for n in (command.script, *command.sent_code) if n and n not in now]
+        """Return the files and functions that have changed since the record was written."""
+        now = command.hash_code(name for name in self.code if not name.startswith(VALUE))
+        edited = [name for name, digest in now.items() if self.code[name] != digest]
+        programs = command.script, next(iter(command.sent_code), "")
+        return edited + [name for name in programs if name and name not in now]
 
     def list_differences(self, command: Command, workers: int) -> list[str]:
         """Return what the run had and a command has not, such as "4 workers"."""
@@ -214,6 +221,24 @@ class RunDirectory:
             return
         if differences := record.list_differences(command, workers):
             raise self.ask(newest.step, f"with {' and '.join(differences)}")
+
+    def warn_of_values(self, command: Command) -> None:
+        """Warn if it holds an unfinished run whose code has read other values."""
+        record = self.read_record()
+        if record is None or record.finished or self.find_newest() is None:
+            return
+        changed = [
+            name.removeprefix(VALUE)
+            for name, digest in command.sent_code.items()
+            if name.startswith(VALUE) and record.code.get(name, digest) != digest
+        ]
+        if changed:
+            warnings.warn(
+                f'run "{self.path.name}" resumes, although the value of {", ".join(changed)} has '
+                f"changed. If that affects training, pass {RESTART} to start from step 0",
+                RuntimeWarning,
+                stacklevel=2,
+            )
 
     def ask(self, step: int, difference: str) -> ResumeError:
         """Return the error for a run that may or may not be the one that the user means."""

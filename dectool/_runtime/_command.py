@@ -16,6 +16,7 @@ import os
 import re
 import shlex
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -24,7 +25,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._io._run_directory import Command, hash_text
+from dectool._io._run_directory import VALUE, Command, hash_text
 
 _DEPTH = 5
 """Levels of containers and objects that count in a description."""
@@ -77,7 +78,31 @@ def describe_call(program: Callable[..., Any], args: Sequence[Any], seed: int) -
     except (OSError, TypeError):
         source = ""
     sent_code = {f"{label}()": hash_text(source.encode())}
+    sent_code |= _hash_used(program, args)
     return Command(_name(label, texts), texts, sent_code=sent_code, may_share_name=True)
+
+
+def _hash_used(program: Callable[..., Any], args: Sequence[Any]) -> dict[str, str]:
+    """Return a hash for each function, file and variable of the user's that a call refers to."""
+    from dectool.backends._jobs._fingerprint import hash_variable
+    from dectool.backends._jobs._manifest import find_used
+    from dectool.backends._jobs._source_text import describe_source
+
+    used = find_used((program, args))
+    parts: defaultdict[str, list[Any]] = defaultdict(list)
+    for function in used.functions:
+        code = function.__code__
+        parts[f"definition of {code.co_qualname}()"].append(describe_source(function) or code)
+    for module, source in used.imports.items():
+        parts[f"module {module}"].append(source)
+    for (module, name), value in used.variables.items():
+        if module not in used.imports:  # such a module may or may not be loaded yet
+            parts[f"{VALUE}{name}"].append(value)
+    hashes = {}
+    for name, values in parts.items():
+        with suppress(Exception):  # as in `describe`
+            hashes[name] = hash_variable(frozenset(map(hash_variable, values)))
+    return hashes
 
 
 def _describe_settings(settings: Mapping[str, object]) -> dict[str, str]:

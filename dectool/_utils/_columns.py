@@ -38,6 +38,19 @@ AGAINST_OPTIMUM = ("gap", "grad_norm", "distance", "worst_distance")
 NEED_OPTIMUM = ("gap", "distance", "worst_distance")
 """Columns that are NaN where the optimum is not known."""
 
+COSTS = {
+    "step": "steps",
+    "time": "seconds",
+    "communication_rounds": "communication rounds",
+    "bytes": "bytes",
+    "messages": "messages",
+    "gradients": "gradients",
+}
+"""The cumulative columns, and what they count."""
+
+ALIASES = {"steps": "step", "seconds": "time", "rounds": "communication_rounds"}
+"""Other names for costs."""
+
 KEYS = ("algorithm", "topology", "network", "compute")
 """Columns in which the runs of a group agree; their seeds differ."""
 

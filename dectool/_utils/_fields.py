@@ -19,8 +19,12 @@ def list_fields(value: Any) -> list[dataclasses.Field[Any]]:
     return [
         field
         for field in dataclasses.fields(value)
-        if field.metadata != OPTIONAL or getattr(value, field.name) != field.default
+        if field.metadata != OPTIONAL or getattr(value, field.name) != _get_default(field)
     ]
+
+
+def _get_default(field: dataclasses.Field[Any]) -> Any:
+    return field.default_factory() if callable(field.default_factory) else field.default
 
 
 def format_call(value: Any) -> str:

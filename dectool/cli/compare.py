@@ -18,10 +18,10 @@ from typing import Annotated, Any
 
 import typer
 
-from dectool._experiments.studies._fingerprint import fingerprint
 from dectool._runtime._run import DETECTION
 from dectool._utils._optional import require
 from dectool._utils._processes import pause_collection, start_method
+from dectool.backends._jobs._fingerprint import Fingerprint
 from dectool.cli import _options as options, _recipe, _script, _specs as specs
 from dectool.cli._errors import FAILED, describe, print_message
 from dectool.cli._faults import check_detection, parse_faults
@@ -317,7 +317,8 @@ class _FromFile:
         self._function = functools.update_wrapper(
             self, _load_function(text, "train", stack)
         ).__wrapped__
-        self._arguments = text, fingerprint(self._function)
+        # A fingerprint of this object adds the rest, through __wrapped__.
+        self._arguments = text, Fingerprint(self._function).earlier_key
 
     def __call__(self, *args: Any, **named: Any) -> Any:
         return self._function(*args, **named)

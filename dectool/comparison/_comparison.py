@@ -8,6 +8,7 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, fields, replace
+from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, final
 
@@ -16,15 +17,18 @@ import numpy as np
 from dectool._display._html import display
 from dectool._io._atomic import written_whole
 from dectool._io._csv import write_csv
+from dectool._utils import _columns
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _notebook, _report, _run
 from dectool.comparison._bandwidths import Bandwidths
-from dectool.comparison._quality import find_sign
-from dectool.comparison._ranking import Ranking, best_settings, bullet
+from dectool.comparison._grid import Grid
+from dectool.comparison._quality import find_sign, list_finals
+from dectool.comparison._ranking import Ranking, bullet
 from dectool.comparison._run import COSTS, REACHED, Run, from_json, to_json
 from dectool.comparison._significance import find_interval
+from dectool.comparison._tuning import Tuning
 from dectool.errors import ArgumentError, DataError
 from dectool.metrics import COLUMNS, KNOWN, main_column
 
@@ -33,15 +37,17 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 
-_FORMAT = 2
+_FORMAT = 3
+"""Adds ``Run.across`` and ``Run.x``; a comparison without them is saved in format 2."""
 
 
 @final
 class Comparison:
-    """Result of :func:`dectool.compare`: all runs, in the order of its arguments.
+    """Result of :func:`dectool.compare` and :func:`dectool.study`: all runs, in their order.
 
-    A comparison of training runs prints as its :meth:`ranking` and assumptions. ``a + b`` has the
-    runs of both, for example to show simulated and real runs in one figure.
+    A comparison of training runs prints as its :meth:`ranking` and assumptions, and the result of
+    ``study`` as its :meth:`table` and notes. ``a + b`` has the runs of both, for example to show
+    simulated and real runs in one figure.
 
     Attributes:
         runs: All runs, including those with status "refused" or "failed".
@@ -71,6 +77,10 @@ class Comparison:
     def _is_training(self) -> bool:
         return any(run.training for run in self.runs)
 
+    @property
+    def _is_study(self) -> bool:
+        return "across" in self.about
+
     def __add__(self, other: Comparison) -> Comparison:
         """Return the runs of both, with the metric and the target of the first.
 
@@ -86,6 +96,7 @@ class Comparison:
                 )
         notes = [*self.about.get("assumptions", ()), *other.about.get("assumptions", ())]
         about = {**self.about, "assumptions": list(dict.fromkeys(notes))}
+        about.pop("tuning", None)  # it describes only the first
         for name in {"rounds", "links", "exhausted", "arguments"} & other.about.keys():
             about[name] = {**other.about[name], **self.about.get(name, {})}
         for name in {"rests_on", "without_network"} & other.about.keys():
@@ -108,6 +119,9 @@ class Comparison:
         return self._with_runs(runs)
 
     def __str__(self) -> str:
+        if self._is_study:
+            grid = self._tabulate()
+            return "\n".join([grid.to_text(), "", *map(bullet, grid.list_notes())]).rstrip()
         if not (self._is_training and any(run.records for run in self)):
             return repr(self)
         lines = [repr(self).strip("<>"), "", repr(self.ranking())]
@@ -137,7 +151,7 @@ class Comparison:
 
     def _column(self) -> str:
         """Return the default column to plot."""
-        if self._is_training:
+        if self._is_training or "tuning" in self.about:
             return str(self.about.get("metric", "loss"))
         tables = [run.records for run in self.runs if run.records]
         return main_column(tables[0]) if tables else "distance"
@@ -148,7 +162,8 @@ class Comparison:
     def select(self, **names: Any) -> Comparison:
         """Return the runs of the given algorithm, topology, network, compute, seed or status.
 
-        ``strategy`` is another name for ``algorithm``, and swept values select too.
+        ``strategy`` and ``method`` are other names for ``algorithm``. Swept values and those of
+        ``across`` select too.
 
         Raises:
             ArgumentError: No run matches. The message lists the available names.
@@ -159,15 +174,15 @@ class Comparison:
             1
         """
         runs = list(self.runs)
-        swept = dict.fromkeys(name for run in runs for name in run.settings)
+        swept = dict.fromkeys(name for run in runs for name in _run.get_values(run))
         for given, name in names.items():
-            column = "algorithm" if given == "strategy" else given
+            column = "algorithm" if given in {"strategy", "method"} - swept.keys() else given
             choices = (*KEYS, "seed", "status", *swept)
             if column not in choices:
                 raise ArgumentError(
                     f"no column {column!r} to select by; {nearest(column, choices)}"
                 )
-            values = [{**vars(run), **run.settings}.get(column) for run in runs]
+            values = [{**vars(run), **_run.get_values(run)}.get(column) for run in runs]
             known = list(dict.fromkeys(values))
             if name not in known:
                 raise ArgumentError(f"no run has {column}={name!r}; available: {listing(known)}")
@@ -183,7 +198,7 @@ class Comparison:
         maximize: bool | None = None,
         margin: float | None = None,
     ) -> Ranking:
-        """Compare each strategy, at its best swept setting, with a baseline.
+        """Compare each strategy, at its :meth:`best` swept setting, with a baseline.
 
         **Ending as well.** Final values are paired by seed. A strategy is "as good" if the
         one-sided 95% bound of the mean difference, by Student's t, is within the margin. It is
@@ -209,8 +224,9 @@ class Comparison:
         Args:
             metric: The column to rank by; default: that of :meth:`plot`.
             target: The value to reach; default: that given to :func:`dectool.compare`. Without
-                one, training is ranked by the whole run that ends as well as the baseline's, and
-                algorithms by the time to the baseline's final value in its worst seed.
+                one, training is ranked by the whole run that ends as well as the baseline's.
+                Algorithms have the target of :meth:`best`, if you have set it or a tuned method
+                reaches it, and else the baseline's final value in its worst seed.
             baseline: Name of a strategy; default: the first.
             maximize: Whether higher values are better; default: if training raises the baseline's,
                 or else if the name of the metric says so, as "accuracy" and "reward" do.
@@ -220,15 +236,12 @@ class Comparison:
         Raises:
             ArgumentError: No run has this metric or strategy, or the margin is negative.
         """
-        if metric in (None, self._column()):
-            usual = self.about.get("tolerance", {}).get(self._column(), self.about.get("target"))
-            target = usual if target is None else target
-            maximize = self.about.get("maximize") if maximize is None else maximize
+        metric, target, maximize = self._fill_defaults(metric, target, maximize)
+        if metric == self._column():
             margin = self.about.get("margin") if margin is None else margin
-        runs = _run.with_sizes_apart(self.runs)
         ranking = Ranking(
-            runs,
-            metric or self._column(),
+            self._list_apart(),
+            metric,
             target,
             baseline,
             maximize,
@@ -239,20 +252,122 @@ class Comparison:
         ranking._bandwidths = self._bandwidths
         return ranking
 
-    def _select_best_runs(self) -> list[Run]:
-        """Return the runs of each combination's best swept setting, by the default column."""
-        metric = self._column()
-        runs = _run.with_sizes_apart(self.runs)
+    def _fill_defaults(
+        self, metric: str | None, target: float | None, maximize: bool | None
+    ) -> tuple[str, float | None, bool | None]:
+        """Return the metric, target and direction, with those of ``compare`` or :meth:`best`."""
+        if not (target is None or (isinstance(target, Real) and not math.isnan(target))):
+            raise ArgumentError(f"target={target!r} must be the value to reach, such as 1e-6")
+        if metric in (None, self._column()):
+            target = self.about.get("target") if target is None else target
+            maximize = self.about.get("maximize") if maximize is None else maximize
+        return metric or self._column(), target, maximize
+
+    def _list_apart(self) -> list[Run]:
+        """Return the runs without the swept values that have no best one."""
+        return list(self.runs) if self._is_study else _run.with_sizes_apart(self.runs)
+
+    def _tune(
+        self,
+        metric: str | None = None,
+        target: float | None = None,
+        cost: str | None = None,
+        maximize: bool | None = None,
+    ) -> Tuning:
+        """Return the best settings; see :meth:`best`."""
+        runs = self._list_apart()
+        if metric not in (None, *(known := _run.list_columns(runs))):
+            raise ArgumentError(f"no run has the metric {metric!r}; {nearest(str(metric), known)}")
+        if self._is_training and not (target is None and cost is None):
+            raise ArgumentError(
+                "target= and cost= apply to algorithms, since training is tuned by its final "
+                "value; for the time to a target, use ranking(target=...)"
+            )
+        metric, target, maximize = self._fill_defaults(metric, target, maximize)
         base = [run for run in runs if run.algorithm == runs[0].algorithm]
-        groups = best_settings(runs, metric, find_sign(base, metric, self.about.get("maximize")))
-        return [run for group in groups for run in group]
+        cost = cost or self.about.get("tuning", {}).get("cost")
+        return Tuning(runs, metric, find_sign(base, metric, maximize), self.about, target, cost)
+
+    def best(
+        self,
+        metric: str | None = None,
+        *,
+        target: float | None = None,
+        cost: str | None = None,
+        maximize: bool | None = None,
+    ) -> Comparison:
+        """Return the runs of each method's best setting, in each column of the :meth:`table`.
+
+        :meth:`table`, :meth:`plot` and :meth:`ranking` apply the same rule to the metric that they
+        show. On the result of this method, they show these settings for every metric.
+
+        Among the settings with the fewest diverged or refused runs, an algorithm's best is the one
+        that reaches the target in the most seeds, and then at the lowest mean cost. A run must also
+        end at the target or beyond. If no setting reaches it in over half of the seeds, the best
+        mean final value decides. Of settings that end equal up to rounding, the first to get there
+        wins. For training, only the final value counts.
+
+        Args:
+            metric: The column to judge by; default: that of :meth:`plot`.
+            target: The value to reach. Default: your ``tolerance`` for this metric, or ``stop``.
+                Otherwise, for a built-in error such as "distance", it is 1e-10 times the initial
+                value (1e-4 in float32), rounded up to a power of ten.
+            cost: "step", "time", "rounds", "bytes", "messages" or "gradients"; default: "time" if
+                it passes in the runs, else "step".
+            maximize: Whether higher values are better; default: as for :meth:`ranking`.
+
+        Raises:
+            ArgumentError: The metric or the cost is unknown.
+        """
+        tuning = self._tune(metric, target, cost, maximize)
+        keys = {group[0].key for group in tuning.best}
+        pairs = zip(self.runs, self._list_apart(), strict=True)
+        best = self._with_runs([run for run, apart in pairs if apart.key in keys])
+        best.about |= {
+            "metric": tuning.metric,
+            "target": self._fill_defaults(metric, target, maximize)[1],
+            "maximize": tuning.sign < 0,
+            "tuning": {
+                "cost": cost,
+                "notes": [*tuning.describe_rule()],
+                "edges": {", ".join(g[0].key): tuning.list_edges(g) for g in tuning.best},
+            },
+        }
+        return best
+
+    def _tabulate(
+        self, metric: str | None = None, target: float | None = None, cost: str | None = None
+    ) -> Grid:
+        tuning = self._tune(metric, target, cost)
+        targets = [tuning.get_target(group[0]) for group in tuning.best if group[0].records]
+        if cost is not None and not all(goal.limits for goal in targets):
+            raise ArgumentError(f"cost={cost!r} needs the {tuning.metric} to reach; pass target=")
+        is_requested = all(goal.is_requested and metric in (None, *goal.limits) for goal in targets)
+        return Grid(self._list_apart(), tuning, shows_costs=is_requested or cost is not None)
+
+    def table(
+        self, metric: str | None = None, *, target: float | None = None, cost: str | None = None
+    ) -> pd.DataFrame:
+        """Return a row for each method, and a column for each value of ``across``.
+
+        A cell is a text such as ``"212 ± 14 (lr=0.1*)"``: the mean and the sample standard
+        deviation over the seeds, and the :meth:`best` values. An asterisk marks a value at the edge
+        of its grid. The number is the cost to the target if you have set one for this metric, here
+        or as ``stop``, and otherwise the final value.
+
+        ``table.to_latex(escape=True)`` writes it for a paper, and ``table.attrs["notes"]`` has the
+        rule in words. For :func:`dectool.compare`, the columns are the topologies, networks and
+        compute models. The arguments are those of :meth:`best`.
+
+        Raises:
+            ArgumentError: The metric or the cost is unknown.
+            MissingDependencyError: pandas is not installed.
+        """
+        return self._tabulate(metric, target, cost).to_pandas()
 
     def groups(self) -> dict[tuple[str, ...], list[Run]]:
         """Return the runs grouped by combination; runs in a group differ only in the seed."""
-        groups: dict[tuple[str, ...], list[Run]] = {}
-        for run in self.runs:
-            groups.setdefault(run.key, []).append(run)
-        return groups
+        return _run.group_by(self.runs, lambda run: run.key)
 
     def to_pandas(self) -> pd.DataFrame:
         """Return one row per run: names, seed, status, cost to meet the tolerance, last metrics.
@@ -335,7 +450,14 @@ class Comparison:
         return table
 
     def plot(
-        self, y: str | None = None, x: str | None = None, ax: Axes | None = None, **line: Any
+        self,
+        y: str | None = None,
+        x: str | None = None,
+        ax: Any = None,
+        *,
+        target: float | None = None,
+        cost: str | None = None,
+        **line: Any,
     ) -> Axes:
         """Plot one line per combination, with a band over the seeds; return the axes.
 
@@ -344,8 +466,11 @@ class Comparison:
         the other runs and of all initial values. The first dimension that varies (algorithms, then
         topologies, networks and compute models) is encoded by color, the second by line style, and
         the rest by markers, so every line is distinct. The legend below the axes has a section for
-        each. Of a sweep, each combination's best setting is drawn, and the legend has an entry per
-        curve that names it.
+        each. Of a sweep, each combination's :meth:`best` setting for ``y`` is drawn, and the legend
+        has an entry per curve that names it.
+
+        The result of :func:`dectool.study` has a panel for each column of its :meth:`table`, and
+        returns the first. One legend names the chosen values, in the order of up to four panels.
 
         For training, the band is the range over the seeds, a thin line marks the target, and the
         first tenth of a run may be cut off. Times or bytes that differ more than tenfold get a
@@ -354,20 +479,32 @@ class Comparison:
         Args:
             y: Column to plot; see :meth:`dectool.History.plot` for the scale. Default: "distance",
                 or "objective" if the optimum is unknown; for training, the ranked metric.
-            x: "step", "time" (also "seconds"), "bytes", "messages" or "gradients". Default: "time"
-                for training that took time and for runs with a duration, else "step".
-            ax: Axes to plot on; default: new axes. A figure without a layout engine is switched to
-                constrained layout.
+            x: "step", "time" (also "seconds"), "rounds", "bytes", "messages" or "gradients".
+                Default: "time" for runs with a duration, and for training and ``study`` if time
+                passes; else "step". It has no effect on the choice of settings.
+            ax: Axes to plot on, or one for each panel; default: new axes. A figure without a layout
+                engine is switched to constrained layout.
+            target: The value of ``y`` for which settings are chosen; see :meth:`best`.
+            cost: What they minimize on the way; see :meth:`best`.
             line: Passed to matplotlib's ``plot``.
 
         Raises:
             ArgumentError: The column is unknown, or "time" is requested for a run without timing.
             MissingDependencyError: matplotlib is not installed.
         """
-        from dectool.plotting import _studies, draw_comparison
+        from dectool.plotting import _panels, _studies, draw_comparison
 
         y = self._column() if y is None else y
-        best = self._select_best_runs()
+        is_tuned = y in _run.list_columns(self.runs) and y not in _columns.COSTS
+        tuning = self._tune(y if is_tuned and not self._is_training else None, target, cost)
+        best = [run for group in tuning.best for run in group]
+        if self._is_study:
+            grid = Grid(self.runs, tuning)
+            panels = dict(zip(grid.list_titles(), grid.columns.values(), strict=True))
+            width = len({column[-1:] for column in grid.columns})
+            is_timed = all(_run.final(run, "time") > 0.0 for run in best if run.records)
+            x = x or ("time" if is_timed else "step")
+            return _panels.draw_panels(panels, width if width > 1 else len(panels), y, x, ax, line)
         if not self._is_training:
             swept = any(run.settings for run in self)
             shown = Comparison(best, self.about) if swept else self
@@ -403,7 +540,7 @@ class Comparison:
         evenly spaced. An axis that has to show 0 or negative values is linear around 0.
 
         Args:
-            name: A key of the ``sweep``.
+            name: A key of ``sweep``, ``tune`` or ``across``.
             y: The metric; default: that of :meth:`plot`.
             ax: Axes to plot on; default: new axes.
             line: Passed to matplotlib's ``plot``.
@@ -414,21 +551,23 @@ class Comparison:
         """
         from dectool.plotting import _studies
 
-        if not (runs := [run for run in self if name in run.settings]):
-            swept = [*dict.fromkeys(key for run in self for key in run.settings)]
+        if not (runs := [run for run in self if name in _run.get_values(run)]):
+            swept = [*dict.fromkeys(key for run in self for key in _run.get_values(run))]
             raise ArgumentError(f"{name!r} was not swept; the sweep has {listing(swept)}")
         ranking = self.ranking(y)
         y = ranking.metric
-        runs = runs if name == "n" else _run.with_sizes_apart(runs)
-        names = dict(zip((run.key for run in runs), _legend(runs), strict=True))
-        sign = -1 if ranking.maximize else 1
+        pairs = zip(self.runs, self._list_apart(), strict=True)
+        apart = [other for run, other in pairs if name in _run.get_values(run)]
+        curves = _legend(runs if name == "n" else apart, name)
+        cells: dict[tuple[tuple[str, str], Any], list[Run]] = {}
+        for run, other, curve in zip(runs, apart, curves, strict=True):
+            cells.setdefault((curve, _run.get_values(run)[name]), []).append(other)
         groups: dict[tuple[str, str], dict[Any, _studies.SweepPoint]] = {}
-        for value in dict.fromkeys(run.settings[name] for run in runs):
-            for group in best_settings([r for r in runs if r.settings[name] == value], y, sign):
-                finals = [math.nan if r.status == "diverged" else _run.final(r, y) for r in group]
-                others = {k: v for k, v in group[0].settings.items() if k != name}
-                point = _studies.SweepPoint(finals, others)
-                groups.setdefault(names[group[0].key], {})[value] = point
+        for (curve, value), cell in cells.items():
+            group = ranking._tuning.choose(cell)
+            others = {k: v for k, v in group[0].settings.items() if k != name}
+            point = _studies.SweepPoint([*list_finals(group, y)], others)
+            groups.setdefault(curve, {})[value] = point
         return _studies.draw_sweep(groups, y, name, ax, line, linear=ranking.maximize)
 
     def to_html(self, path: str | os.PathLike[str]) -> Path:
@@ -448,7 +587,7 @@ class Comparison:
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Atomically save the comparison to a JSON file; return the path."""
         content = {
-            "format": _FORMAT,
+            "format": _FORMAT if any(run.across or run.x is not None for run in self) else 2,
             "about": self.about,
             "runs": [to_json(asdict(run)) for run in self.runs],
         }
@@ -496,10 +635,14 @@ class Comparison:
             ) from error
 
 
-def _legend(runs: Sequence[Run]) -> list[tuple[str, str]]:
+def _legend(runs: Sequence[Run], axis: str = "") -> list[tuple[str, str]]:
     """Return for each run its strategy, and the names that tell it from that strategy's others."""
     names = _run.distinguishing(runs)
-    return [(run.algorithm, ", ".join(getattr(run, name) for name in names)) for run in runs]
+    entries = []
+    for run in runs:
+        across = [f"{name}={value}" for name, value in run.across.items() if name != axis]
+        entries.append((run.algorithm, ", ".join([*map(vars(run).__getitem__, names), *across])))
+    return entries
 
 
 def _summary(
@@ -508,7 +651,7 @@ def _summary(
     rows = [run.row() for run in runs]
     summary: dict[str, Any] = {
         **dict(zip(KEYS, key, strict=False)),
-        **runs[0].settings,
+        **_run.get_values(runs[0]),
         "runs": len(runs),
         "reached": sum(run.reached is not None for run in runs),
         "status": ", ".join(dict.fromkeys(run.status for run in runs)),

@@ -43,6 +43,10 @@ def html(comparison: Comparison) -> str:
         return panel(
             title, f"<div>{comparison.ranking()._html()}</div>", notes=notes, picture=picture
         )
+    if comparison._is_study:
+        title = repr(comparison).strip("<>")
+        grid = comparison._tabulate()
+        return panel(title, grid.to_html(), notes=grid.list_notes())
     failed = [run for run in comparison.runs if run.status in _FAILED]
     drawn = type(comparison)(
         [run for run in comparison.runs if run.status not in _FAILED], comparison.about
@@ -78,7 +82,9 @@ def html(comparison: Comparison) -> str:
         notes.append(f"all runs: {', '.join((f'{k} {format_cell(v)}' for k, v in same.items()))}")
     notes += _reasons(failed)
     # The best setting is chosen among all runs, since a diverged seed counts against it.
-    best = comparison._select_best_runs()
+    tuning = comparison._tune()
+    notes += [*tuning.describe_rule(), *tuning.describe_edges()]
+    best = [run for group in tuning.best for run in group]
     shown = type(comparison)([run for run in best if run.status not in _FAILED], comparison.about)
     picture = picture_of(lambda ax: shown.plot(ax=ax), title) if groups else ""
     return panel(title, table if groups else "", notes=notes, picture=picture)

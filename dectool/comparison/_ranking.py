@@ -42,6 +42,7 @@ from dectool.comparison._significance import (
     welch,
 )
 from dectool.comparison._to_target import TargetJudge
+from dectool.comparison._tuning import Target, Tuning
 from dectool.comparison._verdict import UNCLEAR, Judge
 from dectool.comparison._whole_run import WholeRunJudge
 from dectool.errors import ArgumentError
@@ -60,8 +61,7 @@ class Standing:
         topology: Name of the topology.
         network: Name of the network model.
         compute: Name of the compute-time model.
-        settings: The swept values with the fewest diverged or failed runs, and among those with the
-            best mean final value.
+        settings: The best swept values; see :meth:`dectool.Comparison.best`.
         finals: Final values of the metric; NaN for a run that diverged or failed.
         times: Time to the target [s]; infinite unless the run ends there or better.
         steps: Steps to the target; infinite likewise.
@@ -134,7 +134,7 @@ class Ranking:
         metric: The column that is ranked.
         maximize: Whether higher values are better.
         baseline: Name of the baseline.
-        target: The value to reach.
+        target: The value to reach; NaN if it is one of another metric, or differs between columns.
         margin: By how much a strategy may end worse and count as equal, in the metric's units; if
             it is derived and there are several baselines, that of the first.
         decision: "switch", "do not switch" or "cannot tell"; the last also if networks disagree.
@@ -166,7 +166,8 @@ class Ranking:
         self._about = about or {}
         labels = (self._about.get("script") or {}).get("labels", {})
         self._title: str = labels.get(metric) or _run.spell(metric)
-        best = best_settings(runs, metric, self._sign)
+        self._tuning = Tuning(runs, metric, self._sign, about, target)
+        best = self._tuning.best
         self._baselines = [group for group in best if group[0].algorithm == self.baseline]
         if not self._baselines:
             names = nearest(self.baseline, {run.algorithm for run in runs})
@@ -174,14 +175,21 @@ class Ranking:
         self._own_target = target is None
         base = [run for group in self._baselines for run in group]
         self.target = self._worst(base) if target is None else float(target)
+        if not runs[0].training:
+            # Without a target that anything reaches, the baseline's final value is the reference.
+            is_requested = any(self._tuning.get_target(g[0]).is_requested for g in best)
+            is_tuned = self._tuning.has_choice and any(map(self._tuning.reaches, best))
+            self._own_target = not (is_requested or is_tuned)
+            levels = {self._find_level(group[0]) for group in best if group[0].records}
+            self.target = levels.pop() if len(levels) == 1 else math.nan
         self._is_of_whole_runs = self._own_target and runs[0].training
         self._given_margin = None if margin is None else Margin(check_margin(margin), "as given")
         self.margin = self._find_margin(self._baselines[0]).value
-        places = list(dict.fromkeys(group[0].key[2:4] for group in best))
+        places = list(dict.fromkeys(self._get_place(group[0]) for group in best))
 
         def order(standing: Standing) -> tuple[float, ...]:
             value = math.inf if math.isnan(standing.final) else self._sign * standing.final
-            place = places.index((standing.network, standing.compute))
+            place = places.index(self._get_place(standing.runs[0]))
             if self._is_of_whole_runs:
                 return place, self._find_time(standing), value
             return place, standing.time_to_target, standing.steps_to_target, value
@@ -202,6 +210,8 @@ class Ranking:
             Ranking.__init__(
                 self, self._runs, self.metric, target, self.baseline, self.maximize, about
             )
+        elif "_tuning" not in state:  # version 0.5
+            self._tuning = Tuning(self._runs, self.metric, self._sign, self._about)
 
     @cached_property
     def verdict(self) -> str:
@@ -282,7 +292,31 @@ class Ranking:
         ]
         return self._sign * max(finals, default=math.nan)
 
-    def _costs(self, runs: Sequence[Run], level: float, column: str) -> tuple[float, ...]:
+    def _get_place(self, run: Run) -> tuple[Any, ...]:
+        """Return what a run shares with its baseline."""
+        return tuple(run.across.items()) if "across" in self._about else run.key[2:4]
+
+    def _find_target(self, run: Run) -> Target:
+        """Return the target of an algorithm's run."""
+        target = self._tuning.get_target(run)
+        if not self._own_target:
+            return target
+        base = [other for group in self._baselines for other in group if other.across == run.across]
+        level = max(self._worst(base), target.limits.get(self.metric, -math.inf))
+        return Target({self.metric: level}, self._sign, target.cost)
+
+    def _find_level(self, run: Run) -> float:
+        """Return the value of the metric that a run is to reach."""
+        if run.training:
+            return self.target
+        return self._find_target(run).limits.get(self.metric, math.nan)
+
+    def _costs(self, runs: Sequence[Run], level: float | None, column: str) -> tuple[float, ...]:
+        """Return each run's cost to a value of the metric, or by default to the target."""
+        if level is None and not runs[0].training:
+            target = self._find_target(runs[0])
+            return tuple(target.find_cost(run, column) for run in runs)
+        level = self.target if level is None else level
         firsts = (_run.first_reaching(run, self.metric, level, self._sign) for run in runs)
         return tuple(first[column] if first else math.inf for first in firsts)
 
@@ -296,11 +330,11 @@ class Ranking:
 
     def _standing(self, runs: Sequence[Run]) -> Standing:
         first = runs[0]
-        beside = [group for group in self._baselines if group[0].key[2:4] == first.key[2:4]]
+        beside = [g for g in self._baselines if self._get_place(g[0]) == self._get_place(first)]
         base = (beside or self._baselines)[0]
         finals = list_finals(runs, self.metric)
-        times = self._costs(runs, self.target, "time")
-        level = self.target if median(times) < math.inf else self._worst(runs)
+        times = self._costs(runs, None, "time")
+        level = None if median(times) < math.inf else self._worst(runs)
         ours, theirs = (self._costs(group, level, "time") for group in (runs, base))
         if self._is_of_whole_runs:
             ours, theirs = (
@@ -320,8 +354,8 @@ class Ranking:
             *(first.algorithm, first.topology, first.network, first.compute, first.settings),
             finals=finals,
             times=times,
-            steps=self._costs(runs, self.target, "step"),
-            level=level,
+            steps=self._costs(runs, None, "step"),
+            level=self._find_level(first) if level is None else level,
             speedup=median(theirs) / median(ours)
             if timed and self._has_learned(base)
             else math.nan,
@@ -343,7 +377,14 @@ class Ranking:
         metric = self.metric
         title = self._title
         sample = next(run for run in self._runs if metric in (run.records or ()))
-        if math.isnan(self.target):
+        yield from self._tuning.describe_rule()
+        if not self._own_target:
+            if not (sample.training or self._tuning.has_choice):
+                target = self._find_target(sample)
+                yield from [f"The target is {target} ({target.origin})."] * bool(target.origin)
+        elif math.isnan(self.target) and not math.isnan(self._find_level(sample)):
+            yield f"The target of each column is the worst final {title} of {self.baseline} there."
+        elif math.isnan(self.target):
             yield f"The baseline, {self.baseline}, has no final {title}, so there is no target."
         elif self._is_of_whole_runs:
             margin = self._find_margin(self._baselines[0])
@@ -352,7 +393,9 @@ class Ranking:
                 f"strategy ends as well if its final {title}, paired by seed with the baseline's, "
                 "is at most that much worse, with 95% confidence."
             )
-        elif self._own_target:
+        elif self.target != self._worst([run for group in self._baselines for run in group]):
+            yield f"The target, {self.target:.4g}, is a level above rounding error."
+        else:
             yield (
                 f"The target, {self.target:.4g}, is the final {title} of the baseline "
                 f"({self.baseline}) in its worst seed."
@@ -368,7 +411,7 @@ class Ranking:
                 "noise if Welch's t-test does not find it at the 5% level."
             )
         if not self._is_of_whole_runs and any(
-            s.level != self.target and s.speedup > 0 for s in self
+            math.isinf(s.time_to_target) and s.speedup > 0 for s in self
         ):
             yield (
                 "For a strategy that misses the target, the speedup is that to its own final "
@@ -417,17 +460,11 @@ class Ranking:
             for verdict, words in ((WORSE, "Worse than"), (NOISE, "Within noise of")):
                 if names := [name for name, judged in verdicts.items() if judged == verdict]:
                     yield f"{words} training without communication: {listing(names)}."
-        edges = [f"{s.strategy} ({edge})" for s in self for edge in self._edges(s)]
-        if edges:
-            listed = listing([*dict.fromkeys(edges)])
-            yield f"The best value is at an end of the sweep, so a better may lie beyond: {listed}."
+        yield from self._tuning.describe_edges()
 
-    def _edges(self, standing: Standing) -> Iterator[str]:
-        for name, value in standing.settings.items():
-            tried = {run.settings[name] for run in self._runs if run.algorithm == standing.strategy}
-            numbers = len(tried) > 1 and all(type(v) in (int, float) for v in tried)
-            if numbers and math.isfinite(standing.final) and value in (min(tried), max(tried)):
-                yield f"{name}={value}"
+    def _edges(self, standing: Standing) -> list[str]:
+        names = self._tuning.list_edges(standing.runs)
+        return [f"{name}={standing.settings[name]}" for name in names]
 
     # -- output ------------------------------------------------------------------------------------
 
@@ -453,6 +490,7 @@ class Ranking:
         return [
             {
                 **{name: getattr(standing, name) for name in ("strategy", *KEYS[1:])},
+                **standing.runs[0].across,
                 **swept,
                 **standing.settings,
                 **{name: getattr(standing, name) for name in names},
@@ -495,19 +533,6 @@ def check_margin(margin: Any) -> float:
 def bullet(note: str) -> str:
     """Return a note as an item of a list in a terminal."""
     return textwrap.fill(f"- {note}", _tables.WIDTH, subsequent_indent="  ", break_long_words=False)
-
-
-def best_settings(runs: Sequence[Run], metric: str, sign: int) -> list[list[Run]]:
-    """Return the runs of the best swept setting of each combination."""
-    groups: dict[tuple[str, ...], dict[tuple[str, ...], list[Run]]] = {}
-    for run in runs:
-        groups.setdefault(run.key[: len(KEYS)], {}).setdefault(run.key, []).append(run)
-
-    def badness(group: list[Run]) -> tuple[float, float]:
-        finals = select_finite(list_finals(group, metric))
-        return 1 - len(finals) / len(group), sign * sum(finals) / max(1, len(finals))
-
-    return [min(settings.values(), key=badness) for settings in groups.values()]
 
 
 def _logs(times: Sequence[float]) -> list[float]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Any
@@ -53,6 +54,9 @@ class Run:
         directory: Where the run is stored, within the directory of the study.
         length: The ``steps`` that a training run was given, or the value of the script's own option
             if the study has lengthened it; otherwise ``None``.
+        across: The values of the run's column in :func:`dectool.study`, or their labels.
+        stop: The thresholds at which the run was to stop, if it had any.
+        x: The final iterates of a run of :func:`dectool.study`, shape ``(n, *shape)``.
     """
 
     algorithm: str
@@ -70,11 +74,20 @@ class Run:
     output: str = field(default="", repr=False)
     directory: str = ""
     length: int | None = field(default=None, metadata=OPTIONAL)
+    across: Mapping[str, Any] = field(default_factory=dict, metadata=OPTIONAL)
+    stop: Mapping[str, float] | None = field(default=None, metadata=OPTIONAL)
+    x: np.ndarray[Any, Any] | None = field(
+        default=None, repr=False, compare=False, metadata=OPTIONAL
+    )
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Load a pickle, which may be of a version without ``across``."""
+        vars(self).update({"across": {}, **state})
 
     @property
     def key(self) -> tuple[str, ...]:
         """Names of algorithm, topology, network and compute model, and any swept values."""
-        swept = (f"{name}={value}" for name, value in self.settings.items())
+        swept = (f"{name}={value}" for name, value in get_values(self).items())
         return (*(getattr(self, name) for name in KEYS), *swept)
 
     def row(self) -> dict[str, Any]:
@@ -83,7 +96,7 @@ class Run:
         ends = self.records or {}
         row = {
             **dict(zip(KEYS, self.key, strict=False)),
-            **self.settings,
+            **get_values(self),
             "seed": self.seed,
             "status": self.status,
             **{name: first.get(column, math.nan) for name, column in REACHED.items()},
@@ -99,6 +112,24 @@ class Run:
             "error": self.error,
             **{name: ends[name][-1].item() for name in ends if name not in COLUMNS},
         }
+
+
+def get_values(run: Run) -> dict[str, Any]:
+    """Return the values of a run's column, and then its swept ones."""
+    return {**run.across, **run.settings}
+
+
+def get_cell(run: Run) -> tuple[str, ...]:
+    """Return what the runs of a method share whose settings compete with each other."""
+    return run.key[: len(KEYS) + len(run.across)]
+
+
+def group_by(runs: Iterable[Run], key: Callable[[Run], Any]) -> dict[Any, list[Run]]:
+    """Return the runs with each key, in order of appearance."""
+    groups: dict[Any, list[Run]] = {}
+    for run in runs:
+        groups.setdefault(key(run), []).append(run)
+    return groups
 
 
 def label(run: Run) -> str:
@@ -142,7 +173,7 @@ def distinguishing(runs: Sequence[Run]) -> list[str]:
     """Return as many of "topology", "network" and "compute" as tell a strategy's runs apart."""
 
     def count(*names: str) -> int:
-        return len({(run.algorithm, *map(vars(run).get, names)) for run in runs})
+        return len({(r.algorithm, *r.across.items(), *map(vars(r).get, names)) for r in runs})
 
     chosen: list[str] = []
     for name in KEYS[1:]:
@@ -201,7 +232,10 @@ def find_hits(run: Run, metric: str, target: float, sign: int) -> Any:
 def to_json(value: Any) -> Any:
     """Return the value for JSON, with NaN and infinity as strings."""
     if isinstance(value, Mapping):
-        return {name: to_json(part) for name, part in value.items()}
+        return {
+            name: _encode_iterates(part) if name == "x" and np.ndim(part) > 1 else to_json(part)
+            for name, part in value.items()
+        }
     if isinstance(value, np.ndarray):
         return [to_json(part) for part in value.tolist()]
     if isinstance(value, float) and not math.isfinite(value):
@@ -209,11 +243,19 @@ def to_json(value: Any) -> Any:
     return value
 
 
+def _encode_iterates(x: np.ndarray[Any, Any]) -> dict[str, Any]:
+    data = base64.b64encode(x.tobytes()).decode()
+    return {"dtype": x.dtype.str, "shape": list(x.shape), "base64": data}
+
+
 def from_json(value: Any) -> Any:
     """Return what :func:`to_json` was given."""
     if isinstance(value, dict):
         if set(value) == {"float"}:
             return float(value["float"])
+        if set(value) == {"dtype", "shape", "base64"}:
+            flat = np.frombuffer(base64.b64decode(value["base64"]), value["dtype"])
+            return flat.reshape(value["shape"]).copy()
         return {name: from_json(part) for name, part in value.items()}
     if isinstance(value, list):
         return np.array([from_json(part) for part in value])

@@ -148,6 +148,8 @@ def _list_columns(ranking: Ranking) -> Columns:
     columns = {("", "strategy" if is_training else "algorithm"): [s.strategy for s in ranking]}
     for name in _run.distinguishing(ranking._runs):
         columns["", name] = [getattr(standing, name) for standing in ranking]
+    for name in dict.fromkeys(name for run in ranking._runs for name in run.across):
+        columns["", name] = [str(standing.runs[0].across.get(name, "")) for standing in ranking]
     for name in dict.fromkeys(name for standing in ranking for name in standing.settings):
         columns["best", name] = [str(standing.settings.get(name, "")) for standing in ranking]
     target = "target" if math.isnan(ranking.target) else f"{ranking.target:.4g}"
@@ -176,7 +178,7 @@ def _speedup_cell(ranking: Ranking, standing: Standing) -> str:
     if math.isnan(standing.speedup):
         return "-"
     text = f"{standing.speedup:.3g}x" if standing.speedup < 999 else f"{standing.speedup:.0f}x"
-    if standing.level != ranking.target and not ranking._is_of_whole_runs:
+    if math.isinf(standing.time_to_target) and not ranking._is_of_whole_runs:
         text += f" to {standing.level:.4g}"
     if standing.time_verdict == NOISE and standing.final_verdict != "baseline":
         text += f", {NOISE}"

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool._utils._columns import AGAINST_OPTIMUM, KEYS, KNOWN, main_column
+from dectool._utils._columns import AGAINST_OPTIMUM, ALIASES, COSTS, KEYS, KNOWN, main_column
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
 from dectool.plotting._axes import label_axes, literal, new_axes
@@ -22,9 +22,6 @@ if TYPE_CHECKING:
 _Names = tuple[str, ...]
 _Array = np.ndarray[Any, np.dtype[np.float64]]
 
-COSTS = ("step", "time", "bytes", "messages", "gradients", "communication_rounds")
-"""Cumulative columns, which increase in every run."""
-_ALIASES = {"seconds": "time", "rounds": "communication_rounds"}
 _BEYOND = 30.0
 """Diverged curves are cut off at this multiple of the largest other value."""
 _CROWD = 12
@@ -35,13 +32,12 @@ def draw_history(
     history: HistoryData, y: str, x: str, ax: Axes | None, line: dict[str, Any]
 ) -> Axes:
     """Plot one column of a history against another; see :meth:`dectool.History.plot`."""
-    y, x = _resolve_columns([history.records], y, x)
-    _check_known(y, x, [history.records])
-    _check_clock(y, x, [history.records], "this run")
+    y, x = check_columns([history.records], y, x)
+    check_clock(y, x, [history.records], "this run")
     values, along = history[y].astype(float), history[x].astype(float)
     name = f"{history.about['algorithm']}, {history.about['topology']}"
     axes = new_axes() if ax is None else ax
-    shown = np.isfinite(values) & (values > _set_scale(axes, y, [history.records]))
+    shown = np.isfinite(values) & (values > set_scale(axes, y, [history.records]))
     label_axes(axes, x, y)
     draw_line(axes, along[shown], values[shown], name, line)
     return axes
@@ -52,10 +48,10 @@ def draw_line(axes: Axes, along: _Array, values: _Array, name: str, line: dict[s
     drawn = _count_styles(axes)
     look = {
         **CurveStyles(first=drawn).of(),
-        "markevery": _space_markers(drawn),
+        "markevery": space_markers(drawn),
         "label": wrap_label(axes, name),
     }
-    axes.plot(along, values, **{**look, **_normalize_line(line)})
+    axes.plot(along, values, **{**look, **normalize_line(line)})
     draw_legend(axes, [collect_labels(axes)])
 
 
@@ -65,7 +61,7 @@ def draw_training(
     """Plot one training metric against another; see :meth:`dectool.optim.Curves.plot`."""
     x = "time" if x == "seconds" else x
     along, values = curves[x], curves[y]
-    _check_clock(y, x, [curves.records], "this run")
+    check_clock(y, x, [curves.records], "this run")
     axes = new_axes() if ax is None else ax
     label_axes(axes, x, y)
     logged = ~np.isnan(values)
@@ -78,38 +74,34 @@ def draw_comparison(
 ) -> Axes:
     """Plot every configuration of a comparison; see :meth:`dectool.Comparison.plot`."""
     recorded = [run.records for run in comparison if run.records]
-    y, x = _resolve_columns(recorded, y, x)
+    y, x = check_columns(recorded, y, x)
     groups, settings = {}, []
     for key, runs in comparison.groups().items():
         tables = [run.records for run in runs if run.records]
         if tables:
             groups[key] = tables
             settings.append(runs[0].settings)
-            _check_clock(y, x, tables, f"the run {', '.join(key)}")
-    _check_known(y, x, recorded)
+            check_clock(y, x, tables, f"the run {', '.join(key)}")
     axes = new_axes() if ax is None else ax
     before, drawn = collect_labels(axes), _count_styles(axes)
-    line, ways = _normalize_line(line), _assign_styles(list(groups))
+    line, ways = normalize_line(line), _assign_styles(list(groups))
     values = [list(dict.fromkeys(_select_fields(key, way) for key in groups)) for way in ways]
     colored, dashed, marked, *_ = (*map(len, values), 1, 1, 1)
     looks = CurveStyles(colored, dashed, marked, first=drawn)
-    top, chosen = _find_cutoff(comparison, y), name_settings(settings)
-    bottom = _set_scale(axes, y, recorded)
+    top, chosen = find_cutoff(comparison, y), name_settings(settings)
+    bottom = set_scale(axes, y, recorded)
     for number, (key, tables) in enumerate(groups.items()):
-        along, low, middle, high = _quartiles(tables, y, x, bottom, top)
         places = [
             known.index(_select_fields(key, way)) for known, way in zip(values, ways, strict=True)
         ]
         names = [key[0], key[1], *(key[i] for way in ways for i in way if i > 1)]
-        look = {**looks.of(*places), "markevery": _space_markers(number, len(groups))}
+        look = {**looks.of(*places), "markevery": space_markers(number, len(groups))}
         label = literal(", ".join(names))
         if any(chosen):
             names = [key[0], *(key[i] for way in ways for i in way if i > 0), chosen[number]]
             label = wrap_label(axes, ", ".join(filter(None, names)))
         look = {**look, "label": label, **line}
-        axes.plot(along, middle, **look)
-        if len(tables) > 1:
-            _draw_band(axes, (along, low, high), look, len(groups))
+        draw_median(axes, tables, y, x, (bottom, top), look, len(groups))
     label_axes(axes, x, y)
     shown = {name: value for name, value in line.items() if name != "label"}
     # A section for each style cannot name swept values, which differ from curve to curve.
@@ -122,7 +114,23 @@ def draw_comparison(
     return axes
 
 
-def _set_scale(axes: Axes, y: str, tables: Sequence[Mapping[str, Any]]) -> float:
+def draw_median(
+    axes: Axes,
+    tables: Sequence[Mapping[str, Any]],
+    y: str,
+    x: str,
+    limits: tuple[float, float],
+    look: dict[str, Any],
+    many: int,
+) -> None:
+    """Draw the median over the seeds and their interquartile range, as one of ``many`` curves."""
+    along, low, middle, high = _quartiles(tables, y, x, *limits)
+    axes.plot(along, middle, **look)
+    if len(tables) > 1:
+        _draw_band(axes, (along, low, high), look, many)
+
+
+def set_scale(axes: Axes, y: str, tables: Sequence[Mapping[str, Any]]) -> float:
     """Choose the scale of the y axis; return the value at or below which nothing can be shown."""
     linear = y == "accuracy"
     if y == "objective" or y not in KNOWN:
@@ -135,7 +143,7 @@ def _set_scale(axes: Axes, y: str, tables: Sequence[Mapping[str, Any]]) -> float
     return -np.inf if linear else 0.0
 
 
-def _find_cutoff(comparison: ComparisonData, y: str) -> float:
+def find_cutoff(comparison: Iterable[Any], y: str) -> float:
     """Return the value up to which curves are drawn, so that diverged ones do not hide others."""
     lost = [run.status == "diverged" for run in comparison if run.records]
     if y in COSTS or not any(lost):
@@ -204,7 +212,7 @@ def _draw_band(axes: Axes, band: tuple[Any, Any, Any], look: dict[str, Any], man
     )
 
 
-def _normalize_line(line: Mapping[str, Any]) -> dict[str, Any]:
+def normalize_line(line: Mapping[str, Any]) -> dict[str, Any]:
     """Expand aliases in line arguments, so that ``c`` overrides the default ``color``."""
     from matplotlib.cbook import normalize_kwargs
     from matplotlib.lines import Line2D
@@ -219,7 +227,7 @@ def _count_styles(axes: Axes) -> int:
     return len({(str(line.get_color()), str(line.get_marker())) for line in axes.lines})
 
 
-def _space_markers(number: int, many: int = 1) -> tuple[float, float]:
+def space_markers(number: int, many: int = 1) -> tuple[float, float]:
     """Return a curve's ``markevery``: offset and spacing, as fractions of the axes' diagonal.
 
     The offsets follow the golden ratio, so that the markers of coinciding curves do not overlap.
@@ -228,15 +236,17 @@ def _space_markers(number: int, many: int = 1) -> tuple[float, float]:
     return (apart * (0.05 + 0.618 * number % 1.0), apart)
 
 
-def _resolve_columns(tables: Sequence[Mapping[str, Any]], *names: str) -> tuple[str, ...]:
+def check_columns(tables: Sequence[Mapping[str, Any]], y: str, x: str) -> tuple[str, str]:
     """Validate column names, and resolve the aliases that are not columns themselves."""
     columns = [*dict.fromkeys([*KNOWN, *(name for table in tables for name in table)])]
-    for name in names:
-        if name not in (*columns, *_ALIASES):
+    for name in (y, x):
+        if name not in (*columns, *ALIASES):
             hint = nearest(name, columns)
             known = "" if hint.startswith("known") else f" Available: {', '.join(columns)}"
             raise ArgumentError(f"no column {name!r}; {hint}{known}")
-    return tuple(name if name in columns else _ALIASES[name] for name in names)
+    y, x = (name if name in columns else ALIASES[name] for name in (y, x))
+    _check_known(y, x, tables)
+    return y, x
 
 
 def _check_known(y: str, x: str, tables: Sequence[Mapping[str, Any]]) -> None:
@@ -259,7 +269,7 @@ def _check_known(y: str, x: str, tables: Sequence[Mapping[str, Any]]) -> None:
         )
 
 
-def _check_clock(y: str, x: str, tables: Sequence[Mapping[str, Any]], whose: str) -> None:
+def check_clock(y: str, x: str, tables: Sequence[Mapping[str, Any]], whose: str) -> None:
     """Raise if an axis shows time but the run has no timing."""
     if "time" in (x, y) and not all(np.max(table["time"]) > 0.0 for table in tables):
         name = "x" if x == "time" else "y"

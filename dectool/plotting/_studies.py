@@ -10,7 +10,7 @@ import numpy as np
 
 from dectool._utils._text import duration
 from dectool.plotting._axes import label_axes, literal, new_axes
-from dectool.plotting._curves import _count_styles, _normalize_line, _space_markers
+from dectool.plotting._curves import _count_styles, normalize_line, space_markers
 from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
 from dectool.plotting._looks import INK, CurveStyles
 from dectool.plotting._sweeps import (
@@ -64,7 +64,7 @@ def draw_seeds(
         along, values = (np.array([table[name][:length] for table in tables]) for name in (x, y))
         along, middle = np.median(along, axis=0), np.median(values, axis=0)
         shown = np.isfinite(middle)
-        look = {"markevery": _space_markers(number, len(groups)), **key.look(names)}
+        look = {"markevery": space_markers(number, len(groups)), **key.look(names)}
         if x != "step" and length and not along.any():  # it sends nothing, or takes no time
             axes.axhline(middle[-1], **{**look, "marker": ""})
         else:
@@ -234,7 +234,7 @@ class _Legend:
     def __init__(
         self, axes: Axes, chosen: Mapping[Names, Mapping[str, Any]], line: Mapping[str, Any]
     ) -> None:
-        self._axes, self._line, self.before = axes, _normalize_line(line), collect_labels(axes)
+        self._axes, self._line, self.before = axes, normalize_line(line), collect_labels(axes)
         self._colored, self._dashed = ([*dict.fromkeys(one[k] for one in chosen)] for k in (0, 1))
         self._looks = CurveStyles(len(self._colored), len(self._dashed), first=_count_styles(axes))
         self._chosen = dict(zip(chosen, name_settings(list(chosen.values())), strict=True))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import multiprocessing
 import pickle
 import tempfile
@@ -13,7 +12,7 @@ import numpy as np
 import dectool
 from dectool._runtime._pool import BaseCluster
 from dectool.backends._jobs._failure import Failure, error_of
-from dectool.backends._jobs._pack import dumps, load_with_names, pack_job, unpack_values
+from dectool.backends._jobs._pack import dumps, pack_job, unpack_job, unpack_values
 from dectool.backends.elastic._child import describe_failure, run_program
 from dectool.backends.elastic._options import Location
 from dectool.backends.elastic._worker import Worker, WorkerProcess
@@ -32,7 +31,7 @@ class Silent(WorkerProcess):
 
 
 def work(rank, job, directory):
-    program, args, settings = load_with_names(pickle.Unpickler(io.BytesIO(job)))
+    program, args, settings = unpack_job(job)
     options = dectool.Elastic(gossip_timeout=60, collective_timeout=60)._options
     location = Location("directory", (), directory)
     worker = Worker(rank, rank, options, settings, location, None, directory, Silent())

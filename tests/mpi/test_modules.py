@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import dectool
-from dectool.backends.mpi.job import _modules
+from dectool.backends._jobs import _modules
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.studies._fingerprint import list_defaults
 from dectool._experiments.studies._storage import RESULTS
+from dectool.backends._jobs._hashing import list_defaults
 
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402

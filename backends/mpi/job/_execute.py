@@ -93,7 +93,6 @@ class JobSpec(NamedTuple):
         paths: The driver's ``sys.path``.
         sources: The lines of a program that has no file, by file name.
         options: The settings that a rank needs first.
-        changes: Module-level values that differ from their files, each pickled with its name.
         modules: Names of the user's own modules.
         job: The pickled program, arguments and settings. A rank loads them inside the run, which
             reports an error in that like any other.
@@ -102,7 +101,6 @@ class JobSpec(NamedTuple):
     paths: list[str]
     sources: dict[str, list[str]]
     options: RankOptions
-    changes: list[bytes]
     modules: set[str]
     job: bytes
 

@@ -20,17 +20,16 @@ from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._hosts import Host
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of, line_of_stack
+from dectool.backends._jobs._modules import (
+    QualifiedName,
+    changes,
+    find_loaded,
+    warn_of_differences,
+)
 from dectool.backends._jobs._pack import pack_job, source_of, unpack_values
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
 from dectool.backends.mpi.job._execute import JobSpec, RankOptions
 from dectool.backends.mpi.job._handover import map_result
-from dectool.backends.mpi.job._modules import (
-    QualifiedName,
-    changes,
-    find_loaded,
-    pack,
-    warn_of_differences,
-)
 from dectool.backends.mpi.job._pipes import CHUNK
 from dectool.backends.mpi.job._streams import FrameStreams, RankFrame
 from dectool.backends.mpi.job._watch import ParentWatch
@@ -117,15 +116,13 @@ class Processes:
             BackendError: A process died, or the job did not start.
             Exception: The program's exception on the lowest rank that failed.
         """
-        job = pack_job(program, args, settings)
-        options = RankOptions(settings.stall_timeout, settings.timeout, settings.local_size)
         # Ranks import the user's modules from their files, so changes made since are sent along.
-        changed = pack(changes(self._changed))
+        job = pack_job(program, args, settings, changes(self._changed))
+        options = RankOptions(settings.stall_timeout, settings.timeout, settings.local_size)
         spec = JobSpec(
             paths=list(sys.path),
             sources=source_of(program),
             options=options,
-            changes=changed,
             modules=set(find_loaded()),
             job=job,
         )

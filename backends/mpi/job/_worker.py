@@ -23,13 +23,13 @@ from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.backends._jobs._endings import GraceExpired
 from dectool.backends._jobs._failure import failure_of
+from dectool.backends._jobs._modules import summarize_modules
 from dectool.backends._jobs._pack import dumps, unpack_job
 from dectool.backends.devices._choice import assign_before_mpi
 from dectool.backends.mpi.job._execute import JobSpec, execute
 from dectool.backends.mpi.job._guard import SHOW_STACK, SIGNALS, Guard, find_relay
 from dectool.backends.mpi.job._handover import LARGE, share_result
 from dectool.backends.mpi.job._libfabric import load_mpi
-from dectool.backends.mpi.job._modules import apply, fingerprints
 from dectool.backends.mpi.job._pipes import (
     CHUNK,
     ERR,
@@ -202,14 +202,15 @@ class _RankProcess:
         unreported = set(spec.modules if self._rank == 0 else ())
 
         def report_settings() -> None:
-            """Send the fingerprints of the user's modules that were imported meanwhile."""
+            """Send the summaries of the user's modules that were imported meanwhile."""
             if imported := unreported & sys.modules.keys():
                 unreported.difference_update(imported)
-                self._send_frame("settings", pickle.dumps(fingerprints(imported, spec.modules)))
+                self._send_frame(
+                    "settings", pickle.dumps(summarize_modules(imported, spec.modules))
+                )
 
         def unpack() -> Any:
             """Apply the driver's changes to modules, and load program, arguments and settings."""
-            apply(spec.changes)
             unpacked = unpack_job(spec.job)
             report_settings()
             return unpacked

@@ -292,6 +292,8 @@ def solve(
         about["nodes"] = nodes
     if limit is not None:
         about |= {"duration": duration, "record_interval": limit.interval}
+    if isinstance(stop, Mapping):
+        about["stop"] = _plain(dict(stop))
     if faults:
         _check_faulty(resume, checkpoint)
         about |= {

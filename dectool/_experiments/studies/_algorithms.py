@@ -7,12 +7,13 @@ import dataclasses
 import inspect
 import itertools
 import os
-import re
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from dectool._experiments.solving._among import check_among, judged_by
 from dectool._experiments.solving._channel import UsersChannel
@@ -28,9 +29,9 @@ from dectool._experiments.solving._solve import (
     usual_interval,
 )
 from dectool._experiments.studies._arguments import Sweep, combinations, format_swept, named
-from dectool._experiments.studies._earlier_runs import fingerprint_earlier
+from dectool._experiments.studies._checkpoints import with_files
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
-from dectool._experiments.studies._fingerprint import fingerprint
+from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import checked_faults
 from dectool._utils._checks import check_int, check_seconds
@@ -38,13 +39,12 @@ from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
 from dectool.backends import backend_of
 from dectool.comparison import Comparison, Run
+from dectool.comparison._tuning import TOLERANCE
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.metrics import check_metrics
 from dectool.problems import Problem
 from dectool.problems._samplers import LEGACY, PHILOX, check_sampler
 
-_TOLERANCE = {"gap": 1e-6, "consensus_error": 1e-3}
-"""When a run has converged by default; the gap is about the square of a distance."""
 _OF_SIZE = (
     "to sweep the number of ranks, pass functions of n, as in compare(algorithms, lambda n: ..., "
     "topologies=[topology.ring])"
@@ -73,6 +73,7 @@ def compare_algorithms(
     sizes = _sizes(sweep, problem, places["topologies"])
     problems = {(n, seed): _problem(problem, n, seed) for n in sizes for seed in seeds}
     first = problems[sizes[0], seeds[0]]
+    derived = ["record_every"] if options["record_every"] is None else []
     limits = _check_options(first, tolerance, sweep, options)
     check_device(options.get("device"), first, backend)
     options["faults"] = checked_faults(options["faults"], backend)
@@ -88,7 +89,7 @@ def compare_algorithms(
         return _create(f"topologies[{name!r}]", graph, "n", n, seed) if callable(graph) else graph
 
     if tolerance is None and given(sizes[0], seeds[0]).get("optimum", first.has_optimum):
-        limits = dict(_TOLERANCE)
+        limits = dict(TOLERANCE)
     algorithms = named("algorithms", algorithms, lambda a: a.name)
     planned = []
     methods = _swept(algorithms, sweep, is_size=sizes != [None])
@@ -101,18 +102,23 @@ def compare_algorithms(
         own = {**given(n, seed), "topology": graph_of(graph, problems[n, seed].size, seed)}
         own |= {"network": models[1], "compute": models[2], "seed": seed}
         planned.append((run, (algorithm, problems[n, seed]), own))
-    sampler = sampler or _resumed_sampler(planned)
+    sampler = sampler or _resumed_sampler(planned, derived)
+    stop = dict(options["stop"]) if isinstance(options["stop"], Mapping) else None
+    revision = {"revision": 1} if "duration" in options else {}
     trials = []
     for run, solved, own in planned:
-        final = _with_files(run, solved, _with_sampler(solved, own, sampler))
-        trials.append(Trial(run, partial(_solve, run, *solved, limits, final)))
+        final = with_files(run, solved, _with_sampler(solved, own, sampler), derived)
+        job = partial(_solve, run, *solved, limits, final, **revision)
+        trials.append(Trial(dataclasses.replace(run, stop=stop), job))
     by_seed = {seed: instance for (_, seed), instance in problems.items()}
     kinds = {"algorithms": algorithms, **places, "problems": by_seed}
     parts = {f"{kind}[{k!r}]": part for kind, many in kinds.items() for k, part in many.items()}
-    runs = execution.run(trials, lambda run, end: dataclasses.replace(run, **end), parts | options)
+    runs = run_solves(execution, trials, parts | options)
     timed = "duration" in options
     length = {"duration": float(options["duration"])} if timed else {"steps": int(options["steps"])}
     about = {"problem": first.name, "backend": backend, **length, "tolerance": limits}
+    if starting_points(first, given(sizes[0], seeds[0]).get("x0")).dtype == np.float32:
+        about["dtype"] = "float32"
     if "device" in options:
         about["device"] = options["device"]
     if "among" in options:
@@ -221,6 +227,15 @@ def _swept(
         own: Any = algorithm
         fields = [f.name for f in dataclasses.fields(own)] if dataclasses.is_dataclass(own) else []
         known.update(used := fields + ["n"] * is_size)
+        for field in sweep.keys() & fields:
+            if callable(getattr(own, field)) and not any(map(callable, sweep[field])):
+                warnings.warn(
+                    f"sweep replaces the schedule that algorithms[{name!r}] has as {field} with "
+                    "constants; to tune a schedule, sweep functions, or create it in the "
+                    "experiment of dectool.study",
+                    RuntimeWarning,
+                    stacklevel=4,
+                )
         for values in combinations(sweep, used):
             changes = {key: value for key, value in values.items() if key in fields}
             variant = dataclasses.replace(own, **changes) if changes else algorithm
@@ -239,12 +254,14 @@ def _solve(
     tolerance: Mapping[str, float],
     options: Mapping[str, Any],
     _: Path | None,
+    revision: int = 0,
 ) -> Outcome:
-    """Return the fields of one run."""
+    """Return the fields of one run.
+
+    ``revision`` only changes the key: in timed runs of version 0.5, "step" is a record's index.
+    """
     try:
-        with warnings.catch_warnings():
-            # The status column has it.
-            warnings.filterwarnings("ignore", ".* diverged", RuntimeWarning)
+        with record_warnings() as warned:
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
     except MissingDeviceError:  # a fact of the machine, which must not be stored as a result
         raise
@@ -254,12 +271,7 @@ def _solve(
         place = f"{run.topology}, {run.network}, {run.compute}"
         error.add_note(f"in the run of {run.algorithm} on {place}, seed={run.seed}")
         raise
-    return {
-        "status": history.status,
-        "rate": history.rate(),
-        "reached": history.first(**tolerance) if tolerance else None,
-        "records": history.records,
-    }
+    return summarize(history, tolerance, warned)
 
 
 def _with_sampler(solved: Any, options: Mapping[str, Any], sampler: str) -> dict[str, Any]:
@@ -273,38 +285,17 @@ def _with_sampler(solved: Any, options: Mapping[str, Any], sampler: str) -> dict
     return {**options, "sampler": sampler} if draws else dict(options)
 
 
-def _resumed_sampler(planned: Sequence[tuple[Run, Any, Mapping[str, Any]]]) -> str:
+def _resumed_sampler(
+    planned: Sequence[tuple[Run, Any, Mapping[str, Any]]], derived: Collection[str]
+) -> str:
     """Return the sampler of a study's checkpoints, which its remaining runs must use too."""
     for sampler in (PHILOX, LEGACY):
         for run, solved, options in planned:
             own = _with_sampler(solved, options, sampler)
-            if {"sampler", "resume"} <= own.keys() and "resume" in _with_files(run, solved, own):
+            may_resume = {"sampler", "resume"} <= own.keys()
+            if may_resume and "resume" in with_files(run, solved, own, derived):
                 return sampler
     return PHILOX
-
-
-def _with_files(run: Run, solved: Any, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options with the run's own file in place of each directory of checkpoints.
-
-    The name depends on all that determines the records, so that a changed run starts anew.
-    """
-    if options.keys().isdisjoint(("checkpoint", "resume")):
-        return dict(options)
-    words = re.sub(r"[^A-Za-z0-9.=]+", "-", ", ".join([*run.key, f"seed={run.seed}"]))[:80]
-    settings = [options.get(name) for name in ("topology", "x0", "batch_size", "seed")]
-    settings += [options["among"]] if "among" in options else []
-    if options.get("sampler", LEGACY) != LEGACY:  # names from version 0.4 include no sampler
-        settings.append(options["sampler"])
-    settings += [options["channel"]] if "channel" in options else []
-    file = f"{words}-{fingerprint((run.key, solved, settings))[:12]}.npz"
-    folders = [options[name] for name in ("checkpoint", "resume") if name in options]
-    if not any((folder / file).exists() for folder in folders):
-        earlier = f"{words}-{fingerprint_earlier((run.key, solved, settings))[:12]}.npz"
-        file = earlier if any((folder / earlier).exists() for folder in folders) else file
-    own = {k: v / file if k in ("checkpoint", "resume") else v for k, v in options.items()}
-    if "resume" in own:
-        own.pop("x0" if own["resume"].exists() else "resume", None)
-    return own
 
 
 def _problem(problem: Any, n: int | None, seed: int) -> Problem:

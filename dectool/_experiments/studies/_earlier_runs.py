@@ -19,15 +19,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._experiments.studies._fingerprint import (
+from dectool._utils._fields import list_fields
+from dectool.backends._jobs._fingerprint import fingerprint
+from dectool.backends._jobs._hashing import (
     Hasher,
-    fingerprint,
     is_users,
     list_contents,
     list_revision,
     list_state,
 )
-from dectool._utils._fields import list_fields
 from dectool.comparison._run import Run
 from dectool.problems._samplers import LEGACY
 from dectool.sim._code import is_dectool, names_in
@@ -192,6 +192,8 @@ def _judge_solve(match: Match, outcome: Outcome) -> str:
     samplers = (None, LEGACY) if match.version == "0.4" else (None,)
     if match.job.args[-1].get("sampler") not in samplers:
         return "the generator of minibatches has changed"
+    if "duration" in match.job.args[-1]:
+        return "the steps of a run with a duration have changed"
     if has_users_code and match.version == "0.3":
         return "the results of custom algorithms and problems have changed"
     if has_users_code and any(isinstance(value, _GENERATORS) for value in match.objects):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -12,11 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-import cloudpickle
-
 from dectool._display._users_traceback import UsersTraceback
+from dectool._experiments.studies._dispatch import DOUBT, Dispatcher
 from dectool._experiments.studies._earlier_runs import EarlierRuns
-from dectool._experiments.studies._executor import on_executor
 from dectool._experiments.studies._families import Families, Retiming
 from dectool._experiments.studies._progress import StudyProgress
 from dectool._experiments.studies._storage import Reader, find_place, lock_directory, save
@@ -100,6 +99,7 @@ class Execution:
             workers: The processes to use, if any are needed; default: new ones.
         """
         runs: dict[int, Run] = {}
+        is_doubted = False
         with ExitStack() as stack:
             progress = self._shared
             if progress is None or self.progress is False:
@@ -124,7 +124,8 @@ class Execution:
                 elif isinstance(stored, str):
                     reasons[number] = stored
             for number in reasons:
-                families.search(number, reader.load_namesakes(cast(Path, places[number])))
+                namesakes = reader.load_namesakes(cast(Path, places[number]), trials[number])
+                families.search(number, namesakes)
             repeated = Counter(why for k, why in reasons.items() if not families.has_source(k))
             for reason, count in repeated.items():
                 runs_are = "1 stored run is" if count == 1 else f"{count} stored runs are"
@@ -152,8 +153,11 @@ class Execution:
                         runs[number] = failed(names[number], error)
                         families.give_up(number)
                     else:
+                        if DOUBT in outcome and not is_doubted:
+                            is_doubted = True  # later runs may have had the same process
+                            warnings.warn(outcome[DOUBT], RuntimeWarning, stacklevel=2)
                         if source is None:
-                            place = places[number]
+                            place = None if is_doubted else places[number]
                             outcome = families.label(number, outcome, is_stored=bool(place))
                             if place is not None:
                                 save(place, outcome)
@@ -174,12 +178,11 @@ class Execution:
     def _results(
         self, jobs: Sequence[Job], parts: Mapping[str, Any], workers: WorkerPool
     ) -> Results:
-        pack = partial(_pickle_jobs, parts)
         count = self._count_workers(len(jobs))
         if self.executor is not None:
-            yield from on_executor(jobs, self.executor, pack)
+            yield from Dispatcher(jobs, parts).run_on_executor(self.executor)
         elif count > 1 or workers.is_single_use:
-            yield from workers.run(jobs, count, pack)
+            yield from Dispatcher(jobs, parts).run_on_workers(workers, count)
         else:
             yield from enumerate(jobs)  # each runs here, when its result is asked for
 
@@ -190,23 +193,3 @@ def _start(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome
         shutil.rmtree(place, ignore_errors=True)
         place.mkdir(parents=True)
     return job(place)
-
-
-def _pickle_jobs(parts: Mapping[str, Any], value: Any) -> bytes:
-    """Return the pickle of some jobs; name the argument that cannot be sent."""
-    try:
-        return bytes(cloudpickle.dumps(value))
-    except Exception as error:
-        raise ArgumentError(
-            f"{_culprit(parts)} cannot be sent to another process ({error}); create its "
-            "unpicklable attributes lazily, or pass processes=1"
-        ) from error
-
-
-def _culprit(parts: Mapping[str, Any]) -> str:
-    for name, value in parts.items():
-        try:
-            cloudpickle.dumps(value)
-        except Exception:
-            return name
-    return "an argument"

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import operator
 import queue
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable
 from typing import Any
 
-from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._workers import Job, Results
 from dectool.errors import ArgumentTypeError
 
@@ -15,14 +15,13 @@ _POLL = 0.2
 """Time between two looks at futures without callbacks [s]."""
 
 
-def on_executor(jobs: Sequence[Job], executor: Any, pack: Callable[[Job], bytes]) -> Results:
+def on_executor(jobs: Iterable[Job], executor: Any) -> Results:
     """Yield the results of jobs as an executor of the caller's finishes them.
 
     Args:
-        jobs: What to do; each is sent by itself.
+        jobs: What to do; each is sent by itself, so plain pickle must support it.
         executor: Has ``submit(function, *args)``, which returns a future, as those of
             ``concurrent.futures``, mpi4py.futures, Dask, submitit and joblib's loky have.
-        pack: How to pickle a job.
 
     Raises:
         ArgumentTypeError: It has no such method.
@@ -32,7 +31,7 @@ def on_executor(jobs: Sequence[Job], executor: Any, pack: Callable[[Job], bytes]
             f"executor is {executor!r}; expected an instance with submit(), such as "
             "concurrent.futures.ProcessPoolExecutor() or mpi4py.futures.MPIPoolExecutor()"
         )
-    futures = [executor.submit(_run_sent, pack(job)) for job in jobs]
+    futures = [executor.submit(operator.call, job) for job in jobs]
     try:
         yield from _as_done(futures)
     finally:
@@ -54,7 +53,3 @@ def _as_done(futures: list[Any]) -> Results:
             time.sleep(_POLL * done.empty())
         number = done.get()
         yield number, futures[number].result
-
-
-def _run_sent(pickled: bytes) -> Any:
-    return unpickle(pickled, "executor")()

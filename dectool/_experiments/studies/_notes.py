@@ -11,7 +11,7 @@ from dectool._experiments.studies._arguments import format_swept
 from dectool._experiments.studies._execution import Outcome
 from dectool._utils._text import duration, listing, nearest
 from dectool.comparison import Run, _run
-from dectool.comparison._ranking import best_settings
+from dectool.comparison._tuning import Tuning
 from dectool.optim._traits import ASYNCHRONY, OTHER
 from dectool.optim.strategies._from_algorithm import as_strategy
 
@@ -41,7 +41,7 @@ def describe_probes(probes: Sequence[Run], metric: str, sign: int) -> Iterator[s
     """Yield for each place the results of the runs that have measured the strategies' pace."""
     results: dict[str, list[str]] = {}
     names = [name for name in _run.distinguishing(probes) if name != "topology"]
-    for (run,) in best_settings(probes, metric, sign):
+    for (run,) in Tuning(probes, metric, sign).best:
         if run.status == "completed" and math.isfinite(value := _run.final(run, metric)):
             place = "".join(f" on {getattr(run, name)}" for name in names)
             result = f"{run.algorithm} {value:.4g} after {duration(_run.final(run, 'time'))}"

@@ -13,8 +13,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, final
 
-from dectool._experiments.studies._fingerprint import fingerprint, move_path
 from dectool._io._atomic import written_whole
+from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
+from dectool.backends._jobs._hashing import move_path
+from dectool.backends._jobs._manifest import find_used
 from dectool.comparison._run import Run, from_json, label, to_json
 from dectool.errors import ArgumentError
 
@@ -85,6 +87,7 @@ def save(place: Path, outcome: Outcome) -> None:
         "results": RESULTS,
         "outcome": to_json(outcome),
         "origin": os.getcwd(),
+        "is_verified": True,  # the process that ran it had the code of its key
     }
     with written_whole(place / "result.json") as temporary:
         temporary.write_text(json.dumps(content))
@@ -100,10 +103,15 @@ class Reader:
     def find(self, place: Path, trial: Trial, earlier: EarlierRuns) -> Outcome | str | None:
         """Return a trial's outcome, why it cannot be used, or ``None`` if none is stored.
 
-        A run of version 0.3 or 0.4 that still holds is moved to ``place``.
+        A run under the key of an earlier version is moved to ``place``, if it still holds.
         """
         if (place / "result.json").exists():
-            return self.load(place)
+            return self.load(place, trial)
+        if has_namesakes := any(_list_namesakes(place)):
+            key = Fingerprint(trial.job, os.getcwd()).earlier_key[:_KEY]
+            old = place.with_name(place.name[:-_KEY] + key)
+            if (old / "result.json").exists():
+                return _move(old, place, self.load(old, trial))
         # Version 0.3 has no details in its names.
         names = dict.fromkeys([_name(trial.run, trial.detail), _name(trial.run, "")])
         stored = {
@@ -113,21 +121,16 @@ class Reader:
         }
         if stored and (match := earlier.match(trial.job, stored)) is not None:
             old = stored[match.key]
-            outcome = self.load(old, is_earlier=True)
+            outcome = self.load(old, trial, is_earlier=True)
             outcome = outcome if isinstance(outcome, str) else earlier.update(match, outcome)
-            if isinstance(outcome, str):
-                return outcome
-            shutil.rmtree(place, ignore_errors=True)  # what an interrupted run has left
-            old.rename(place)
-            save(place, outcome)
-            return outcome
-        if any(_list_namesakes(place)):
+            return _move(old, place, outcome)
+        if has_namesakes:
             return "the code, arguments or cluster have changed"
         if stored:
             return "dectool 0.3 or 0.4 had other code, arguments, defaults or another Python"
         return None
 
-    def load(self, place: Path, *, is_earlier: bool = False) -> Outcome | str:
+    def load(self, place: Path, trial: Trial, *, is_earlier: bool = False) -> Outcome | str:
         """Return the outcome in a directory, or the reason why it cannot be used."""
         with suppress(OSError, ValueError, KeyError, TypeError):
             content = json.loads((place / "result.json").read_bytes())
@@ -142,16 +145,28 @@ class Reader:
                     return f"{os.path.relpath(path)} has changed"
             if not is_earlier and content["results"] != RESULTS:
                 return "this version of dectool computes other results; see its changelog"
+            if not content.get("is_verified"):
+                for name in find_used(trial.job).changes:
+                    return f"workers of dectool 0.5 and earlier ignored your {'.'.join(name)}"
             if content["format"] == _FORMAT:
                 outcome: Outcome = from_json(content["outcome"])
                 return {**outcome, "inputs": inputs} if inputs else outcome
         return "the result is unreadable, or of a newer version"
 
-    def load_namesakes(self, place: Path) -> Iterator[tuple[Outcome, str]]:
+    def load_namesakes(self, place: Path, trial: Trial) -> Iterator[tuple[Outcome, str]]:
         """Yield the valid outcome and the directory of each run with the same label."""
         for file in sorted(_list_namesakes(place)):
-            if isinstance(stored := self.load(file.parent), Mapping):
+            if isinstance(stored := self.load(file.parent, trial), Mapping):
                 yield stored, f"runs/{file.parent.name}"
+
+
+def _move(old: Path, place: Path, outcome: Outcome | str) -> Outcome | str:
+    """Store a valid outcome under its present key instead of the old one; return it."""
+    if not isinstance(outcome, str):
+        shutil.rmtree(place, ignore_errors=True)  # what an interrupted run has left
+        old.rename(place)
+        save(place, outcome)
+    return outcome
 
 
 def _list_namesakes(place: Path) -> Iterator[Path]:

@@ -1,12 +1,13 @@
-"""Synchronizes the user's modules on all ranks with their state in the driver process.
+"""Synchronizes the user's modules on ranks and workers with their state in the driver process.
 
 Ranks import modules from their files, since modules sent by value would define every class twice
 and fail on objects that cannot be pickled. However, the caller may have changed a setting after the
 import, replaced a function, or edited the file without a reload. These changes are detected by
 comparing the module with its source, for names to which the file assigns plain data exactly once
 and for functions without decorators. Values that a module computes on import, such as a device
-name, may be meant to differ between processes, so they are never sent. Rank 0 reports its values,
-and a warning lists those that differ from the driver's.
+name, may be meant to differ between processes, so they are not among the changes. Under MPI,
+rank 0 reports its values, and a warning lists those that differ from the driver's. Studies and
+elastic runs check the values that their jobs use; see ``_manifest.py``.
 
 After ``importlib.reload``, a cluster starts new processes, since a rank cannot distinguish
 references to the old classes from references to the new ones.
@@ -33,8 +34,7 @@ import numpy as np
 
 from dectool._utils._installed import is_installed
 from dectool._utils._unpickling import unmarshal_code, unpickle
-from dectool.backends._jobs._pack import dumps
-from dectool.backends.mpi.job._fingerprints import fingerprint
+from dectool.backends._jobs._summaries import summarize_setting
 
 QualifiedName = tuple[str, ...]
 """A qualified name: the module, then a variable, or a class and its attribute."""
@@ -83,16 +83,19 @@ def find_loaded() -> dict[str, Any]:
     return {name: module.__spec__ for name, module in _own_modules()}
 
 
-def changes(known: set[QualifiedName]) -> dict[QualifiedName, Any]:
+def changes(
+    known: set[QualifiedName], among: Collection[str] | None = None
+) -> dict[QualifiedName, Any]:
     """Return the settings and functions in the user's modules that differ from their source files.
 
     Ranks import those files, so the driver sends them what has changed since its own import.
 
     Args:
         known: Names sent to these ranks before, which are always sent again; updated in place.
+        among: The modules to inspect; default: all.
     """
     changed: dict[QualifiedName, Any] = {}
-    for name, module in _own_modules():
+    for name, module in _own_modules(among):
         file = _read_source(str(module.__file__))
         if file is None:
             continue
@@ -100,33 +103,18 @@ def changes(known: set[QualifiedName]) -> dict[QualifiedName, Any]:
             if _differs(
                 module, qualified_name, value, file, was_sent=(name, *qualified_name) in known
             ):
-                changed[name, *qualified_name] = _prepare_to_send(value, name)
+                changed[name, *qualified_name] = prepare_to_send(value, name)
     known.update(changed)
     return changed
 
 
-def pack(changed: Mapping[QualifiedName, Any]) -> list[bytes]:
-    """Pickle the result of :func:`changes`; a warning names values that cannot be pickled."""
-    sent = []
-    for qualified_name, value in changed.items():
-        try:
-            sent.append(dumps((qualified_name, value)))
-        except Exception as error:
-            warnings.warn(
-                f"{'.'.join(qualified_name)} was changed, but cannot be sent to other processes "
-                f"({error}); they use the value from its source file",
-                stacklevel=2,
-            )
-    return sent
-
-
-def fingerprints(names: Collection[str], modules: Container[str]) -> dict[QualifiedName, str]:
-    """Return fingerprints of the public values in ``names``, a subset of the user's ``modules``."""
+def summarize_modules(names: Collection[str], modules: Container[str]) -> dict[QualifiedName, str]:
+    """Return summaries of the public values in ``names``, a subset of the user's ``modules``."""
     summaries = {}
     for name in names:
         for qualified_name, value in _contents(sys.modules[name]):
             with suppress(Exception):  # a diagnostic must not fail the run
-                summaries[name, *qualified_name] = fingerprint(value, modules)
+                summaries[name, *qualified_name] = summarize_setting(value, modules)
     return summaries
 
 
@@ -135,16 +123,16 @@ def warn_of_differences(
 ) -> None:
     """Warn of module-level values that differ between the driver and rank 0.
 
-    ``theirs`` has the fingerprints (text summaries) of rank 0's values. Names in ``sent`` are
+    ``theirs`` has the summaries of rank 0's values. Names in ``sent`` are
     skipped, since the driver has sent its own values for them.
     """
     modules = dict(_own_modules())
     differing = []
-    for qualified_name, local in fingerprints(
+    for qualified_name, local in summarize_modules(
         {name[0] for name in theirs} & modules.keys(), modules
     ).items():
         remote = theirs.get(qualified_name, local)
-        # An empty fingerprint marks a value that is expected to differ, such as a process ID.
+        # An empty summary marks a value that is expected to differ, such as a process ID.
         if local and remote and remote != local and qualified_name not in sent:
             module = modules[qualified_name[0]]
             # If the value here matches the file, rank 0 has changed its own in an earlier run.
@@ -166,11 +154,14 @@ def warn_of_differences(
 def _is_as_in_file(
     module: ModuleType, qualified_name: QualifiedName, summary: str, modules: Container[str]
 ) -> bool:
-    """Return whether ``summary`` is the fingerprint of the value that the source file assigns."""
+    """Return whether ``summary`` is the summary of the value that the source file assigns."""
     file = _read_source(str(module.__file__))
     if file is not None and qualified_name in file.values:
         with suppress(Exception):
-            return fingerprint(_evaluate(file.values[qualified_name], module), modules) == summary
+            return (
+                summarize_setting(_evaluate(file.values[qualified_name], module), modules)
+                == summary
+            )
     return False
 
 
@@ -212,13 +203,16 @@ def _assign(owner: Any, name: str, value: Any, scope: dict[str, Any]) -> None:
         setattr(owner, name, value)
 
 
-def _own_modules() -> Iterator[tuple[str, ModuleType]]:
+def _own_modules(among: Collection[str] | None = None) -> Iterator[tuple[str, ModuleType]]:
     """Yield the name and module of each imported source file of the user.
 
     Python's modules, installed packages, dectool and ``__main__`` are left out. Those with a spec
     are added to ``_installed_modules``, so that later calls need not inspect them.
     """
-    for name, module in list(sys.modules.items()):
+    modules = dict(sys.modules)
+    if among is not None:
+        modules = {name: modules[name] for name in sorted(among) if name in modules}
+    for name, module in modules.items():
         # Inspecting every module would take ten times as long, as most are not in the CPU cache.
         if _installed_modules.get(name) is module:
             continue
@@ -289,7 +283,7 @@ def _differs(
     return qualified_name[-1] not in file.names
 
 
-def _prepare_to_send(value: Any, module_name: str) -> Any:
+def prepare_to_send(value: Any, module_name: str) -> Any:
     """Return a value, or the spec of a function that must get the globals of the rank's module.
 
     A function of the module itself is sent as code, and the rank rebuilds it in its own copy of the

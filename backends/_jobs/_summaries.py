@@ -21,7 +21,7 @@ _MAX_ITEMS = 1000
 _SCALARS = (type(None), numbers.Number, str, bytes, range, PurePath, enum.Enum, np.dtype, np.bool_)
 
 
-def fingerprint(value: Any, modules: Container[str] = ()) -> str:
+def summarize_setting(value: Any, modules: Container[str] = ()) -> str:
     """Return a string that is equal for equal settings, in any process.
 
     Objects are represented by their type, unless they are dataclasses, namespaces or defined in one
@@ -29,7 +29,7 @@ def fingerprint(value: Any, modules: Container[str] = ()) -> str:
     name are expected to differ, so they map to an empty string.
 
     Example:
-        >>> fingerprint({"lr": 0.1, "sizes": (1, 2), "log": object()})
+        >>> summarize_setting({"lr": 0.1, "sizes": (1, 2), "log": object()})
         "{'log': <object>, 'lr': 0.1, 'sizes': [1, 2]}"
     """
     if type(value) in (int, str) and value in (os.getpid(), socket.gethostname()):
@@ -38,7 +38,7 @@ def fingerprint(value: Any, modules: Container[str] = ()) -> str:
 
 
 def _summary(value: Any, modules: Container[str], budget: list[int], depth: int) -> str:
-    """Return the text of :func:`fingerprint` for a value at nesting level ``depth``.
+    """Return the text of :func:`summarize_setting` for a value at nesting level ``depth``.
 
     ``budget`` is a one-element list, shared by all recursive calls, with the number of container
     items that may still be read. It and the limit on depth bound the work on large or cyclic data.

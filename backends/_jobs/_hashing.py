@@ -20,7 +20,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.studies._source_text import describe_source
+from dectool.backends._jobs._source_text import describe_source
 from dectool.sim._code import is_dectool, is_user_module, names_in
 
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
@@ -32,23 +32,6 @@ _BOOKKEEPING = frozenset({
     "__dataclass_params__", "__classdictcell__", "_abc_impl",
 })  # fmt: skip
 """Attributes that Python gives a class, and that differ between its versions."""
-
-
-def fingerprint(value: Any, root: str | None = None) -> str:
-    """Return the hash of a value, with the user's source code and the globals that it refers to.
-
-    The classes and modules of installed packages count only by name, and so do the functions of
-    dectool and Python. dectool's objects count by their fields that differ from the defaults. A
-    function without source counts by its bytecode, which only the same version of Python matches.
-    Paths below ``root`` count relative to it.
-
-    Example:
-        >>> fingerprint(lambda x: x + 1) == fingerprint(lambda x: x + 1)
-        True
-        >>> fingerprint(lambda x: x + 1) == fingerprint(lambda x: x + 2)
-        False
-    """
-    return Hasher(_list_parts, root).digest(value).hex()
 
 
 def move_path(path: str, old: str, new: str) -> str:
@@ -92,7 +75,8 @@ class Hasher:
         return self.known[id(value)][1]
 
 
-def _list_parts(value: Any) -> Iterator[Any]:
+def list_parts(value: Any) -> Iterator[Any]:
+    """Yield what determines a value; stored keys depend on each part and on their order."""
     kind = type(value)
     if isinstance(value, PurePath):
         yield from ("Path", str(value))
@@ -179,7 +163,7 @@ def _describe_function(function: FunctionType) -> Iterator[Any]:
     # Unlike __module__ and __qualname__, these are not replaced by functools.wraps.
     code = function.__code__
     module = function.__globals__.get("__name__")
-    is_own = _is_users_module(module)
+    is_own = has_users_code(function)
     package = "" if is_own else _name_package(str(module))
     yield from (package, code.co_qualname)
     is_library = is_dectool(package) or package in sys.stdlib_module_names
@@ -188,12 +172,23 @@ def _describe_function(function: FunctionType) -> Iterator[Any]:
     if not is_library or any(mark in code.co_qualname for mark in marks):
         yield from (describe_source(function) or code, function.__defaults__)
         yield function.__kwdefaults__
-    for name, cell in sorted(zip(code.co_freevars, function.__closure__ or (), strict=True)):
-        with suppress(ValueError):  # it is empty
-            yield name, cell.cell_contents
+    yield from list_closure(function)
     if is_own:
         names = sorted(function.__globals__.keys() & names_in(code))
         yield {name: function.__globals__[name] for name in names}
+
+
+def has_users_code(function: FunctionType) -> bool:
+    """Return whether a function is the user's, and not a library's wrapper around one."""
+    return _is_users_module(function.__globals__.get("__name__"))
+
+
+def list_closure(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each variable that a function has from enclosing ones."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    for name, cell in sorted(cells):
+        with suppress(ValueError):  # it is empty
+            yield name, cell.cell_contents
 
 
 def _describe_class(kind: type) -> Iterator[Any]:
@@ -274,9 +269,8 @@ def list_defaults(kind: type) -> Mapping[str, Any]:
 
 def _is_default(value: Any, default: Any) -> bool:
     # Unlike ==, hashes tell 1 from 1.0 and True, and compare arrays.
-    return value is default or (
-        type(value) is type(default) and fingerprint(value) == fingerprint(default)
-    )
+    digest = Hasher(list_parts, None).digest
+    return value is default or (type(value) is type(default) and digest(value) == digest(default))
 
 
 def list_state(value: Any) -> Iterator[Any]:

@@ -1,0 +1,88 @@
+""":func:`study`, which tunes and compares methods through the user's own experiment."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from dectool._display._users_traceback import UsersTraceback
+from dectool._experiments.studies._arguments import check_seeds
+from dectool._experiments.studies._grids import check_across, check_tune
+from dectool._utils._checks import check_int
+from dectool.comparison import Comparison
+from dectool.errors import ArgumentTypeError
+from dectool.history import History
+
+_Grid = Mapping[str, Iterable[Any]] | Sequence[Mapping[str, Iterable[Any]]]
+
+
+def study(
+    experiment: Callable[..., History],
+    tune: Mapping[Any, _Grid | None] | Sequence[Any],
+    *,
+    across: _Grid | None = None,
+    seeds: int | Iterable[int] = 1,
+    directory: str | os.PathLike[str] | None = None,
+    processes: int | None = None,
+    executor: Any = None,
+    progress: bool | None = None,
+) -> Comparison:
+    """Tune each method on its own grid, in each column of a table, over several seeds.
+
+    The runs are those of a loop over ``experiment``; see :doc:`/experiments`. Before each, the
+    global generators of ``random``, NumPy and PyTorch are seeded from its seed. A run in which
+    dectool raises an error, such as a method on a graph that it does not support, has the status
+    "refused". Any other exception ends the study, and the finished runs stay in ``directory``.
+
+    Args:
+        experiment: A function ``experiment(method, seed, **values)`` that returns the history of
+            :func:`dectool.solve`. It gets one value for each name in ``across`` and in the
+            method's grid, and should change no variable outside itself.
+        tune: The grid of each method, such as ``{algorithms.DGD: {"lr": [0.01, 0.1]}}``, or a list
+            of methods that are not tuned. A method is a class, a function or a name, and is passed
+            to ``experiment`` as it is. The first is the baseline of a ranking. A grid stands for
+            all combinations of its values, and a list of grids for those of each. To label
+            values, pass a dict in place of their list.
+        across: A grid whose combinations are kept apart, as the columns of the table and the panels
+            of the figure, such as ``{"graph": {"ring": ring, "torus": torus}}``.
+        seeds: The seeds, or their number.
+        directory: Where to store each finished run, under a fingerprint of its code and values. A
+            later call repeats only the runs that are missing there.
+        processes: Number of worker processes, or 1 to run in the calling process; default: one per
+            core. Pass 1 if ``experiment`` uses MPI or a GPU.
+        executor: A ``concurrent.futures`` executor to run on instead; see :func:`dectool.compare`.
+        progress: Whether to show a progress bar; default: on a terminal and in a notebook.
+
+    Returns:
+        All runs, each with its final iterates. :meth:`Comparison.table` and :meth:`Comparison.plot`
+        show the :meth:`~Comparison.best` ones.
+
+    Raises:
+        ArgumentError: An argument is invalid, or cannot be sent to another process.
+        DectoolError: That of the first run, if all are refused.
+
+    Example:
+        >>> import dectool
+        >>> from dectool import algorithms, problems
+        >>> def experiment(method, seed, lr):
+        ...     problem = problems.Quadratic.random(4, 2, seed=seed)
+        ...     return dectool.solve(method(lr), problem, steps=500, stop={"distance": 1e-3})
+        >>> result = dectool.study(experiment, {algorithms.NIDS: {"lr": [0.01, 0.1]}}, processes=1)
+        >>> [run.settings for run in result.best()]
+        [{'lr': 0.1}]
+    """
+    from dectool._experiments.studies._execution import Execution
+    from dectool._experiments.studies._experiment import run_experiment
+
+    if not callable(experiment):
+        raise ArgumentTypeError(
+            f"experiment is {experiment!r:.60}; pass a function experiment(method, seed, ...) that "
+            "returns the result of dectool.solve"
+        )
+    columns = check_across(across)
+    methods = check_tune(tune, columns)
+    listed = list(seeds) if isinstance(seeds, Iterable) else range(check_int("seeds", seeds, 1))
+    execution = Execution(processes, executor, progress, directory)
+    with UsersTraceback():
+        return run_experiment(experiment, methods, columns, check_seeds(listed), execution)

@@ -1,0 +1,173 @@
+"""The runs of :func:`dectool.study`: calls of the user's function, which returns a history."""
+
+from __future__ import annotations
+
+import inspect
+import random
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from types import FunctionType
+from typing import Any
+
+import numpy as np
+
+from dectool._display._progress import hide_progress
+from dectool._experiments.solving._device import MissingDeviceError
+from dectool._experiments.studies._dispatch import DOUBT
+from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool._experiments.studies._grids import Method, Setting
+from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
+from dectool._utils._columns import KEYS
+from dectool.backends._jobs._fingerprint import Variable, list_own_parts
+from dectool.backends._jobs._hashing import Hasher, list_closure
+from dectool.backends._jobs._manifest import find_used, name_variables
+from dectool.communicator import seeded_process
+from dectool.comparison import Comparison, Run, _run
+from dectool.errors import ArgumentTypeError, BackendError, DectoolError
+from dectool.history import History
+from dectool.sim._code import is_user_module
+
+_SAMPLED = 10_000
+"""Number of an array's elements that are compared before and after a run."""
+_WATCHED = ("builtins", "collections", "functools", "itertools", "types", "argparse", "numpy")
+"""Packages whose objects change only if the user changes them; others fill caches."""
+
+
+def run_experiment(
+    experiment: Callable[..., History],
+    methods: Sequence[Method],
+    columns: Sequence[Setting],
+    seeds: Sequence[int],
+    execution: Execution,
+) -> Comparison:
+    """Call a function with every combination; see :func:`dectool.study`."""
+    # In one process and without storage, a study is the user's own loop, whatever that changes.
+    run_call = _run_call if execution.processes == 1 and not execution.directory else _run_watched
+    trials = []
+    for method in methods:
+        for column in columns:
+            for tuned in method.grid:
+                names = Run(method.name, "", "", "", 0, "", settings=tuned.labels)
+                for seed in seeds:
+                    call = _bind(experiment, method, seed, column.values | tuned.values)
+                    run = replace(names, seed=seed, across=column.labels)
+                    trials.append(Trial(run, partial(run_call, call, seed)))
+    errors = []
+
+    def refuse(run: Run, error: Exception) -> Run:
+        error.add_note(f"in the run ({_run.label(run)})")
+        if not isinstance(error, DectoolError) or isinstance(
+            error, BackendError | MissingDeviceError
+        ):
+            raise error
+        errors.append(error)
+        return replace(run, status="refused", error=str(error))
+
+    parts = {"experiment": experiment, "tune": methods, "across": columns}
+    runs = run_solves(execution, trials, parts, refuse)
+    if len(errors) == len(runs):
+        raise errors[0]
+    name = getattr(getattr(experiment, "func", experiment), "__name__", "an experiment")
+    return Comparison(_unify_names(runs), {"problem": name, "across": [*columns[0].labels]})
+
+
+def _bind(
+    experiment: Callable[..., History], method: Method, seed: int, values: Mapping[str, Any]
+) -> Callable[[], History]:
+    """Return the call of one run: by name, or with method and seed as the first arguments."""
+    signature = inspect.signature(experiment)
+    kinds = {name: parameter.kind for name, parameter in signature.parameters.items()}
+    named = dict(sorted(values.items()))  # the order of a grid's names changes no key
+    unnamed = []
+    for name, value in (("method", method.value), ("seed", seed)):
+        is_keyword = kinds.get(name) not in (None, inspect.Parameter.POSITIONAL_ONLY)
+        places = [kind for kind in kinds.values() if kind < inspect.Parameter.KEYWORD_ONLY]
+        if is_keyword or "method" in named or not places:
+            named[name] = value
+        else:
+            unnamed.append(value)
+    try:
+        signature.bind(*unnamed, **named)
+    except TypeError as error:
+        raise ArgumentTypeError(
+            f"experiment cannot be called for {method.name} with "
+            f"({', '.join(['method', 'seed', *values])}): {error}. Give it these parameters, and a "
+            "default for each that only some methods tune"
+        ) from None
+    return partial(experiment, *unnamed, **named)
+
+
+def _run_call(call: Callable[[], History], seed: int, _: Path | None) -> Outcome:
+    """Return the outcome of one call."""
+    with seeded_process(seed, 0), hide_progress(), record_warnings() as warned:
+        history: Any = call()
+    if not isinstance(history, History):
+        raise ArgumentTypeError(
+            f"experiment returned {history!r:.60}; it must return the History of dectool.solve"
+        )
+    about = history.about
+    network, compute = (about.get(name, "None") for name in ("network", "compute"))
+    return {
+        **summarize(history, about.get("stop", {}), warned),
+        "topology": about.get("topology", ""),
+        "network": "ideal" if network == "None" else network,
+        "compute": "none" if compute == "None" else compute,
+        "stop": about.get("stop"),
+        "x": history.x,
+    }
+
+
+def _run_watched(call: Callable[[], History], seed: int, place: Path | None) -> Outcome:
+    """Return the outcome of one call, which must leave the variables that it uses as they are."""
+    before = _hash_variables(call)
+    outcome = _run_call(call, seed, place)
+    after = _hash_variables(call)
+    if not (changed := [name for name in before if after.get(name, before[name]) != before[name]]):
+        return outcome
+    doubt = (
+        f"experiment changes {name_variables(changed)}, so a run may depend on those before it in "
+        "its process, and the runs are not stored. Create a generator from the seed inside the "
+        "function, restore a setting before returning, and cache with functools.cache"
+    )
+    return {**outcome, DOUBT: doubt}
+
+
+def _hash_variables(call: Callable[[], History]) -> dict[Variable, bytes]:
+    used = find_used(call)
+    values = dict(used.variables)
+    for function in used.functions:
+        values |= {("__main__", name): value for name, value in list_closure(function)}
+    hashes = {}
+    for name, value in values.items():
+        with suppress(Exception):  # a check must not fail the run
+            hashes[name] = Hasher(_list_watched_parts, None).digest(value)
+    return hashes
+
+
+def _list_watched_parts(value: Any) -> Iterator[Any]:
+    module = type(value).__module__
+    is_watched = module.partition(".")[0] in _WATCHED or is_user_module(module)
+    if isinstance(value, np.ndarray):
+        yield value.flat[:: 1 + value.size // _SAMPLED].tobytes()
+    elif isinstance(value, FunctionType):
+        yield value.__code__
+    elif is_watched or isinstance(value, type | random.Random):
+        yield from list_own_parts(value)
+
+
+def _unify_names(runs: Sequence[Run]) -> list[Run]:
+    """Give the runs of a method in a column one topology, network and compute model by name.
+
+    These may depend on the seed or on a tuned value, which must not split the runs into groups.
+    """
+    unified = []
+    for cell in _run.group_by(runs, lambda run: (run.algorithm, *run.across.items())).values():
+        names: dict[str, Any] = {}
+        for field in KEYS[1:]:
+            known = {getattr(run, field) for run in cell if run.records} or {"unknown"}
+            names[field] = known.pop() if len(known) == 1 else "various"
+        unified += [replace(run, **names) for run in cell]
+    return unified

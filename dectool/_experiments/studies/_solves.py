@@ -1,0 +1,73 @@
+"""The runs of algorithms, for ``compare`` and ``study``: from a history to a stored outcome."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import numpy as np
+
+from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool.backends._jobs._workers import record_runtime_warnings
+from dectool.comparison import Run
+from dectool.history import History
+from dectool.metrics import COLUMNS
+
+_FIELDS = frozenset(field.name for field in dataclasses.fields(Run))
+
+
+@contextmanager
+def record_warnings() -> Iterator[list[str]]:
+    """Collect the warnings of a run, which hold for it whenever it is loaded."""
+    with warnings.catch_warnings(), record_runtime_warnings() as texts:
+        warnings.simplefilter("default", RuntimeWarning)
+        warnings.filterwarnings("ignore", ".* diverged", RuntimeWarning)  # the status says so
+        yield texts
+
+
+def summarize(history: History, limits: Mapping[str, float], warned: Sequence[str]) -> Outcome:
+    """Return the outcome of a history, which has converged where it meets some limits."""
+    return {
+        "status": history.status,
+        "rate": history.rate(),
+        "reached": history.first(**limits) if limits else None,
+        "records": history.records,
+        "warned": json.dumps([*dict.fromkeys(warned)]),
+    }
+
+
+def run_solves(
+    execution: Execution,
+    trials: Sequence[Trial],
+    parts: Mapping[str, Any],
+    failed: Callable[[Run, Exception], Run] | None = None,
+) -> list[Run]:
+    """Return the runs of some trials, and show each of their warnings once."""
+    is_shown: dict[str, bool] = {}
+    # The threads of an executor share this process's handler of warnings, and replace it.
+    may_have_threads = execution.executor is not None
+
+    def show_warnings() -> None:
+        for text in [text for text in is_shown if not is_shown[text]]:
+            is_shown[text] = True
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
+
+    def finish(run: Run, outcome: Outcome) -> Run:
+        for text in json.loads(outcome.get("warned", "[]")):
+            is_shown.setdefault(text, False)
+        if not may_have_threads:
+            show_warnings()
+        fields = {name: outcome[name] for name in outcome.keys() & _FIELDS}
+        if records := fields.get("records"):  # earlier versions have stored fewer columns
+            fields["records"] = {name: np.full(len(records["step"]), np.nan) for name in COLUMNS}
+            fields["records"].update(records)
+        return dataclasses.replace(run, **fields)
+
+    with warnings.catch_warnings() if may_have_threads else nullcontext():
+        runs = execution.run(trials, finish, parts, failed)
+    show_warnings()
+    return runs
