@@ -202,7 +202,10 @@ def test_variables_that_simulated_ranks_share_are_reported():
         count += 1
         return g
 
-    for name, step in (("count", assigns), ("last", lambda g, *_: cache.update(last=g) or g)):
+    for name, step in (
+        ("count", assigns),
+        (r'cache\["last"\]', lambda g, *_: cache.update(last=g) or g),
+    ):
         with pytest.warns(RuntimeWarning, match=f"changes '{name}' outside its state"):
             solve(descent(step), backend="sim")
     solve(descent(lambda g, *_: log.append(g) or g), backend="sim")

@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import copy
-import itertools
 import warnings
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import FunctionType, GeneratorType
-from typing import Any, final
+from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._runtime._reach import find_reachable
+from dectool._experiments.solving._batched import Batched, NotVectorized
+from dectool._experiments.solving._variables import SCALARS, Holder, take_snapshot
 from dectool.algorithms import Algorithm
-from dectool.sim._code import assigned_in
 
-_LARGEST = 1 << 16
-"""Number of items up to which an array or a container is watched."""
+if TYPE_CHECKING:
+    from dectool._experiments.solving._recorder import HistoryRecorder
+    from dectool.communicator import Observation
+
+_CHECKED_RECORDS = (0, 1, 9, 10, 11)
+"""The records around which snapshots tell the changes of steps from those of metrics."""
+
+_FIX = "keep each rank's values in the State that init and step return"
 
 
 @final
@@ -43,40 +47,121 @@ class Instances:
 
 
 @contextmanager
-def watch_side_effects(algorithm: Algorithm, *, shared: bool) -> Iterator[None]:
-    """Warn if a run assigns attributes of the algorithm, or changes what ranks have ``shared``."""
+def watch_attributes(algorithm: Algorithm) -> Iterator[None]:
+    """Warn if a run assigns attributes of the algorithm."""
     attributes = dict(vars(algorithm))
-    reached = find_reachable(algorithm) if shared else []
-    held = [one for one in reached if one is not vars(algorithm)]
-    before = [_list_contents(one) for one in held]
     yield
-    fix = "keep each rank's values in the State that init and step return"
     if names := [k for k, v in vars(algorithm).items() if attributes.get(k, attributes) is not v]:
         text = f"assigns self.{names[0]}, which checkpoints omit and the next run starts from"
-        warnings.warn(f"{algorithm.name} {text}; {fix}", RuntimeWarning, stacklevel=6)
-    for value, old in zip(held, before, strict=True):
-        new = _list_contents(value)
-        if changed := [key for key in old if key in new and new[key] is not old[key]]:
-            what = repr(changed[0]) if isinstance(changed[0], str) else "a list or an array"
-            text = f"changes {what} outside its state, and all simulated ranks share that"
-            if not isinstance(value, np.ndarray) or new[0] != old[0]:
-                warnings.warn(f"{algorithm.name} {text}; {fix}", RuntimeWarning, stacklevel=6)
-                return
+        warnings.warn(f"{algorithm.name} {text}; {_FIX}", RuntimeWarning, stacklevel=6)
 
 
-def _list_contents(value: Any) -> dict[Any, Any]:
-    """Return the variables in an object; new items are a log, and other keys may be ranks."""
-    if isinstance(value, FunctionType):
-        names, cells = assigned_in(value.__code__)
-        free = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
-        found = {name: cell.cell_contents for name, cell in free if name in cells}
-        return found | {name: value.__globals__.get(name) for name in names}
-    if isinstance(value, (itertools.count, itertools.cycle, GeneratorType)):
-        return {type(value).__name__: object()}  # any use changes it
-    if isinstance(value, deque):  # a delay line rather than a log
-        return {0: value[-1] if value else None}
-    if type(value) is np.ndarray and value.size <= _LARGEST:
-        return {0: value.tobytes()}
-    if isinstance(value, dict) and len(value) <= _LARGEST:
-        return {key: item for key, item in value.items() if isinstance(key, str)}
-    return {0: value[0]} if isinstance(value, list) and len(value) == 1 else {}
+@final
+class SharedVariables:
+    """Warns once if an algorithm changes a variable that simulated ranks share.
+
+    It compares a fixed number of snapshots. What a metric or the stop function reaches too counts
+    only if it changes between two snapshots with no record in between.
+    """
+
+    def __init__(self, algorithm: Algorithm, recorder: HistoryRecorder) -> None:
+        self._algorithm = algorithm
+        self._recorder = recorder
+        self._changed = ""
+
+    @contextmanager
+    def watch(self, *, batched: bool) -> Iterator[None]:
+        """Watch one attempt at the run; if ``batched``, a step is called once for all ranks."""
+        if self._changed:
+            yield
+            return
+        recorder = self._recorder
+        self._batched = batched
+        self._records = 0
+        self._take_snapshot()
+        self._checked = _CHECKED_RECORDS if recorder.metrics or recorder.stop else (1,)
+        vars(recorder)["collect"] = self._collect
+        try:
+            yield
+        except NotVectorized:
+            if batched:  # the changes stay when the run starts over
+                self._warn()
+            else:
+                self._changed = ""
+            raise
+        else:
+            self._warn()
+        finally:
+            vars(recorder).pop("collect", None)
+
+    def _take_snapshot(self) -> None:
+        self._before = take_snapshot(self._algorithm)
+        self._has_recorded = False
+
+    def _collect(self, observation: Observation) -> bool:
+        recorder = self._recorder
+        is_checked = self._records in self._checked
+        if is_checked:
+            self._changed = self._changed or self._find_change()
+        has_ended = type(recorder).collect(recorder, observation)
+        self._has_recorded = True
+        if is_checked:
+            self._take_snapshot()
+        if self._records > self._checked[-1]:
+            vars(recorder).pop("collect", None)
+        self._records += 1
+        return has_ended
+
+    def _find_change(self) -> str:
+        """Return the name of a variable that has changed since the snapshot, or nothing."""
+        ignored = {id(self._algorithm)}
+        if self._has_recorded:
+            ignored.update(take_snapshot((self._recorder.metrics, self._recorder.stop)))
+        is_change = _is_change_when_batched if self._batched else _is_change_by_rank
+        for identity, now in take_snapshot(self._algorithm).items():
+            if identity in self._before and identity not in ignored:
+                before = self._before[identity]
+                for key in now.contents | before.contents:
+                    new = now.contents.get(key)
+                    if _differs(before.contents.get(key), new) and is_change(before, key, new):
+                        return before.name_item(key)
+        return ""
+
+    def _warn(self) -> None:
+        self._changed = self._changed or self._find_change()
+        if not self._changed:
+            return
+        effect = "all simulated ranks share that"
+        if self._batched:
+            effect = "backend 'stacked' does that once for all ranks"
+        warnings.warn(
+            f"{self._algorithm.name} changes '{self._changed}' outside its state, and {effect}; "
+            f"{_FIX}, and read them from history.state or record them with metrics=",
+            RuntimeWarning,
+            stacklevel=8,
+        )
+
+
+def _differs(old: Any, new: Any) -> bool:
+    is_equal = type(old) is type(new) and type(old) in SCALARS and old == new
+    return old is not new and not is_equal
+
+
+def _is_change_when_batched(before: Holder, key: Any, new: Any) -> bool:
+    """Return whether a new value is more than a cache: set once, and equal on all ranks."""
+    accumulates = isinstance(before.value, list | deque | Counter | defaultdict)
+    if accumulates or before.contents.get(key) is not None:
+        return True
+    return any(type(holder.value) is Batched for holder in take_snapshot(new).values())
+
+
+def _is_change_by_rank(before: Holder, key: Any, new: Any) -> bool:
+    """Return whether a new value is more than an entry of a log, or the item of one rank."""
+    del new
+    if isinstance(before.value, deque):  # a delay line rather than a log
+        return True
+    if isinstance(before.value, list) and len(before.contents) > 1:
+        return False
+    if isinstance(before.value, dict) and not isinstance(key, str):
+        return False
+    return key in before.contents

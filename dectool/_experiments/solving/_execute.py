@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from dectool._experiments.solving._attributes import watch_side_effects
+from dectool._experiments.solving._attributes import SharedVariables, watch_attributes
 from dectool._experiments.solving._batched import PER_RANK, NotVectorized
 from dectool._experiments.solving._by_rank import ArraysByRank
 from dectool._experiments.solving._undo import prepare_undo
@@ -56,7 +56,7 @@ def execute(
         channel = "" if program.channel is None else ", or in a channel from a parameter named rng"
         _warn_of_draws(f"{who} {unseeded}, and seed= has no effect on that; {USE_RNG}{channel}")
     # The recorder skips the steps that it has, so metrics and stop rules see each record once.
-    run = partial(_attempt, partial(start, observer=recorder))
+    run = partial(_attempt, partial(start, observer=recorder), SharedVariables(algorithm, recorder))
     try:
         outcome = _run_vectorized(program, run) if backend == "stacked" else run(program, backend)
     except NotVectorized as found:
@@ -99,18 +99,28 @@ def execute(
 
 
 def _attempt(
-    start: Callable[..., Outcome], program: Program, backend: Any, *, in_lockstep: bool = False
+    start: Callable[..., Outcome],
+    variables: SharedVariables,
+    program: Program,
+    backend: Any,
+    *,
+    in_lockstep: bool = False,
 ) -> Outcome:
     """Run the program on one path; if that cannot go on, undo what it has changed."""
     algorithm, before = program.algorithm, global_states()
-    is_own, is_shared = not is_builtin(type(algorithm)), in_lockstep or backend == "sim"
+    is_own = not is_builtin(type(algorithm))
+    is_watched = is_own and backend in ("stacked", "sim")
+    batched = backend == "stacked" and not in_lockstep and not program.has_rank_axis
     ranks: Any = program
     if in_lockstep:
         from dectool._experiments.solving._lockstep_program import run_in_lockstep
 
         ranks = partial(run_in_lockstep, program)
     try:
-        with watch_side_effects(algorithm, shared=is_shared) if is_own else nullcontext():
+        with (
+            variables.watch(batched=batched) if is_watched else nullcontext(),
+            watch_attributes(algorithm) if is_own else nullcontext(),
+        ):
             return start(ranks, backend=backend)
     except NotVectorized:
         set_global_states(before)
