@@ -3,12 +3,28 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
 
 from dectool.communicator import entry_for_each, generator, has_entry_for_each
 from dectool.errors import UnsupportedOperation
+
+RUNNING_RANK: ContextVar[int | None] = ContextVar("running_rank", default=None)
+"""The rank for which ``comm.per_rank`` is calling its function on "stacked", if any."""
+
+
+@contextmanager
+def for_all_ranks() -> Iterator[None]:
+    """Clear :data:`RUNNING_RANK` for a block, and restore it afterwards."""
+    token = RUNNING_RANK.set(None)
+    try:
+        yield
+    finally:
+        RUNNING_RANK.reset(token)
 
 
 class StackedGenerator:
@@ -18,7 +34,7 @@ class StackedGenerator:
     would pass. Arrays made by ``comm.per_rank``, computed only from ``comm.rank``, or drawn earlier
     are split, one entry per rank. Any other array is passed whole to every rank, whatever its
     shape. Each rank's generator is called in turn, which is bitwise identical to backend "sim" but
-    slow at 10^5 ranks.
+    slow at 10^5 ranks. Inside ``comm.per_rank``, only the running rank draws.
 
     Args:
         seed: Seed of the run.
@@ -59,6 +75,10 @@ class StackedGenerator:
         return self._generators[rank]
 
     def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # copying looks for hooks before the attributes exist
+            raise AttributeError(name)
+        if (running := RUNNING_RANK.get()) is not None:
+            return getattr(self.of(running), name)
         methods = [getattr(one, name) for one in self._generators]
         size = len(methods)
 
@@ -85,6 +105,8 @@ class StackedGenerator:
             return [value] * size
 
         def draw(*args: Any, **kwargs: Any) -> Any:
+            if (running := RUNNING_RANK.get()) is not None:
+                return methods[running](*args, **kwargs)
             given = [of_each(f"argument {place}", value) for place, value in enumerate(args)]
             named = {key: of_each(key, value) for key, value in kwargs.items()}
             return entry_for_each(

@@ -9,6 +9,7 @@ from dectool.communicator import Communicator, Outcome, Settings, StopRun, _ambi
 from dectool.sim._engine import Engine
 from dectool.sim._isolation import Isolation
 from dectool.sim._operations import SimOperations
+from dectool.sim._random import for_all_ranks
 from dectool.sim._task import Task
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.faults._engine import FaultyEngine
@@ -91,7 +92,8 @@ def run_stacked(program: Callable[..., Any], args: Sequence[Any], settings: Sett
     ops = ByRows(settings.size, clock, local_size=settings.local_size or 1)
     comm = Communicator(ops, settings)
     try:
-        value = _ambient.call(program, comm, args)
+        with for_all_ranks():  # the caller may be inside per_rank of another run
+            value = _ambient.call(program, comm, args)
     except StopRun:
         value = None
     except SystemExit as error:

@@ -19,8 +19,17 @@ import numpy as np
 
 from dectool._runtime._reach import find_reachable, list_names
 from dectool.communicator import process_seed
+from dectool.compression import Compressor
 
-CREATING = {"default_rng", "RandomState", "Generator", "Random", "SystemRandom", "urandom", "spawn"}
+_CREATING = {
+    "default_rng",
+    "RandomState",
+    "Generator",
+    "Random",
+    "SystemRandom",
+    "urandom",
+    "spawn",
+}
 """Names by which code creates a generator, which no seed of a run can reach."""
 
 USE_RNG = "draw random numbers from comm.rng(name), which is seeded per rank and resumes"
@@ -98,9 +107,8 @@ class OwnGenerators:
         self._initial = [(_get_state(one), id(one) not in listed) for one in found]
         has_listed = not all(is_seeded for _, is_seeded in self._initial)
         self.unseeded = "has a list of random generators" if has_listed else ""
-        if not has_listed and _name_creator(reached):
-            running = [one for one in find_reachable(root, setup) if one is not setup]
-            self.unseeded = _name_creator(running)
+        if not has_listed:
+            self.unseeded = _name_creator(reached, setup)
         self._found: list[Any] | None = found
         self._states: dict[Hashable, list[Any]] = {}
         self._holder: Hashable = None
@@ -156,11 +164,31 @@ class OwnGenerators:
                 _set_state(generator, state)
 
 
-def _name_creator(reached: list[Any]) -> str:
+def find_creators(reached: list[Any], setup: Any = None) -> list[Any]:
+    """Return the functions that create generators, except in compressors that draw their seeds.
+
+    Args:
+        reached: A result of :func:`find_reachable`.
+        setup: A function to leave out, with all that only it reaches.
+    """
+    if not any(_CREATING & list_names(one) for one in reached):
+        return []
+    running = find_reachable(reached[0], setup, *filter(_draws_seeds, reached))
+    return [one for one in running if one is not setup and _CREATING & list_names(one)]
+
+
+def _draws_seeds(value: Any) -> bool:
+    """Return whether a value is a compressor, or its class, that calls ``draw.seeds``."""
+    if Compressor not in (value if isinstance(value, type) else type(value)).__mro__:
+        return False
+    return any("seeds" in list_names(one) for one in find_reachable(value))
+
+
+def _name_creator(reached: list[Any], setup: Any) -> str:
     """Say which function creates generators, if any; class methods do so before a run."""
     constructors = {id(one.__func__) for one in reached if isinstance(one, classmethod)}
-    for function in reached:
-        if id(function) not in constructors and CREATING & list_names(function):
+    for function in find_creators(reached, setup):
+        if id(function) not in constructors:
             return f"creates a random generator in {function.__name__}"
     return ""
 

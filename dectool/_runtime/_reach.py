@@ -16,7 +16,7 @@ from dectool.sim._code import globals_in, is_dectool, is_user_module, names_in
 from dectool.topology import Schedule
 
 
-def find_reachable(root: Any, skipped: Any = None) -> list[Any]:
+def find_reachable(root: Any, *skipped: Any) -> list[Any]:
     """Return the user's objects and functions that an object refers to, itself included.
 
     The order depends only on the structure, so it is the same in another process. The search
@@ -24,10 +24,11 @@ def find_reachable(root: Any, skipped: Any = None) -> list[Any]:
     """
     seen: dict[int, Any] = {}
     left = [root]
+    closed = {*map(id, skipped)}
     while left:
         if id(value := left.pop()) not in seen:
             seen[id(value)] = value
-            left.extend(() if value is skipped else _referents(value))
+            left.extend(() if id(value) in closed else _referents(value))
     return [*seen.values()]
 
 

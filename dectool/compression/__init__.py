@@ -13,6 +13,7 @@ from dectool.compression._blocktopk import BlockTopK
 from dectool.compression._cast import Cast
 from dectool.compression._compressor import Compressor, Payload
 from dectool.compression._difference import EF21, Difference
+from dectool.compression._draw import RandomSource
 from dectool.compression._feedback import ErrorFeedback
 from dectool.compression._identity import Identity
 from dectool.compression._lowrank import LowRank
@@ -64,6 +65,7 @@ __all__ = [
     "Payload",
     "PerTensor",
     "RandomK",
+    "RandomSource",
     "ScaledSign",
     "Sparsifier",
     "StatefulCompressor",

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
+from dectool._utils._origin import is_builtin
 from dectool.communicator.arrays._arrays import (
     Leaf,
     Phantom,
@@ -258,6 +259,13 @@ class Compressor(abc.ABC):
         return False
 
     @property
+    def _may_draw(self) -> bool:
+        """Whether operations pass a generator: a user's class need not declare ``uses_rng``."""
+        if self.uses_rng or not is_builtin(type(self)):
+            return True
+        return any(getattr(part, "_may_draw", False) for part in vars(self).values())
+
+    @property
     def device_dtypes(self) -> tuple[str, ...]:
         """Dtypes that are compressed on the GPU; others are copied to the host first."""
         return ()
@@ -479,7 +487,7 @@ class Compressor(abc.ABC):
         Args:
             rows: Shape (n, count) with count > 0, contiguous, float32 or float64.
             dtype: Original dtype of the array, in which uncompressed values are sent.
-            draw: Source of random numbers.
+            draw: Source of random numbers, as in ``draw.random(rows.shape)``.
 
         Returns:
             ``uint8`` of shape (n, size); if sizes depend on the data, a list of n flat arrays.

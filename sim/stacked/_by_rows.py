@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Self, final
 
@@ -26,6 +27,7 @@ from dectool.sim.stacked._done import Background, Done, take
 from dectool.sim.stacked._plan import StackedPlan, given_plan, one_per_rank, pair_plan
 from dectool.sim.stacked._ranks import all_ranks
 from dectool.sim.stacked._rounds import all_traffic, move
+from dectool.sim.stacked._shared_rng import DRAW_EQUALLY, UNEQUAL_DRAWS
 from dectool.sim.stacked._trees import fill_scalars, stack_trees
 from dectool.topology import Topology
 
@@ -69,7 +71,15 @@ class ByRows(Operations):
     def per_rank(self, function: Callable[[int], Any]) -> Any:
         """Return ``function(rank)`` of every rank, arrays stacked, other values in a list."""
         self.clock.told.add("rank")
-        return stack_trees([function(rank) for rank in range(self.size)])
+        results, is_equal = self.clock.shared.call_per_rank(function, self.size)
+        if not is_equal:
+            warnings.warn(
+                f"the program {UNEQUAL_DRAWS}, so later draws on 'stacked' differ from those on "
+                f"other backends; {DRAW_EQUALLY}",
+                RuntimeWarning,
+                stacklevel=3,
+            )
+        return stack_trees(results)
 
     def count(self, what: str) -> int:
         """Return the number of earlier calls with ``what``."""

@@ -5,10 +5,11 @@ from __future__ import annotations
 import copy
 from typing import Any, ClassVar, Self, final
 
-from dectool.communicator import Clock, Observation, Observer, StopRun
-from dectool.sim._random import StackedGenerator
+from dectool.communicator import Clock, Observation, Observer, StopRun, generator
+from dectool.sim._random import RUNNING_RANK, StackedGenerator
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.stacked._clocks import Clocks
+from dectool.sim.stacked._shared_rng import SharedGenerators
 
 
 @final
@@ -23,6 +24,7 @@ class RowsClock(Clock):
 
     Attributes:
         told: Non-empty once the program has read ``comm.rank`` or called ``comm.per_rank``.
+        shared: The shared generators.
     """
 
     virtual: ClassVar[bool] = True
@@ -33,6 +35,7 @@ class RowsClock(Clock):
         super().__init__(seed, 0)
         self.clocks = clocks
         self.told: set[str] = set()
+        self.shared = SharedGenerators()
         self._size = len(clocks.time)
         self._computes = compute
         self._computations = 0
@@ -74,13 +77,27 @@ class RowsClock(Clock):
 
     def rng(self, purpose: str, number: int | None = None) -> Any:
         """Return a generator that draws from the streams (seed, rank, ``purpose``) of all ranks."""
+        rank = RUNNING_RANK.get()
+        if number is not None and rank is not None:
+            return generator(self.seed, rank, purpose, number)
         if number is not None:
             return StackedGenerator(self.seed, self._size, purpose, number, self.told)
         if purpose not in self._generators:
             self._generators[purpose] = StackedGenerator(
                 self.seed, self._size, purpose, told=self.told
             )
-        return self._generators[purpose]
+        rng = self._generators[purpose]
+        return rng if rank is None else rng.of(rank)
+
+    def shared_rng(self, purpose: str, number: int | None = None) -> Any:
+        """Return the generator of (seed, ``purpose``), which ``per_rank`` rewinds for each rank."""
+        if number is not None:
+            rng = super().shared_rng(purpose, number)
+            return self.shared.track(rng) if RUNNING_RANK.get() is None else rng
+        name = f"(shared) {purpose}"
+        if name not in self._generators:
+            self._generators[name] = self.shared.track(super().shared_rng(purpose))
+        return self._generators[name]
 
     def observe(self, step: int, value: Any) -> None:
         """Pass the ranks' values of a step to the run's observer."""

@@ -64,7 +64,15 @@ def test_a_text_gives_the_compressor_and_its_name_gives_it_back(text):
 
 def test_every_compressor_has_a_name_and_is_public():
     kinds = {getattr(c, name) for name in c.__all__ if isinstance(getattr(c, name), type)}
-    kinds -= {c.Compressor, c.Sparsifier, c.StatefulCompressor, c.Stateless, c.Payload, c.Memory}
+    kinds -= {
+        c.Compressor,
+        c.Sparsifier,
+        c.StatefulCompressor,
+        c.Stateless,
+        c.Payload,
+        c.RandomSource,
+        c.Memory,
+    }
     assert set(c.COMPRESSORS.values()) == kinds - {c.Compose}
     for kind in kinds:
         assert dataclasses.is_dataclass(kind)

@@ -20,6 +20,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._experiments.solving import _batched_rules as rules
+from dectool.sim._random import RUNNING_RANK
 
 RANKS: ContextVar[int] = ContextVar("ranks", default=0)
 """Number of ranks of the running algorithm; 0 outside, where a value is an array (n, ...)."""
@@ -30,7 +31,7 @@ PER_RANK = "comm.per_rank(lambda i: a[i]) in place of a[comm.rank]"
 """The end of the advice for code that may have stopped at an index."""
 
 _NUMBERS = (bool, int, float, complex, np.generic)
-_SHAREABLE = (type(None), bool, int, str, np.dtype)
+_SHAREABLE = (type(None), bool, int, str, np.dtype, np.random.Generator)
 _ELEMENTWISE = {np.where: 3, np.clip: 3, np.nan_to_num: 1}
 """Elementwise functions that are not ufuncs, and their number of arguments."""
 _LIKE = (np.zeros_like, np.ones_like, np.copy)
@@ -343,6 +344,8 @@ def _shared_target() -> NotVectorized:
 
 
 def _call_method(name: str, target: Batched, /, *args: Any, **options: Any) -> Any:
+    if (rank := RUNNING_RANK.get()) is not None and type(target._rows) is list:
+        return getattr(target._rows[rank], name)(*args, **options)  # such as a generator's draw
     if name == "shuffle" and not any(
         type(operand) is Batched for operand in (*args, *options.values())
     ):

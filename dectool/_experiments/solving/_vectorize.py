@@ -7,6 +7,7 @@ axis. They offer only what has the same meaning in both forms; anything else rai
 
 from __future__ import annotations
 
+import copy
 import functools
 import traceback
 from collections.abc import Callable
@@ -24,7 +25,7 @@ from dectool._experiments.solving._batched import (
     combine,
     stacked,
 )
-from dectool._runtime._generators import CREATING, USE_RNG
+from dectool._runtime._generators import USE_RNG, find_creators
 from dectool._runtime._reach import find_reachable, list_names
 from dectool.algorithms._states import ByRank, gather, map_leaves
 from dectool.communicator import Communicator
@@ -32,6 +33,7 @@ from dectool.compression import Payload
 from dectool.errors import DectoolError
 from dectool.problems._oracle import Batch, Oracle, check_vector
 from dectool.sim._code import globals_in, is_user_module
+from dectool.sim.stacked._shared_rng import DRAW_EQUALLY, UNEQUAL_DRAWS
 
 SAME_ON_ALL_RANKS = (
     "size", "local_size", "num_nodes", "topology", "schedule", "missing", "members", "gone",
@@ -91,6 +93,8 @@ def gather_state(state: Any, size: int) -> Any:
             return ByRank(leaf.payload.row(rank) for rank in range(size))
         if type(leaf) is Batch and type(leaf.indices) is Batched:
             return ByRank(replace(leaf, indices=row) for row in leaf.indices._rows)
+        if issubclass(type(leaf), np.random.Generator):  # each rank resumes with its own copy
+            return ByRank(copy.deepcopy(leaf) for _ in range(size))
         if type(leaf) is not Batched:
             return gather([leaf] * size)
         is_array = type(leaf._rows) is np.ndarray and leaf._rows.ndim > 1
@@ -127,7 +131,10 @@ class VectorizedCommunicator:
 
     def per_rank(self, function: Callable[[int], Any]) -> Any:
         """See :meth:`dectool.Communicator.per_rank`."""
-        return combine([function(rank) for rank in range(self._comm.size)])
+        results, is_equal = self._comm._clock.shared.call_per_rank(function, self._comm.size)
+        if not is_equal:
+            raise NotVectorized(UNEQUAL_DRAWS, DRAW_EQUALLY)
+        return combine(results)
 
     def now(self) -> Any:
         """See :meth:`dectool.Communicator.now`."""
@@ -140,7 +147,7 @@ class VectorizedCommunicator:
     def rng(self, purpose: str, number: int | None = None, *, shared: bool = False) -> Any:
         """See :meth:`dectool.Communicator.rng`."""
         rng = self._comm.rng(purpose, None if number is None else int(number), shared=shared)
-        return rng if shared else Batched(rng._generators)
+        return rng if isinstance(rng, np.random.Generator) else Batched(rng._generators)
 
     def compress(self, x: Any, *args: Any, **options: Any) -> Any:
         """See :meth:`dectool.Communicator.compress`."""
@@ -268,10 +275,11 @@ def check_batchable(algorithm: Any) -> None:
         NotVectorized: It creates a random generator, whose draw would serve all ranks, or asks for
             the exact type of a value.
     """
-    for value in find_reachable(algorithm):
+    reached = find_reachable(algorithm)
+    if find_creators(reached):
+        raise NotVectorized("creates a random generator", USE_RNG)
+    for value in reached:
         names = list_names(value)
-        if CREATING & names:
-            raise NotVectorized("creates a random generator", USE_RNG)
         if names and ("type" in globals_in(value.__code__) or _PROTOCOLS & names):
             raise NotVectorized(f"tests a type in {value.__name__}", "use np.ndim or isinstance")
 

@@ -208,7 +208,7 @@ def allreduce(
     ranks, cuts = shard or unsharded(buffers, ops.size)
     size, nbytes = len(ranks), int(block_bytes(buffers, cuts).sum())
     number, draws = calls
-    rng = ops.clock.rng(ALLREDUCE, draws) if getattr(compressor, "uses_rng", False) else None
+    rng = ops.clock.rng(ALLREDUCE, draws) if getattr(compressor, "_may_draw", False) else None
     if len(buffers) == 1 and nbytes and has_kernels(buffers[0], compressor):
         z: Any = buffers[0]
         out = z if type(buffers) is Scratch else z.empty()

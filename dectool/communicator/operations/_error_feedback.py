@@ -94,7 +94,7 @@ def _among(
 
     def squeeze(values: Any, k: int) -> tuple[Coded, Any]:
         """Return C(values), as a payload and decompressed; leave the error in ``values``."""
-        rng = ops.clock.rng("compression", draws + k) if C.uses_rng else None
+        rng = ops.clock.rng("compression", draws + k) if C._may_draw else None
         coded = encode([_pad(values, width)], block, C, rng, (), "allreduce")
         (decoded,) = coded.decompress_buffers()
         if not isinstance(values, Phantom) and values.size:

@@ -361,7 +361,7 @@ class Window:
         assert self._codec is not None
         clock = self._ops.clock
         purpose = f"window {self.name!r}"
-        rng = clock.rng(purpose, draw) if self._codec.uses_rng else None
+        rng = clock.rng(purpose, draw) if self._codec._may_draw else None
         coded = encode(buffers, self._store.layout, self._codec, rng, (), purpose)
         clock.spend_on(self._codec, "compress", row_bytes(buffers))
         clock.spend_on(self._codec, "decompress", row_bytes(buffers))

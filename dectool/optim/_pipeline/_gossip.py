@@ -168,7 +168,7 @@ class CompressedAverage(ModelExchange):
         self._s = s
         # The step size of the move toward the neighbors.
         self._gamma = gamma
-        self._rng = r.comm.rng("compression", r.k) if compressor.uses_rng else None
+        self._rng = r.comm.rng("compression", r.k) if compressor._may_draw else None
         # This rank's compressed pieces of each bucket in flight, which apply() needs too.
         self._own: dict[int, list[Payload]] = {}
 
