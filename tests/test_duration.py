@@ -76,6 +76,15 @@ def test_a_synchronous_run_on_processes_ends_at_one_step(cluster):
     np.testing.assert_array_equal(timed.x, solve(method, duration=None, steps=timed.step).x)
 
 
+def test_processes_are_charged_for_a_straggler_that_changes(cluster):
+    class TakeTurns(Alone):
+        def step(self, comm, s, grad):
+            comm.elapse(0.1 if comm.rank == grad.step % N else 0.0)
+            return s
+
+    assert solve(TakeTurns(), backend=cluster, duration=0.35, compute=None).step <= 3
+
+
 def test_a_record_shows_the_last_step_that_is_done():
     """With steps of 1 s, the record of 2.5 s shows step 2, and that of 3 s shows step 3."""
     for interval, done in ((2.5, 2), (3.0, 3)):

@@ -16,6 +16,7 @@ from dectool.errors import (
     ArgumentTypeError,
     DectoolError,
     MissingDependencyError,
+    TopologyError,
     UnsupportedOperation,
 )
 from tests.selection import abbreviate
@@ -33,8 +34,8 @@ WRONG: list[tuple[type[DectoolError], dict[str, Any], list[str]]] = [
     (ArgumentTypeError, {"n": "4"}, ["n='4' must be an integer, at least 1", "without quotes"]),
     (ArgumentTypeError, {"n": True}, ["n=True must be an integer, at least 1"]),
     (ArgumentError, {"n": 5, "topology": topology.ring(4)}, ["n=5", "ring of 4", "omit n"]),
-    (ArgumentTypeError, {"topology": "ring"}, ["topology is a str", "from_graph"]),
-    (ArgumentTypeError, {"topology": np.eye(3)}, ["topology is a ndarray", "from_matrix"]),
+    (ArgumentTypeError, {"topology": "ring"}, ["must be a Topology, got str", "NetworkX"]),
+    (TopologyError, {"topology": np.eye(3)}, ["graph of 3", "connected"]),
     (ArgumentError, {"n": 2, "backend": "stack"}, ["backend='stack'", "'stacked'"]),
     (
         ArgumentError,

@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
+import networkx as nx
 import numpy as np
 import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
+from dectool.topology._union import unite
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*cannot do for all ranks at once")
 
@@ -100,3 +102,18 @@ def test_a_tree_connects_only_together_with_its_reverse():
     solve(algorithms.PushPull(lr=0.01, pull=pull, push=push), None, 100)
     with pytest.warns(RuntimeWarning, match="8 groups"):
         solve(algorithms.PushSum(), push)
+
+
+@pytest.mark.parametrize("one_way", [0.0, 0.3, 1.0])
+def test_the_union_has_the_components_of_networkx(one_way):
+    rng = np.random.default_rng(0)
+    union = None
+    whole = nx.empty_graph(12, nx.DiGraph)
+    for _ in range(30):
+        i, j = rng.choice(12, 2, replace=False)
+        W = np.eye(12)
+        for receiver, sender in [(i, j)] if rng.random() < one_way else [(i, j), (j, i)]:
+            W[receiver, [i, j]] = 0.5
+            whole.add_edge(sender, receiver)
+        union = unite(union, topology.from_matrix(W, require_connected=False))
+        assert union.groups == nx.number_strongly_connected_components(whole)

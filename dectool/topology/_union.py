@@ -22,16 +22,23 @@ class GraphUnion:
         groups: Number of components.
         labels: The component of each rank, (n,).
         edges: Enough edges to give the same paths, each as receiver * n + sender.
+        is_closed: Whether no edge leads from one component to another.
     """
 
     groups: int
     labels: Ints
     edges: Ints
+    is_closed: bool = True
 
     def add(self, edges: Any) -> GraphUnion:
         """Return the union with further edges; this very object if they add nothing."""
         n = len(self.labels)
         new = edges[self.labels[edges // n] != self.labels[edges % n]]
+        if self.is_closed and new.size == 2 and divmod(new[0], n) == divmod(new[1], n)[::-1]:
+            # Gossip between single pairs joins two groups in each of n steps, so spare the search.
+            first, second = self.labels[new // n]
+            joined = np.where(self.labels == first, second, self.labels)
+            return GraphUnion(self.groups - 1, joined, np.concatenate([self.edges, new]))
         if not new.size or np.isin(new, self.edges).all():
             return self
         from scipy.sparse.csgraph import connected_components
@@ -41,7 +48,8 @@ class GraphUnion:
         senders = (known % n).astype(np.int32)
         matrix: Any = sparse.csr_array((np.ones(len(known)), senders, starts), shape=(n, n))
         groups, labels = connected_components(matrix, connection="strong")
-        return GraphUnion(int(groups), labels.astype(np.int64), known)
+        is_closed = np.array_equal(labels[known // n], labels[senders])
+        return GraphUnion(int(groups), labels.astype(np.int64), known, is_closed)
 
 
 _LATEST: WeakKeyDictionary[Topology, tuple[GraphUnion | None, GraphUnion]] = WeakKeyDictionary()

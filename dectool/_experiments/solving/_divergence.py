@@ -72,6 +72,6 @@ def find_growth(columns: _Columns, first: float, early: float, last: float) -> s
     if not (has_risen and has_grown) or gradient[-1] < gradient[0]:
         return None
     return (
-        f"the objective at step {columns['step'][-1]:.0f} is {objective[-1]:.3g}, more than {FAR:g} "
-        "times its initial size, and the iterates have grown"
+        f"the objective at step {columns['step'][-1]:.0f} is {objective[-1]:.3g}, more than "
+        f"{FAR:g} times its initial size, and the iterates have grown"
     )

@@ -218,8 +218,11 @@ def check_duration(
 
 
 def count_period(algorithm: Algorithm) -> int:
-    """Return the steps in an algorithm's period; 1 if a user's ``period`` is no whole number."""
-    period: Any = algorithm.period
+    """Return the steps in an algorithm's period; 1 if it has none that is a whole number."""
+    try:
+        period: Any = algorithm.period
+    except ArgumentError:  # its own graphs are random
+        return 1
     return period if isinstance(period, int) else 1
 
 

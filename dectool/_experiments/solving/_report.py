@@ -48,6 +48,7 @@ class Report(NamedTuple):
         rounds: Number of communication rounds in this run; an array if the ranks have their own.
         steps: Number of steps, if the rank runs at its own pace for a duration.
         graphs: The graphs that its steps have used, if the state is whole.
+        wall_time: The rank's time [s], if it is a real process.
     """
 
     state: Mapping[str, Any]
@@ -62,6 +63,7 @@ class Report(NamedTuple):
     rounds: Any = 0
     steps: int = 0
     graphs: Sequence[UsedGraphs] = ()
+    wall_time: float | None = None
 
 
 @final
@@ -139,6 +141,7 @@ class Reporter:
             fallbacks,
             rounds=rounds,
             steps=steps,
+            wall_time=None if self.comm._clock.virtual else self.comm._clock.now(),
             graphs=[log.graphs for log in logs if log.graphs is not None],
         )
 

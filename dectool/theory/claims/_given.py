@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import numpy as np
 
@@ -16,7 +17,9 @@ CURVATURES = (1.0, 2.0, 3.0, 4.0, 1.0, 2.0, 3.0, 4.0)
 
 def resolve_topology(topology: Topology | None, default: Topology) -> Topology:
     """Return the topology, or ``default`` if it is None; raise ArgumentTypeError on other types."""
-    found = default if topology is None else convert_topology(topology)
+    found: object = default if topology is None else topology
+    with suppress(ArgumentTypeError):  # the message below offers no schedule
+        found = convert_topology(found)
     if not isinstance(found, Topology):
         raise ArgumentTypeError(
             f"topology is {found!r}; expected a Topology, such as topology.ring(8) or "

@@ -37,8 +37,8 @@ def convert_topology(given: Any) -> Topology | Schedule:
 
     if not isinstance(given, nx.Graph):
         raise ArgumentTypeError(
-            f"topology is a {type(given).__name__}; expected a Topology or a Schedule, such as "
-            "topology.ring(n), a NetworkX graph, or a mixing or adjacency matrix"
+            f"topology must be a Topology, got {type(given).__name__}; create one, such as "
+            "topology.ring(n), or pass a Schedule, a NetworkX graph or a matrix"
         )
     values = (value for *_, value in given.edges(data="weight"))
     is_directed = not all(given.has_edge(v, u) for u, v in given.edges())
