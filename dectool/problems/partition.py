@@ -21,6 +21,10 @@ __all__ = ["ByClass", "Contiguous", "Dirichlet", "Partitioner", "Shuffled"]
 
 Parts: TypeAlias = list[NDArray[np.intp]]
 
+_MOST_DRAWS = 5_000
+_MOST_SHARES = 5_000_000
+"""Limits of the search for a Dirichlet partition: draws, and proportions in all of them."""
+
 
 class Partitioner(ABC):
     """Base class: partition m samples into n shards, one per rank."""
@@ -187,8 +191,10 @@ class Dirichlet(Partitioner):
     Args:
         alpha: Concentration, above 0.
         seed: Seed for the proportions and the shuffling within a class.
-        min_samples: Minimum number of samples per rank; the partition is not redrawn to reach it.
-        allow_empty: Whether to allow shards below ``min_samples``, including empty ones.
+        min_samples: Minimum number of samples per rank. The proportions are drawn again until
+            every rank has that many: up to 5,000 times, or fewer with many ranks and classes.
+        allow_empty: Whether to allow shards below ``min_samples``, including empty ones. The
+            first draw is then used.
 
     Example:
         >>> parts = Dirichlet(alpha=0.5, seed=3)(np.arange(100) % 2, 4)
@@ -213,20 +219,49 @@ class Dirichlet(Partitioner):
     def _split(self, labels: NDArray[Any], n: int) -> Parts:
         inverse, count = _class_indices(labels, "Dirichlet")
         rng = np.random.default_rng(self.seed)
-        pieces: list[list[NDArray[np.intp]]] = [[] for _ in range(n)]
-        for label in range(count):
-            members = rng.permutation(np.flatnonzero(inverse == label))
-            shares = rng.dirichlet(np.full(n, self.alpha))
-            cuts = (np.cumsum(shares)[:-1] * members.size).astype(np.intp)
-            for mine, piece in zip(pieces, np.split(members, cuts), strict=True):
-                mine.append(piece)
-        return [np.sort(np.concatenate(mine)) for mine in pieces]
+        classes = [np.flatnonzero(inverse == label) for label in range(count)]
+        members = []
+        shares = []
+        for indices in classes:
+            members.append(rng.permutation(indices))
+            shares.append(rng.dirichlet(np.full(n, self.alpha)))
+        cuts = self._find_cuts(np.array(shares), np.bincount(inverse), rng)
+        pieces = [np.split(one, at) for one, at in zip(members, cuts, strict=True)]
+        return [np.sort(np.concatenate(mine)) for mine in zip(*pieces, strict=True)]
+
+    def _find_cuts(
+        self, shares: NDArray[Any], sizes: NDArray[Any], rng: np.random.Generator
+    ) -> NDArray[np.intp]:
+        """Return the cuts of ``shares``, or of a later draw if only that fills all shards."""
+        count, n = shares.shape
+        total = int(sizes.sum())
+        first = _cut_classes(shares, sizes)
+        if self.allow_empty:
+            return first
+        if n * self.min_samples > total:
+            raise ArgumentError(
+                f"min_samples={self.min_samples} on {n} ranks needs {n * self.min_samples} "
+                f"samples, but there are {total}; use min_samples={total // n} or fewer ranks"
+            )
+        cuts = first
+        for _ in range(min(_MOST_DRAWS, 2 + _MOST_SHARES // shares.size)):
+            if np.diff(cuts.sum(axis=0), prepend=0, append=total).min() >= self.min_samples:
+                return cuts
+            cuts = _cut_classes(rng.dirichlet(np.full(n, self.alpha), count), sizes)
+        return first
 
     def _fewest(self) -> int:
         return self.min_samples
 
     def _advice(self) -> str:
-        return "use a larger alpha, another seed or fewer ranks"
+        smaller = ", a smaller min_samples" if self.min_samples > 1 else ""
+        return f"further draws fail too, so use a larger alpha{smaller} or fewer ranks"
+
+
+def _cut_classes(shares: NDArray[Any], sizes: NDArray[Any]) -> NDArray[np.intp]:
+    """Return the positions (classes, n - 1) that split each class in its proportions."""
+    cuts: NDArray[np.intp] = (np.cumsum(shares, axis=1)[:, :-1] * sizes[:, None]).astype(np.intp)
+    return cuts
 
 
 def _class_indices(labels: NDArray[Any], name: str) -> tuple[NDArray[np.intp], int]:

@@ -87,9 +87,9 @@ def test_names_are_the_default_partitioners():
 def test_empty_shards_are_refused_by_rank():
     y = np.repeat(np.arange(3), 10)
     with pytest.raises(ArgumentError) as caught:
-        Dirichlet(0.01, seed=0)(y, 8)
+        Dirichlet(1e-4, seed=0)(y, 8)
     message = str(caught.value)
-    empty = [i for i, p in enumerate(Dirichlet(0.01, seed=0, allow_empty=True)(y, 8)) if not p.size]
+    empty = [i for i, p in enumerate(Dirichlet(1e-4, seed=0, allow_empty=True)(y, 8)) if not p.size]
     assert f"ranks {', '.join(map(str, empty))} with fewer than 1 sample" in message
     assert "alpha" in message
     assert "allow_empty=True" in message
@@ -97,11 +97,26 @@ def test_empty_shards_are_refused_by_rank():
 
 def test_min_samples_is_a_rule_not_a_wish():
     y = problems.digits().y
-    Dirichlet(0.1, min_samples=20)(y, 8)
-    with pytest.raises(ArgumentError, match="leaves rank 1 with fewer than 21 samples"):
-        Dirichlet(0.1, min_samples=21)(y, 8)
-    with pytest.raises(ArgumentError, match="leaves ranks 0, 1 with fewer than 70 samples"):
-        Dirichlet(0.1, min_samples=70)(y, 8)
+    assert min(map(len, Dirichlet(0.1, min_samples=20)(y, 8))) == 20
+    for fewest in (21, 70):
+        assert min(map(len, Dirichlet(0.1, min_samples=fewest)(y, 8))) >= fewest
+    with pytest.raises(ArgumentError, match=r"fewer than 224 samples.*a smaller min_samples"):
+        Dirichlet(0.1, min_samples=224)(y, 8)
+    with pytest.raises(ArgumentError, match="needs 1800 samples, but there are 1797"):
+        Dirichlet(0.1, min_samples=225)(y, 8)
+
+
+def test_only_a_draw_with_an_empty_shard_is_repeated():
+    y = problems.digits().y
+    repeated = 0
+    for seed in range(20):
+        first = Dirichlet(0.1, seed, allow_empty=True)(y, 25)
+        parts = Dirichlet(0.1, seed)(y, 25)
+        assert all(map(len, parts))
+        assert sorted(np.concatenate(parts)) == list(range(len(y)))
+        assert all(map(np.array_equal, first, parts)) == all(map(len, first))
+        repeated += not all(map(len, first))
+    assert repeated == 6
 
 
 @pytest.mark.parametrize(
