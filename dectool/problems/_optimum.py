@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,6 +19,9 @@ _STEPS = 100
 _HALVINGS = 20
 _CALLS, _CALLS_PER_VARIABLE, _MOST_CALLS = 1_000, 100, 50_000
 """Budget of evaluations for each of the two solvers."""
+_RUNAWAY_CALLS = 500
+_RUNAWAY_STEPS = 8
+"""Least numbers of evaluations and of steps after which a descent that runs away is abandoned."""
 
 
 class Smooth(NamedTuple):
@@ -56,10 +59,10 @@ def minimize(f: Smooth, dim: int, L: float, what: str) -> Vector:
     if scale == 0.0:
         return start
     budget = min(_CALLS + _CALLS_PER_VARIABLE * dim, _MOST_CALLS)
-    rough = _descend(_limited(f, budget), start)
+    rough = _descend(f, start, budget, scale)
     # Descent runs away from a saddle point, which Newton's steps find from the start.
     is_closer = float(np.linalg.norm(f.grad(rough))) < scale
-    x = polish(_limited(f, budget), rough if is_closer else start, 1e-3 * TOLERANCE * scale)
+    x = polish(_Budget(budget).limit(f), rough if is_closer else start, 1e-3 * TOLERANCE * scale)
     reached = float(np.linalg.norm(f.grad(x)))
     allowed = TOLERANCE * max(scale, L * float(np.linalg.norm(x)))
     # Negated so that NaN fails too.
@@ -67,43 +70,75 @@ def minimize(f: Smooth, dim: int, L: float, what: str) -> Vector:
         raise ArgumentError(
             f"the optimum of {what} was not found: the gradient norm is {reached:.3g}, above "
             f"{allowed:.3g}, with a budget of {2 * budget:,} evaluations. f may have no minimizer, "
-            "or be too ill-conditioned: use l2 > 0, and standardized data"
+            "or be too ill-conditioned: use l2 > 0, and standardized data. If you know the "
+            "solution, such as a saddle point, pass it to problems.from_functions as optimum="
         )
     return x
 
 
-def _limited(f: Smooth, budget: int) -> Smooth:
-    """Return the function, which raises ``_BudgetError`` after ``budget`` evaluations in all."""
+@final
+class _Budget:
+    """The number of evaluations that a solver has left."""
 
-    def counted(function: Callable[..., Any]) -> Callable[..., Any]:
+    def __init__(self, calls: int) -> None:
+        self.left = calls
+
+    def limit(self, f: Smooth) -> Smooth:
+        """Return the function, which raises ``_BudgetError`` when no evaluation is left."""
+        product = None if f.product is None else self._count(f.product)
+        return Smooth(self._count(f.value), self._count(f.grad), product, self._count(f.hessian))
+
+    def _count(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any) -> Any:
-            nonlocal budget
-            budget -= 1
-            if budget < 0:
+            self.left -= 1
+            if self.left < 0:
                 raise _BudgetError
             return function(*args)
 
         return call
 
-    product = None if f.product is None else counted(f.product)
-    return Smooth(counted(f.value), counted(f.grad), product, counted(f.hessian))
 
+def _descend(f: Smooth, start: Vector, calls: int, slope: float) -> Vector:
+    """Return the last iterate of SciPy's Newton-CG, which stops early if it runs away.
 
-def _descend(f: Smooth, start: Vector) -> Vector:
-    """Return the last iterate of SciPy's Newton-CG."""
+    A convex function never falls faster than ``slope``, its gradient norm at the start. A descent
+    runs away if it does so ever more steeply for a long time, and moves outward at a steady pace.
+    """
     from scipy.optimize import minimize
 
+    budget = _Budget(calls)
     last = start
+    first_value = f.value(start)
+    last_value = first_value
+    last_slope = 0.0
+    drops: list[float] = []
+    left_before_drops = calls
 
-    def keep(x: Any) -> None:
-        nonlocal last
-        last = np.array(x, np.float64)
+    def keep(intermediate_result: Any) -> None:  # SciPy looks for this name
+        nonlocal last, last_value, last_slope, left_before_drops
+        x = np.array(intermediate_result.x, np.float64)
+        radius = np.linalg.norm(x - start)
+        mean_slope = (first_value - intermediate_result.fun) / radius if radius else 0.0
+        if mean_slope > max(slope, last_slope) and radius > np.linalg.norm(last - start):
+            drops.append(last_value - intermediate_result.fun)
+        else:
+            drops.clear()
+            left_before_drops = budget.left
+        last = x
+        last_slope = mean_slope
+        last_value = intermediate_result.fun
+        if len(drops) >= _RUNAWAY_STEPS and left_before_drops - budget.left >= _RUNAWAY_CALLS:
+            _, early, middle, late = map(np.median, np.array_split(np.array(drops), 4))
+            if late >= 0.99 * max(early, middle):
+                raise _BudgetError
 
+    f = budget.limit(f)
     second = {"hess": f.hessian} if f.product is None else {"hessp": f.product}
     more: dict[str, Any] = {"options": {"xtol": 1e-8}, "callback": keep, **second}
     # Without a minimizer the iterates may overflow, which the caller reports.
     with suppress(_BudgetError), np.errstate(over="ignore", invalid="ignore"):
-        keep(minimize(f.value, start, jac=f.grad, method="Newton-CG", **more).x)
+        found = minimize(f.value, start, jac=f.grad, method="Newton-CG", **more)
+        last = np.array(found.x, np.float64)
     return last
 
 

@@ -260,3 +260,24 @@ def test_the_optimum_of_a_convex_concave_function_is_its_saddle_point():
         grad=lambda z, rank: signs * (z - center),
     )
     np.testing.assert_allclose(p.optimum, center)
+
+
+def test_a_descent_that_crawls_away_from_a_saddle_point_is_abandoned():
+    rng = np.random.default_rng(0)
+    A = rng.normal(size=(300, 20))
+    b = A @ rng.normal(size=20) * 0.2 + rng.normal(size=300) + 1
+    calls = []
+
+    def loss(z, rank):
+        x, y = z[:20], z[20:]
+        return np.mean((A @ x + y @ x - b) ** 2) / 2 + x @ x - y @ y
+
+    def grad(z, rank):
+        calls.append(z)
+        x, y = z[:20], z[20:]
+        r = A @ x + y @ x - b
+        return np.concatenate([A.T @ r / 300 + r.mean() * y + 2 * x, r.mean() * x - 2 * y])
+
+    p = problems.from_functions(loss, n=1, shape=(40,), grad=grad)
+    assert np.linalg.norm(grad(p.optimum, 0)) < 1e-12
+    assert len(calls) < 2000
