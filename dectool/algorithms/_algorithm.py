@@ -23,6 +23,7 @@ from dectool._io._containers import KINDS, Kind, list_classes, name_class
 from dectool._utils._checks import check_real
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
+from dectool._utils._upcalls import UPCALLS
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
@@ -269,10 +270,20 @@ class Algorithm(abc.ABC):
 
     @classmethod
     def for_problem(cls, problem: Curved, topology: Topology | Schedule, **parameters: Any) -> Self:
-        """Create the algorithm with the hyperparameters from :meth:`suggested`.
+        """Create the algorithm with the hyperparameters from :meth:`suggested`, and check them.
+
+        A short pilot run on the problem and the topology tries the suggested values. If it
+        converges, they are kept. Otherwise ``lr`` is halved until it does. If that does not help,
+        the suggested values are returned with a ``RuntimeWarning``.
+
+        The pilot uses the defaults of :func:`dectool.solve`, so it knows nothing of your
+        ``batch_size``, ``x0`` or delays. It is deterministic and silent, and restores the
+        generators, variables and containers that your code changes. There is no pilot if you pass
+        ``lr``, or if your code holds an iterator or an open file. Nor is there one above 64 ranks
+        for asynchronous algorithms, and above 24 for built-in compressed ones that do not use W.
 
         Args:
-            problem: Provides the curvature constants.
+            problem: The problem, or only its curvature constants, which allow no pilot.
             topology: Provides the spectrum and the degrees.
             **parameters: Hyperparameters that override the suggested ones.
 
@@ -288,7 +299,9 @@ class Algorithm(abc.ABC):
         """
         if topology is not None:
             topology = convert_topology(topology)
-        return cls(**{**cls.suggested(problem, topology), **parameters})
+        suggested = cls.suggested(problem, topology)
+        algorithm: Self = UPCALLS["build_converging"](cls, suggested, parameters, problem, topology)
+        return algorithm
 
     @property
     def name(self) -> str:

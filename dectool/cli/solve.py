@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -9,6 +10,7 @@ import typer
 
 import dectool
 from dectool import algorithms
+from dectool._experiments.solving._pilot import build_converging
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._run import DETECTION
 from dectool._utils._text import nearest
@@ -49,7 +51,8 @@ def solve(
         float | None,
         make_option(
             "NUMBER",
-            "Learning rate (step size); default: 1 / (2 L_max), or the algorithm's suggestion.",
+            "Learning rate (step size); default: 1 / (2 L_max), or the algorithm's suggestion, "
+            "halved until a pilot run converges.",
             parse=specs.parse_float,
         ),
     ] = None,
@@ -221,7 +224,7 @@ def solve(
     task = _problems.build(name, graph.size, choices)
     if l1:
         task = Composite(task, L1(l1))
-    chosen = _build_algorithm(kind, lr, settings or [], task, graph)
+    chosen = _build_algorithm(kind, lr, settings or [], task, graph, batch_size)
     history = dectool.solve(
         chosen,
         task,
@@ -297,6 +300,7 @@ def _build_algorithm(
     settings: list[str],
     problem: Problem,
     graph: Topology | Schedule,
+    batch_size: int | None,
 ) -> algorithms.Algorithm:
     """Return the algorithm, with suggested values for parameters that were not given."""
     parameters: dict[str, Any] = specs.parse_assignments("--set", settings, specs.parse_value)
@@ -316,7 +320,8 @@ def _build_algorithm(
         name: float(f"{value:.6g}") if isinstance(value, float) else value
         for name, value in kind.suggested(problem, graph).items()
     }
-    return algorithms.get(kind.__name__, **{**suggested, **parameters})
+    build = partial(algorithms.get, kind.__name__)
+    return build_converging(build, suggested, parameters, problem, graph, batch_size)
 
 
 def _show(history: dectool.History, title: str, problem: str) -> None:

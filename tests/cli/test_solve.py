@@ -65,6 +65,12 @@ def test_step_size_that_nobody_gave(cli):
     assert f"DGD(lr={0.5 / problem.L_max:.6g})" in out
 
 
+def test_a_default_step_size_that_diverges_is_reduced(cli):
+    out = cli("solve DIGing --problem quadratic:d=3,kappa=4 -n 8 --steps 3").stdout
+    default = float(f"{0.5 / problems.Quadratic.random(8, 3, kappa=4).L_max:.6g}")
+    assert f"DIGing(lr={default / 2})" in out
+
+
 def test_parameters_that_nobody_gave(cli):
     problem, ring = problems.Quadratic.random(8, 3, kappa=4), topology.ring(8)
     quick = "--problem quadratic:d=3,kappa=4 -n 8 --steps 3"

@@ -1,0 +1,101 @@
+"""Tells from the first steps of a run whether it converges, without knowing the optimum.
+
+The signal is the *bend*: the norm of the second difference of the recorded iterates. Slow progress
+is almost straight, so an unstable mode dominates the bend long before it shows in the objective.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Literal, final
+
+import numpy as np
+
+Verdict = Literal["settles", "hovers", "diverges"]
+"""The iterates come to rest, keep moving within bounds, or move ever farther."""
+
+_BLOWUP = 1e8
+"""Ratio of a move to the first ones that no transient reaches."""
+_PATIENCE = 8
+"""Factor by which a run is extended while its trend is in doubt."""
+
+
+@final
+class Trend:
+    """Watches a run, as its metric and its stop rule.
+
+    Args:
+        records: Number of records after which the run may end, at least 8.
+        should_rest: Whether iterates that keep moving are a reason to watch longer.
+    """
+
+    def __init__(self, records: int, *, should_rest: bool) -> None:
+        self.most_records = _PATIENCE * records
+        self.verdict: Verdict = "diverges"  # if the run overflows, and so ends by itself
+        self._records = records
+        self._should_rest = should_rest
+        self._points: list[Any] = []
+        self._moves: list[float] = []
+        self._bends: list[float] = []
+        self._objectives: list[float] = []
+
+    def measure_bend(self, X: Any) -> float:
+        """Return the norm of the second difference that ends at the iterates X."""
+        before, last = self._points or (X, X)
+        self._points = [np.array(last), np.array(X)]
+        return float(np.linalg.norm(X - 2 * last + before))
+
+    def is_decided(self, record: dict[str, float]) -> bool:
+        """Take a record, and return whether ``verdict`` is final."""
+        self._objectives.append(record["objective"])
+        if record["step"] == 0:
+            return False
+        self._moves.append(record["change"])
+        self._bends.append(record["bend"])
+        if record["change"] > _BLOWUP * self._first_move():
+            return True
+        rounds, rest = divmod(len(self._moves), self._records)
+        verdict = None if rest else self._judge(rounds)
+        self.verdict = verdict or self.verdict
+        return verdict is not None
+
+    def _first_move(self) -> float:
+        return max([move for move in self._moves if move > 0.0][:3], default=math.inf)
+
+    def _judge(self, rounds: int) -> Verdict | None:
+        """Return the verdict after ``rounds`` times the least length; ``None`` if in doubt."""
+        _, early, middle, late = _average_quarters(self._bends)
+        _, early_move, _, move = _average_quarters(self._moves)
+        _, early_value, _, value = _average_quarters(self._objectives)
+        X = self._points[-1]
+        rounding = float(np.finfo(X.dtype).eps * np.linalg.norm(X))
+        if move <= 100 * rounding:
+            return "settles"
+
+        first = self._first_move()
+        is_straight = late < 0.2 * move
+        is_worse = value > self._objectives[0]
+        speeds_up = late > 1.2 * early or late > 1.2 * middle
+        drifts_off = is_worse and value > early_value and move > 0.9 * early_move
+        is_wild = move > (3 if is_worse else 30) * first
+        if not (speeds_up or is_wild):
+            if is_straight and late <= middle + rounding and not drifts_off:
+                return "settles"
+            if late < 0.5 * early and late < 0.75 * middle and not drifts_off:
+                # An oscillation can fade at first and then return, as under sparsification.
+                return "settles" if rounds >= 3 else None
+            if not self._should_rest and not is_straight and not is_worse and move < first:
+                return "hovers"
+        if rounds < _PATIENCE:
+            return None
+
+        if is_straight and value < early_value:
+            return "settles"
+        if late < 0.9 * middle < 0.81 * early and not drifts_off:
+            return "settles"
+        grows = late > 1.15 * middle > 1.15**2 * early and move > 1e4 * rounding
+        return "diverges" if grows or is_wild or (drifts_off and is_straight) else "hovers"
+
+
+def _average_quarters(values: list[float]) -> list[float]:
+    return [float(part.mean()) for part in np.array_split(np.array(values), 4)]
