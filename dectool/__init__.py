@@ -16,7 +16,6 @@ from types import ModuleType as _ModuleType
 from dectool import topology
 from dectool._experiments._compare import compare
 from dectool._experiments._study import study
-from dectool._experiments.solving import _pilot  # noqa: F401 (registers itself for for_problem)
 from dectool._experiments.solving._solve import solve
 from dectool._runtime._cluster import Cluster
 from dectool._runtime._elastic import Elastic

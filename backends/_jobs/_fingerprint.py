@@ -84,8 +84,8 @@ class Fingerprint:
         self.key = self.earlier_key
         if extras:
             self.key = hasher.digest((self.earlier_key, sorted(extras.items()))).hex()
-        for name in sorted(self.imports.keys() & sys.modules.keys()):
-            hasher.digest(sys.modules[name])
+        for module in sorted(self.imports.keys() & sys.modules.keys()):
+            hasher.digest(sys.modules[module])
         self.variables |= self._find_named()
         self.changes = changes(set(), among=self.list_modules())
 

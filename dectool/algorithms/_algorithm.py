@@ -23,7 +23,6 @@ from dectool._io._containers import KINDS, Kind, list_classes, name_class
 from dectool._utils._checks import check_real
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
-from dectool._utils._upcalls import UPCALLS
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
@@ -297,11 +296,12 @@ class Algorithm(abc.ABC):
             >>> algorithms.SSDA.for_problem(q, topology.ring(2), momentum=0.5)
             SSDA(lr=1.0, momentum=0.5)
         """
+        from dectool._experiments.solving._pilot import build_converging
+
         if topology is not None:
             topology = convert_topology(topology)
         suggested = cls.suggested(problem, topology)
-        algorithm: Self = UPCALLS["build_converging"](cls, suggested, parameters, problem, topology)
-        return algorithm
+        return build_converging(cls, suggested, parameters, problem, topology)
 
     @property
     def name(self) -> str:

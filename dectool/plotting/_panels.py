@@ -97,7 +97,7 @@ def _label(method: str, panels: Sequence[Panel]) -> str:
 def _draw_legend(grid: Sequence[Axes]) -> None:
     """Draw the figure's legend, which keeps the entries of earlier calls, in the fewest rows."""
     figure: Any = grid[0].figure
-    entries = {}
+    entries: dict[str, Any] = {}
     for earlier in [legend for legend in figure.legends if legend.get_gid() == _LEGEND]:
         labels = [text.get_text() for text in earlier.get_texts()]
         entries.update(zip(labels, earlier.legend_handles, strict=True))

@@ -103,7 +103,7 @@ def judge(algorithm, problem, graph, steps):
     start = history.records["distance"][0]
     _, early, middle, late = map(np.mean, np.array_split(history.records["distance"], 4))
     move = history.records["change"][-10:].mean()
-    if move < 1e-6 * start or late < 0.9 * early:
+    if move < 1e-6 * start or late < 0.9 * min(early, start):
         return "converges"
     grows = late > 1.2 * middle > 1.44 * early or late > 3 * early
     if grows or (late > start and move > 0.1 * start):

@@ -92,11 +92,28 @@ def test_the_pilot_of_an_own_algorithm_leaves_no_trace(capsys, caplog):
 
 
 def test_the_first_run_still_warns_of_a_slow_path():
-    chosen = define_overshooting(lambda x: 1 if x[0] > 0 else 0).for_problem(PROBLEM, RING)
+    chosen = define_overshooting(lambda x: float(x[0])).for_problem(PROBLEM, RING)
     with pytest.warns(RuntimeWarning, match="Overshooting"):
         dectool.solve(chosen, PROBLEM, steps=3)
 
 
-@pytest.mark.parametrize("seed", [8, 17])
+@pytest.mark.parametrize("seed", [17, 192])
 def test_a_sample_of_the_generated_cases(seed):
     assert not suggestions.main(seed, 1)
+
+
+def test_a_noise_floor_is_no_reason_to_change_the_step_size():
+    """A smaller step is still on its way when the pilot ends, which hides its own floor."""
+
+    @dataclass(frozen=True)
+    class Shaken(Algorithm):
+        lr: float
+        vectorized = True
+
+        def init(self, comm, x, grad):
+            return State(x=x)
+
+        def step(self, comm, s, grad):
+            return State(x=s.x - self.lr * (grad(s.x) + 0.05 * (-1) ** grad.step))
+
+    assert Shaken.for_problem(PROBLEM, RING).lr == DEFAULT

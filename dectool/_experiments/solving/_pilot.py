@@ -6,6 +6,7 @@ and counts, never from a clock, so that the result is reproducible.
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -14,9 +15,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, final
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
-from dectool._experiments.solving._trend import Trend, Verdict
+from dectool._experiments.solving._trend import Trend
 from dectool._utils._origin import is_builtin
-from dectool._utils._upcalls import UPCALLS
 from dectool.problems import Problem, Quadratic
 from dectool.topology import Schedule, Topology, as_schedule
 
@@ -37,7 +37,9 @@ _MOST_SIMULATED = 64
 _MOST_ALL_TO_ALL = 24
 """The same for compressed methods that ignore the graph; most send n² messages per step."""
 _HALVINGS = 12
-_HALVINGS_TO_REST = 3
+_HALVINGS_TO_REST = 5
+_CALM = 0.1
+"""Factor by which the bend per step size falls, at least, when an instability ends."""
 
 
 def build_converging(
@@ -72,9 +74,6 @@ def build_converging(
     return algorithm if found is None or found is values else build(**found)
 
 
-UPCALLS["build_converging"] = build_converging
-
-
 def _needs_pilot(algorithm: Algorithm, problem: Problem) -> bool:
     if algorithm.asynchronous:
         return problem.size <= _MOST_SIMULATED
@@ -94,21 +93,21 @@ def _search(
     records = pilot.count_records(algorithm)
     if records < _FEWEST_RECORDS and pilot.passes_worst_case(algorithm):
         return values
-    first = pilot.judge(algorithm, records)
-    if first == "settles" or (first == "hovers" and not pilot.should_rest(algorithm)):
-        return values
 
     # Iterates hover because of an instability, which a smaller step removes, or because of noise,
-    # which it only scales. So the first step size that hovers stands unless a later one settles.
-    hovering = [values] if first == "hovers" else []
-    halvings = _HALVINGS if isinstance(values.get("lr"), int | float | np.floating) else 0
-    for _ in range(halvings):
-        values = _halve(values)
-        verdict = pilot.judge(build(**values), records)
-        if verdict == "settles":
+    # which it only scales. So the first step size that hovers stands unless a later one is calm.
+    hovering: list[dict[str, Any]] = []
+    calm = math.inf
+    most = _HALVINGS if isinstance(values.get("lr"), int | float | np.floating) else 0
+    for halvings in range(most + 1):
+        values = _halve(values) if halvings else values
+        calm /= 2
+        trend = pilot.watch(build(**values), records)
+        if trend.verdict == "settles" and trend.bend <= calm:
             # Near the limit, stability depends on the samples that a seed draws.
-            return _halve(values) if algorithm.oracle == "samples" else values
-        if verdict == "hovers":
+            return _halve(values) if halvings and algorithm.oracle == "samples" else values
+        if trend.verdict != "diverges":
+            calm = calm if hovering else _CALM * trend.bend
             hovering.append(values)
             if len(hovering) > _HALVINGS_TO_REST or not pilot.should_rest(algorithm):
                 break
@@ -171,11 +170,13 @@ class _Pilot:
         small = replace(self, problem=Quadratic(h, h * rng.normal(1, 0.1, shape)), batch_size=None)
         try:
             records = small.count_records(algorithm)
-            return records >= _FEWEST_RECORDS and small.judge(algorithm, records) != "diverges"
+            return (
+                records >= _FEWEST_RECORDS and small.watch(algorithm, records).verdict != "diverges"
+            )
         except Exception:  # it may be written for the shape of the user's problem
             return False
 
-    def judge(self, algorithm: Algorithm, records: int) -> Verdict:
+    def watch(self, algorithm: Algorithm, records: int) -> Trend:
         """Run the algorithm for about ``records`` records, or longer if its trend is in doubt."""
         records = min(max(records, _FEWEST_RECORDS), _MOST_RECORDS)
         trend = Trend(records, should_rest=self.should_rest(algorithm))
@@ -186,7 +187,7 @@ class _Pilot:
             metrics={"bend": trend.measure_bend},
             stop=trend.is_decided,
         )
-        return trend.verdict
+        return trend
 
     def _run(self, algorithm: Algorithm, **options: Any) -> History:
         from dectool._experiments.solving._unnoticed import hide_effects

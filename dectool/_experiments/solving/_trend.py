@@ -16,6 +16,8 @@ Verdict = Literal["settles", "hovers", "diverges"]
 
 _BLOWUP = 1e8
 """Ratio of a move to the first ones that no transient reaches."""
+_REST = 1e-9
+"""Ratio of a steady move to the iterates below which they are at rest."""
 _PATIENCE = 8
 """Factor by which a run is extended while its trend is in doubt."""
 
@@ -38,6 +40,11 @@ class Trend:
         self._moves: list[float] = []
         self._bends: list[float] = []
         self._objectives: list[float] = []
+
+    @property
+    def bend(self) -> float:
+        """Mean bend in the last quarter of the run."""
+        return _average_quarters(self._bends)[-1]
 
     def measure_bend(self, X: Any) -> float:
         """Return the norm of the second difference that ends at the iterates X."""
@@ -68,8 +75,10 @@ class Trend:
         _, early_move, _, move = _average_quarters(self._moves)
         _, early_value, _, value = _average_quarters(self._objectives)
         X = self._points[-1]
-        rounding = float(np.finfo(X.dtype).eps * np.linalg.norm(X))
-        if move <= 100 * rounding:
+        size = float(np.linalg.norm(X))
+        rounding = float(np.finfo(X.dtype).eps) * size
+        # A method may amplify rounding errors, but an instability makes them grow.
+        if move <= 100 * rounding or move <= min(_REST * size, 2 * early_move):
             return "settles"
 
         first = self._first_move()

@@ -40,7 +40,7 @@ def convert_topology(given: Any) -> Topology | Schedule:
             f"topology must be a Topology, got {type(given).__name__}; create one, such as "
             "topology.ring(n), or pass a Schedule, a NetworkX graph or a matrix"
         )
-    values = (value for *_, value in given.edges(data="weight"))
+    values = nx.get_edge_attributes(given, "weight").values()
     is_directed = not all(given.has_edge(v, u) for u, v in given.edges())
     fix = "In topology.from_graph(graph, ...), weight='weight' uses them as W_ij"
     warn_if_weighted(values, fix, stacklevel=3, rule=_choose_rule(is_directed))
