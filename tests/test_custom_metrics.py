@@ -103,8 +103,15 @@ def test_compare_resumes_each_run_from_its_own_checkpoint(tmp_path):
     options = {"x0": [1.0], "sweep": {"lr": [0.02, 0.05]}}
     files = {"checkpoint": tmp_path / "runs", "checkpoint_every": 4, "resume": tmp_path / "runs"}
     compare(methods=METHODS[:1], steps=8, **options, **files)
-    resumed = compare(metrics=METRICS, **options, **files)
-    assert [int(np.isnan(run.records["first"]).sum()) for run in resumed] == [9, 9, 0, 0]
+    for file in files["resume"].iterdir():
+        marked = dectool.History.load(file)
+        marked.records["gap"][:] = np.nan
+        marked.save(file)
+    resumed = compare(**options, **files)
+    assert [int(np.isnan(run.records["gap"]).sum()) for run in resumed] == [9, 9, 0, 0]
+    # A further metric needs the first steps too.
+    extended = compare(metrics=METRICS, **options, **files)
+    assert not any(np.isnan(run.records["first"]).any() for run in extended)
     for run, whole in zip(resumed, compare(**options), strict=True):
         np.testing.assert_array_equal(run.records["distance"], whole.records["distance"])
 

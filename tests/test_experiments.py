@@ -1,5 +1,6 @@
 """dectool.study, and the code that the workers of any study run."""
 
+import functools
 import importlib
 import json
 import multiprocessing
@@ -130,6 +131,29 @@ def test_runs_that_share_a_generator_are_not_stored(tmp_path):
     with pytest.warns(RuntimeWarning, match="experiment changes rng"):
         dectool.study(run, [algorithms.DGD], seeds=2, directory=tmp_path, processes=1)
     assert not any(tmp_path.rglob("result.json"))
+
+
+def test_a_cache_does_not_outlive_the_values_that_it_was_filled_with():
+    scale = [1.0]
+
+    @functools.cache
+    def start():
+        return np.full(2, scale[0])
+
+    def run(method, seed):
+        return dectool.solve(method(0.01), QUADRATIC, x0=start(), steps=0)
+
+    for scale[0] in (1.0, 8.0):
+        result = dectool.study(run, [algorithms.DGD], processes=1)
+        assert result.select(method=algorithms.DGD).runs[0].x[0, 0] == scale[0]
+
+
+def test_compare_takes_matrices_without_names():
+    W = topology.ring(4).to_dense()
+    options = {"topologies": [W, W @ W], "steps": 2, "processes": 1}
+    _, run = dectool.compare([algorithms.DGD(0.01)], QUADRATIC, **options)
+    alone = dectool.solve(algorithms.DGD(0.01), QUADRATIC, topology=W @ W, steps=2)
+    np.testing.assert_array_equal(run.records["distance"], alone["distance"])
 
 
 def test_global_generators_follow_the_seed():

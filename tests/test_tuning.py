@@ -80,3 +80,11 @@ def test_a_figure_shows_the_setting_of_its_table():
         axes = Comparison([SLOW, BIASED], {}).plot(metric, ax=Figure().add_subplot(), target=target)
         assert axes.lines[0].get_label() == f"A, lr={best}"
         assert choose([SLOW, BIASED], metric, target=target) == best
+
+
+def test_a_direction_that_contradicts_the_runs_warns():
+    comparison = Comparison([run(1, [1, 1], psnr=[-2, -1]), run(2, [1, 1], psnr=[-2, 30])], {})
+    with pytest.warns(RuntimeWarning, match="lower psnr counts as better, but most runs raise it"):
+        comparison.table("psnr")
+    assert choose(comparison.runs, "psnr", target=20, maximize=True) == 2
+    assert comparison.best("psnr", target=20, maximize=True).runs[0].row()["steps_to"] == 1

@@ -322,7 +322,12 @@ def _dimension(
         if isinstance(many, Mapping):
             many = {name: _convert_graph(graph) for name, graph in many.items()}
         elif isinstance(many, list | tuple):
-            many = [*map(_convert_graph, many)]
+            graphs = [*map(_convert_graph, many)]
+            pairs = zip(graphs, many, strict=True)
+            names = [graph.name for graph, given in pairs if graph is not given]
+            many = graphs
+            if len(set(names)) < len(names):  # matrices have no names to tell them apart
+                many = {f"{k}: {_name_graph(graph)}": graph for k, graph in enumerate(graphs)}
         return named(what, many, lambda graph: none if graph is None else _name_graph(graph))
     return named(what, many, lambda model: none if model is None else repr(model))
 

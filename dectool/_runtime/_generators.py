@@ -8,6 +8,7 @@ by one for each rank, and put back after the run.
 
 from __future__ import annotations
 
+import dis
 import hashlib
 import random
 import sys
@@ -20,6 +21,7 @@ import numpy as np
 from dectool._runtime._reach import find_reachable, list_names
 from dectool.communicator import process_seed
 from dectool.compression import Compressor
+from dectool.sim._code import is_dectool
 
 _CREATING = {
     "default_rng",
@@ -178,10 +180,17 @@ def find_creators(reached: list[Any], setup: Any = None) -> list[Any]:
 
 
 def _draws_seeds(value: Any) -> bool:
-    """Return whether a value is a compressor, or its class, that calls ``draw.seeds``."""
+    """Return whether a value is a compressor, or its class, whose ``_encode`` uses ``draw``."""
     if Compressor not in (value if isinstance(value, type) else type(value)).__mro__:
         return False
-    return any("seeds" in list_names(one) for one in find_reachable(value))
+    if any("seeds" in list_names(part) for part in find_reachable(value)):
+        return True
+    code = getattr(value._encode, "__code__", None)
+    if code is None or code.co_argcount < 4 or is_dectool(value._encode.__module__):
+        return False
+    draw = code.co_varnames[3]
+    loads = (step for step in dis.get_instructions(code) if "LOAD_FAST" in step.opname)
+    return draw in code.co_cellvars or any(draw in step.argrepr.split(", ") for step in loads)
 
 
 def _name_creator(reached: list[Any], setup: Any) -> str:

@@ -175,7 +175,8 @@ class Comparison:
         """
         runs = list(self.runs)
         swept = dict.fromkeys(name for run in runs for name in _run.get_values(run))
-        for given, name in names.items():
+        for given, chosen in names.items():
+            name = getattr(chosen, "__name__", chosen)  # a class or a function has its name here
             column = "algorithm" if given in {"strategy", "method"} - swept.keys() else given
             choices = (*KEYS, "seed", "status", *swept)
             if column not in choices:
@@ -286,7 +287,10 @@ class Comparison:
         metric, target, maximize = self._fill_defaults(metric, target, maximize)
         base = [run for run in runs if run.algorithm == runs[0].algorithm]
         cost = cost or self.about.get("tuning", {}).get("cost")
-        return Tuning(runs, metric, find_sign(base, metric, maximize), self.about, target, cost)
+        tuning = Tuning(runs, metric, find_sign(base, metric, maximize), self.about, target, cost)
+        if maximize is None:
+            tuning.check_direction()
+        return tuning
 
     def best(
         self,
@@ -322,7 +326,13 @@ class Comparison:
         tuning = self._tune(metric, target, cost, maximize)
         keys = {group[0].key for group in tuning.best}
         pairs = zip(self.runs, self._list_apart(), strict=True)
-        best = self._with_runs([run for run, apart in pairs if apart.key in keys])
+        goals = [(run, tuning.get_target(apart)) for run, apart in pairs if apart.key in keys]
+        best = self._with_runs(
+            [
+                replace(run, reached=goal.find_record(run)) if goal.is_requested else run
+                for run, goal in goals
+            ]
+        )
         best.about |= {
             "metric": tuning.metric,
             "target": self._fill_defaults(metric, target, maximize)[1],
@@ -336,9 +346,13 @@ class Comparison:
         return best
 
     def _tabulate(
-        self, metric: str | None = None, target: float | None = None, cost: str | None = None
+        self,
+        metric: str | None = None,
+        target: float | None = None,
+        cost: str | None = None,
+        maximize: bool | None = None,
     ) -> Grid:
-        tuning = self._tune(metric, target, cost)
+        tuning = self._tune(metric, target, cost, maximize)
         targets = [tuning.get_target(group[0]) for group in tuning.best if group[0].records]
         if cost is not None and not all(goal.limits for goal in targets):
             raise ArgumentError(f"cost={cost!r} needs the {tuning.metric} to reach; pass target=")
@@ -346,7 +360,12 @@ class Comparison:
         return Grid(self._list_apart(), tuning, shows_costs=is_requested or cost is not None)
 
     def table(
-        self, metric: str | None = None, *, target: float | None = None, cost: str | None = None
+        self,
+        metric: str | None = None,
+        *,
+        target: float | None = None,
+        cost: str | None = None,
+        maximize: bool | None = None,
     ) -> pd.DataFrame:
         """Return a row for each method, and a column for each value of ``across``.
 
@@ -363,7 +382,7 @@ class Comparison:
             ArgumentError: The metric or the cost is unknown.
             MissingDependencyError: pandas is not installed.
         """
-        return self._tabulate(metric, target, cost).to_pandas()
+        return self._tabulate(metric, target, cost, maximize).to_pandas()
 
     def groups(self) -> dict[tuple[str, ...], list[Run]]:
         """Return the runs grouped by combination; runs in a group differ only in the seed."""
@@ -457,6 +476,7 @@ class Comparison:
         *,
         target: float | None = None,
         cost: str | None = None,
+        maximize: bool | None = None,
         **line: Any,
     ) -> Axes:
         """Plot one line per combination, with a band over the seeds; return the axes.
@@ -486,6 +506,7 @@ class Comparison:
                 engine is switched to constrained layout.
             target: The value of ``y`` for which settings are chosen; see :meth:`best`.
             cost: What they minimize on the way; see :meth:`best`.
+            maximize: Whether higher values of ``y`` are better; see :meth:`best`.
             line: Passed to matplotlib's ``plot``.
 
         Raises:
@@ -496,7 +517,9 @@ class Comparison:
 
         y = self._column() if y is None else y
         is_tuned = y in _run.list_columns(self.runs) and y not in _columns.COSTS
-        tuning = self._tune(y if is_tuned and not self._is_training else None, target, cost)
+        tuning = self._tune(
+            y if is_tuned and not self._is_training else None, target, cost, maximize
+        )
         best = [run for group in tuning.best for run in group]
         if self._is_study:
             grid = Grid(self.runs, tuning)

@@ -68,8 +68,9 @@ class Grid:
 
     def list_notes(self) -> list[str]:
         """Return what a reader needs to know: the statistics, the rule and the failures."""
-        seeds = len({run.seed for run in self._runs})
-        notes = [f"Mean ± standard deviation over {seeds} seeds."] * (seeds > 1)
+        counts = sorted({len(group) for group in self._tuning.best})
+        seeds = " or ".join(map(str, counts))
+        notes = [f"Mean ± standard deviation over {seeds} seeds."] * (counts != [1])
         notes += self._tuning.describe_rule()
         if any(map(self._tuning.list_edges, self._tuning.best)):
             notes.append("A value with * is at the edge of its grid, so a better may lie beyond.")
@@ -80,7 +81,7 @@ class Grid:
         ]
         if same:
             notes.append(f"All seeds of {listing([*dict.fromkeys(same)])} give the same run.")
-        return [*notes, *_tables.list_failures(self._runs)]
+        return [*notes, *self._tuning.describe_limits(), *_tables.list_failures(self._runs)]
 
     def to_pandas(self) -> pd.DataFrame:
         """Return the table, without the underscores in names, which LaTeX does not accept."""

@@ -167,6 +167,8 @@ class Ranking:
         labels = (self._about.get("script") or {}).get("labels", {})
         self._title: str = labels.get(metric) or _run.spell(metric)
         self._tuning = Tuning(runs, metric, self._sign, about, target)
+        if maximize is None:
+            self._tuning.check_direction()
         best = self._tuning.best
         self._baselines = [group for group in best if group[0].algorithm == self.baseline]
         if not self._baselines:
@@ -429,6 +431,7 @@ class Ranking:
             yield f"Steps in a run: {listing([f'{n:,} ({name})' for name, n in lengths.items()])}."
 
     def _caveats(self) -> Iterator[str]:
+        is_training = self._runs[0].training
         if _run.is_training_loss(self._runs[0], self.metric):
             yield (
                 f"Ranked by {self._title}, taken to be each rank's own training loss. That favors "
@@ -441,7 +444,7 @@ class Ranking:
         ]:
             yield (
                 f"All seeds of {listing([*dict.fromkeys(same)])} end with the same value, so the "
-                "noise is unknown; make the training depend on the seed."
+                f"noise is unknown{'; make the training depend on the seed' * is_training}."
             )
         relapsed = [
             *dict.fromkeys(standing.strategy for standing in self if self._has_relapsed(standing))

@@ -7,13 +7,14 @@ setting gets there. A training strategy's has the best final value.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._utils._columns import ALIASES, COSTS
+from dectool._utils._columns import ALIASES, COSTS, KNOWN
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _run
 from dectool.comparison._quality import list_finals
@@ -54,20 +55,23 @@ class Target(NamedTuple):
         return bool(self.limits) and self.origin != _ROUNDING
 
     def find_cost(self, run: Run, column: str | None = None) -> float:
-        """Return a column at the first record on target; infinite unless the run ends there too."""
+        """Return a column of :meth:`find_record`; infinite if there is none."""
+        return (self.find_record(run) or {}).get(column or self.cost, math.inf)
+
+    def find_record(self, run: Run) -> dict[str, float] | None:
+        """Return the first record on target, if the run ends there too."""
         records = run.records or {}
-        column = column or self.cost
-        if run.status == "diverged" or not self.limits or {column, *self.limits} - records.keys():
-            return math.inf
+        if run.status == "diverged" or not self.limits or self.limits.keys() - records.keys():
+            return None
         values = self.sign * np.array([records[name] for name in self.limits], float).T
         logged = np.flatnonzero(~np.isnan(values).any(axis=1))
         hits = (values[logged] <= self.sign * np.array([*self.limits.values()])).all(axis=1)
         if len(hits) > 1:  # ranks that start at one point agree without having done anything
             hits[0] &= hits[1]
         if not hits[-1:].any():
-            return math.inf
-        cost: float = np.asarray(records[column])[logged[hits.argmax()]].item()
-        return cost
+            return None
+        first = logged[hits.argmax()]
+        return {name: np.asarray(column)[first].item() for name, column in records.items()}
 
 
 @final
@@ -248,6 +252,34 @@ class Tuning:
             yield (
                 f"Chosen by the final value: {'all' if len(missed) == len(self.best) else names}. "
                 "target= sets another target."
+            )
+
+    def describe_limits(self) -> Iterator[str]:
+        """Yield what else a reader of a table must know: early stops, and the runs' warnings."""
+        for group in self.best:
+            is_cut = any(run.stop and run.status == "stopped" for run in group)
+            if is_cut and not self.get_target(group[0]).origin and not self.reaches(group):
+                yield "stop has ended runs before the target, which they may have reached later."
+                break
+        yield from self._about.get("assumptions", ())
+
+    def check_direction(self) -> None:
+        """Warn if the runs contradict the direction that the name of a user's metric suggests."""
+        runs = [run for run in self._runs if run.status != "diverged" and not run.training]
+        curves = [_run.curve(run, self.metric)[self.metric] for run in runs]
+        has_target = any(self.metric in target.limits for target in self._targets.values())
+        is_chosen = len({run.key for run in self._runs}) > len(self.best)
+        if self.metric in KNOWN or not (has_target or is_chosen):
+            return
+        # A disagreement between ranks starts at zero, and can only rise.
+        moves = [c[-1] - c[0] for c in curves if len(c) and (has_target or abs(c[0]) > 1e-12)]
+        if 2 * sum(self.sign * move > 0.0 for move in moves) > len(curves):
+            better, move = ("lower", "raise") if self.sign > 0 else ("higher", "lower")
+            warnings.warn(
+                f"{better} {self.metric} counts as better, but most runs {move} it; pass "
+                "maximize=True or maximize=False",
+                RuntimeWarning,
+                stacklevel=4,
             )
 
     def describe_edges(self) -> Iterator[str]:

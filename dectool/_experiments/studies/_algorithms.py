@@ -113,7 +113,7 @@ def compare_algorithms(
     by_seed = {seed: instance for (_, seed), instance in problems.items()}
     kinds = {"algorithms": algorithms, **places, "problems": by_seed}
     parts = {f"{kind}[{k!r}]": part for kind, many in kinds.items() for k, part in many.items()}
-    runs = run_solves(execution, trials, parts | options)
+    runs, _ = run_solves(execution, trials, parts | options)
     timed = "duration" in options
     length = {"duration": float(options["duration"])} if timed else {"steps": int(options["steps"])}
     about = {"problem": first.name, "backend": backend, **length, "tolerance": limits}

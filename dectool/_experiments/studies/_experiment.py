@@ -7,10 +7,11 @@ import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import _lru_cache_wrapper, partial
 from pathlib import Path
 from types import FunctionType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -21,8 +22,8 @@ from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._grids import Method, Setting
 from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
 from dectool._utils._columns import KEYS
-from dectool.backends._jobs._fingerprint import Variable, list_own_parts
-from dectool.backends._jobs._hashing import Hasher, list_closure
+from dectool.backends._jobs._fingerprint import Variable, fingerprint, list_own_parts
+from dectool.backends._jobs._hashing import Hasher, is_users, list_closure
 from dectool.backends._jobs._manifest import find_used, name_variables
 from dectool.communicator import seeded_process
 from dectool.comparison import Comparison, Run, _run
@@ -34,6 +35,9 @@ _SAMPLED = 10_000
 """Number of an array's elements that are compared before and after a run."""
 _WATCHED = ("builtins", "collections", "functools", "itertools", "types", "argparse", "numpy")
 """Packages whose objects change only if the user changes them; others fill caches."""
+
+_cached_under: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+"""The fingerprint that each cached function of the user's had in the latest study."""
 
 
 def run_experiment(
@@ -55,6 +59,7 @@ def run_experiment(
                     call = _bind(experiment, method, seed, column.values | tuned.values)
                     run = replace(names, seed=seed, across=column.labels)
                     trials.append(Trial(run, partial(run_call, call, seed)))
+    _clear_stale_caches([trial.job for trial in trials])
     errors = []
 
     def refuse(run: Run, error: Exception) -> Run:
@@ -67,11 +72,23 @@ def run_experiment(
         return replace(run, status="refused", error=str(error))
 
     parts = {"experiment": experiment, "tune": methods, "across": columns}
-    runs = run_solves(execution, trials, parts, refuse)
+    runs, warned = run_solves(execution, trials, parts, refuse)
     if len(errors) == len(runs):
         raise errors[0]
     name = getattr(getattr(experiment, "func", experiment), "__name__", "an experiment")
-    return Comparison(_unify_names(runs), {"problem": name, "across": [*columns[0].labels]})
+    about = {"problem": name, "across": [*columns[0].labels]}
+    about["assumptions"] = [f"Warning: {text}." for text in warned]
+    return Comparison(_unify_names(runs), about)
+
+
+def _clear_stale_caches(jobs: Sequence[Any]) -> None:
+    """Empty each ``functools.cache`` whose results may be those of other code or globals."""
+    for value in _list_variables(jobs).values():
+        if isinstance(value, _lru_cache_wrapper) and is_users(value.__wrapped__):
+            key = fingerprint(value.__wrapped__)
+            if _cached_under.get(value) != key:
+                value.cache_clear()
+            _cached_under[value] = key
 
 
 def _bind(
@@ -135,13 +152,18 @@ def _run_watched(call: Callable[[], History], seed: int, place: Path | None) -> 
     return {**outcome, DOUBT: doubt}
 
 
-def _hash_variables(call: Callable[[], History]) -> dict[Variable, bytes]:
-    used = find_used(call)
+def _list_variables(code: Any) -> dict[Variable, Any]:
+    """Return the globals and the variables of closures that some code uses."""
+    used = find_used(code)
     values = dict(used.variables)
     for function in used.functions:
         values |= {("__main__", name): value for name, value in list_closure(function)}
+    return values
+
+
+def _hash_variables(call: Callable[[], History]) -> dict[Variable, bytes]:
     hashes = {}
-    for name, value in values.items():
+    for name, value in _list_variables(call).items():
         with suppress(Exception):  # a check must not fail the run
             hashes[name] = Hasher(_list_watched_parts, None).digest(value)
     return hashes

@@ -45,8 +45,8 @@ def run_solves(
     trials: Sequence[Trial],
     parts: Mapping[str, Any],
     failed: Callable[[Run, Exception], Run] | None = None,
-) -> list[Run]:
-    """Return the runs of some trials, and show each of their warnings once."""
+) -> tuple[list[Run], list[str]]:
+    """Return the runs of some trials and their warnings, each of which it shows once."""
     is_shown: dict[str, bool] = {}
     # The threads of an executor share this process's handler of warnings, and replace it.
     may_have_threads = execution.executor is not None
@@ -70,4 +70,4 @@ def run_solves(
     with warnings.catch_warnings() if may_have_threads else nullcontext():
         runs = execution.run(trials, finish, parts, failed)
     show_warnings()
-    return runs
+    return runs, sorted(is_shown)
