@@ -68,7 +68,7 @@ class Dispatcher:
                         answer = partial(dict, result())
                     except _OtherCodeError as error:
                         differences = error.args
-                        break
+                        continue
                     except Exception as error:
                         answer = partial(_raise, error)
                     remaining.remove(numbers[index])
