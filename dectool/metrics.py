@@ -64,41 +64,52 @@ def measure(
         (0.0, 0.0)
     """
     known = problem.has_optimum if optimum is None else optimum
-    found = _measure_batch(problem, np.ascontiguousarray(X)[None], previous, optimum=known)
-    return {name: values[0] for name, values in found.items()}
+    center = problem.optimum if known else None
+    means, columns = _measure_spread(np.ascontiguousarray(X)[None], previous, center)
+    columns |= _measure_means(problem, means, optimum=known)
+    return {name: column.item() for name, column in columns.items()}
 
 
-def _measure_batch(
-    problem: Problem, X: _Array, previous: _Array | None, *, optimum: bool
-) -> dict[str, list[Any]]:
-    """Return the columns of :func:`measure` for consecutive iterates (batch, n, dim), contiguous.
+def _measure_spread(
+    X: _Array, previous: _Array | None, optimum: _Array | None
+) -> tuple[_Array, dict[str, _Array]]:
+    """Return the means of consecutive iterates (batch, n, dim), contiguous, and their distances.
 
-    Each record is reduced by itself, so its values are bitwise identical in any batch. Only a
-    problem with ``_takes_batches`` may get more than one.
+    Each record is reduced by itself, so its values are bitwise identical in any batch.
     """
     count, n, _ = X.shape
-    mean = X.mean(axis=1)
-    first = math.nan if previous is None else _norms(X[:1] - previous).item()
-    found = {name: np.ravel(values) for name, values in problem._metrics(mean[None]).items()}
-    found["consensus_error"] = _norms(X - mean[:, None])
-    if optimum:
-        apart = _distances(X, np.reshape(problem.optimum, -1))
-        # Only a closed form is worth a second evaluation of the objective.
-        if type(problem)._gap is Problem._gap and not overrides(problem, "gap"):
-            found["gap"] = found["objective"] - problem.optimal_value
-        else:
-            found["gap"] = gap_of(problem, mean[None])[0]
-        found["distance"] = _norms(apart)
-        found["worst_distance"] = apart.max(axis=1)
-        found["worst_rank"] = apart.argmax(axis=1)
+    mean = np.add.reduce(X, axis=1) / n
+    moves = np.empty_like(X, np.float64)
+    np.subtract(X[0], math.nan if previous is None else previous, out=moves[0])
+    np.subtract(X[1:], X[:-1], out=moves[1:])
+    columns = {"change": _norms(moves), "alive": np.array([n] * count)}
+    columns["consensus_error"] = _norms(np.subtract(X, mean[:, None], out=moves))
+    if optimum is None:
+        columns |= dict.fromkeys(("distance", "worst_distance"), np.full(count, math.nan))
+        columns["worst_rank"] = _farthest(X, mean)
     else:
-        found["worst_rank"] = _farthest(X, mean)
-    return {
-        **{name: [math.nan] * count for name in AGAINST_OPTIMUM},
-        "change": [first, *_norms(X[1:] - X[:-1]).tolist()] if count > 1 else [first],
-        "alive": [n] * count,
-        **{name: values.tolist() for name, values in found.items()},
-    }
+        apart = _distances(X, np.reshape(optimum, -1))
+        columns["distance"] = _norms(apart)
+        columns["worst_distance"] = apart.max(axis=1)
+        columns["worst_rank"] = apart.argmax(axis=1)
+    return mean, columns
+
+
+def _measure_means(problem: Problem, means: _Array, *, optimum: bool) -> dict[str, _Array]:
+    """Return the metrics of mean iterates (batch, dim); several need ``_takes_batches``."""
+    columns = dict.fromkeys(("gap", "grad_norm"), np.array([math.nan] * len(means)))
+    for name, values in problem._metrics(means[None]).items():
+        columns[name] = np.asarray(values, np.float64).ravel()
+    # Only a closed form is worth a second evaluation of the objective.
+    if optimum and _has_own_gap(problem):
+        columns["gap"] = gap_of(problem, means[None])[0]
+    elif optimum:
+        columns["gap"] = columns["objective"] - problem.optimal_value
+    return columns
+
+
+def _has_own_gap(problem: Problem) -> bool:
+    return type(problem)._gap is not Problem._gap or overrides(problem, "gap")
 
 
 def _norms(batch: _Array) -> _Array:

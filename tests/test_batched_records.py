@@ -73,12 +73,12 @@ def test_records_do_not_depend_on_the_batches(among, monkeypatch, tmp_path):
 
 @pytest.mark.parametrize(("d", "batches"), [(2, [21]), (1000, [8, 8, 5]), (9000, [1] * 21)])
 def test_a_batch_is_small_in_memory(d, batches, monkeypatch):
-    found, measure_batch = [], _meter._measure_batch
+    found, measure_batch = [], _meter._measure_spread
 
-    def counted(problem, X, *args, **options):
+    def counted(X, *args, **options):
         found.append(len(X))
-        return measure_batch(problem, X, *args, **options)
+        return measure_batch(X, *args, **options)
 
-    monkeypatch.setattr(_meter, "_measure_batch", counted)
+    monkeypatch.setattr(_meter, "_measure_spread", counted)
     dectool.solve(algorithms.DGD(0.05), problems.Quadratic.random(4, d), steps=20)
     assert found == batches

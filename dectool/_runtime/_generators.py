@@ -8,6 +8,7 @@ by one for each rank, and put back after the run.
 
 from __future__ import annotations
 
+import ctypes
 import dis
 import hashlib
 import random
@@ -38,6 +39,10 @@ USE_RNG = "draw random numbers from comm.rng(name), which is seeded per rank and
 
 LIBRARIES = ("random", "numpy", "torch")
 
+_MT19937_BYTES = 4 * 625
+_numpy_states: dict[bytes, tuple[Any, ...]] = {}
+"""The latest state of NumPy's global generator, by the memory of its bit generator."""
+
 
 def global_states(libraries: Iterable[str] = LIBRARIES) -> dict[str, Any]:
     """Return the states of the global generators of ``random``, NumPy and PyTorch, comparably."""
@@ -45,11 +50,28 @@ def global_states(libraries: Iterable[str] = LIBRARIES) -> dict[str, Any]:
     if "random" in libraries:
         states["random"] = random.getstate()
     if "numpy" in libraries:
-        numpy: Any = np.random.get_state()  # noqa: NPY002 (what users' code draws from)
-        states["numpy"] = (numpy[1].tobytes(), *numpy[2:])
+        states["numpy"] = _read_numpy_state()
     if "torch" in libraries and (torch := sys.modules.get("torch")) is not None:
         states["torch"] = torch.random.get_rng_state().numpy().tobytes()
     return states
+
+
+def _read_numpy_state() -> tuple[Any, ...]:
+    """Return the state of NumPy's global generator, which is slow unless it is the known one."""
+    bits = np.random.get_bit_generator()
+    memory = b""
+    if type(bits) is np.random.MT19937:
+        memory = ctypes.string_at(bits.ctypes.state_address, _MT19937_BYTES)
+    if (known := _numpy_states.get(memory)) is not None:
+        return known
+    numpy: Any = np.random.get_state()  # noqa: NPY002 (what users' code draws from)
+    _, key, position, has_normal, _ = numpy
+    state = (key.tobytes(), *numpy[2:])
+    _numpy_states.clear()
+    # A spare normal number is kept elsewhere, so drawing it would not show.
+    if not has_normal and memory == key.tobytes() + np.int32(position).tobytes():
+        _numpy_states[memory] = state
+    return state
 
 
 def set_global_states(states: dict[str, Any]) -> None:
@@ -57,6 +79,7 @@ def set_global_states(states: dict[str, Any]) -> None:
     if "random" in states:
         random.setstate(states["random"])
     if "numpy" in states:
+        _numpy_states.clear()
         key, *rest = states["numpy"]
         np.random.set_state(("MT19937", np.frombuffer(key, np.uint32), *rest))  # noqa: NPY002
     if "torch" in states:

@@ -337,7 +337,10 @@ class Algorithm(abc.ABC):
             >>> algorithms.DGD(lr=lambda k: 1.0 / (k + 1)).at(3).lr
             0.25
         """
-        scheduled = {name: getattr(self, name)(k) for name in self._schedules()}
+        return self._evaluate_schedules(self._schedules(), k)
+
+    def _evaluate_schedules(self, names: Iterable[str], k: int) -> Self:
+        scheduled = {name: getattr(self, name)(k) for name in names}
         return dataclasses.replace(self, **scheduled) if scheduled else self
 
     def _schedules(self) -> list[str]:

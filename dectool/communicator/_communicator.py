@@ -505,6 +505,9 @@ class Communicator:
             out.copy_from(averaged)
             return out
         plan = self._plan(topology, self_weight, src_weights, dst_weights, missing)
+        has_rows = self._operations.lead and compressor is None and out is None
+        if has_rows and (mixed := self._operations.average_value(x, plan)) is not None:
+            return mixed
         if compressor is not None or is_payload(x):
             found = self._start_coded_average(x, compressor, plan, "neighbor_allreduce").wait()
             return found if out is None else _receive_into(out, found.layout, found.opened)

@@ -37,7 +37,7 @@ class ExchangeLog:
 
     def add_neighbors(self, graph: Topology, *, is_own: bool) -> None:
         """Note a neighbor operation; on a graph without edges, it is a local step."""
-        if self.graphs is not None:
+        if self.graphs is not None and not self.graphs.is_settled:
             self.graphs.add(graph, "own" if is_own else "step")
         if len(graph.W.data) > graph.size or graph.max_degree:
             self._count()

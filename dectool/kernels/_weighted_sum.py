@@ -244,7 +244,7 @@ def sparse_product(matrix: sp.csr_array, stacked: _Array, dtype: str) -> _Array:
     wide = stacked if plain else widen(stacked, dtype)
     if not wide.flags.c_contiguous:
         wide = np.ascontiguousarray(wide)
-    if matrix.dtype != wide.dtype:
+    if matrix.data.dtype != wide.dtype:
         matrix = sp.csr_array(
             (matrix.data.astype(wide.dtype), matrix.indices, matrix.indptr), shape=matrix.shape
         )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from types import SimpleNamespace
 from typing import Any
 
@@ -107,6 +109,7 @@ class Oracle:
         self._dim = problem.dim
         self._rows = slice(None) if self._stacked else slice(self._rank, self._rank + 1)
         self._lead = (problem.size,) * self._stacked
+        self._shape = (*self._lead, self._dim)
         self._step = 0
         self.number = check_int("first", first, 0)
         self.evaluations: Any = 0
@@ -158,10 +161,32 @@ class Oracle:
         Raises:
             ArgumentError: x has the wrong shape, or a position is outside the shard.
         """
+        is_usual = batch is None and type(x) is np.ndarray and x.dtype is _COMPUTED[0]
+        if is_usual and x.shape == self._shape and x.flags.c_contiguous:
+            size, estimate = self._bound
+            if estimate is not None and size == self.batch_size:
+                return self._call_bound(estimate, x, size)
         call, draw = self._enter(x), self._draw(self.sample() if batch is None else batch)
         G = self._smooth._estimates(call.X, call.rows, draw)
         self._charge(call, draw.size)
         return call.answer(G, (self._dim,))
+
+    @cached_property
+    def _bound(self) -> tuple[int | None, Callable[..., Any] | None]:
+        """The batch size, and the problem's gradient for it, unless that runs the user's code."""
+        problem = self._smooth
+        size = self.batch_size
+        # Single ranks would each keep their own, and gain little next to their messages.
+        if not self._stacked or problem._has_own_code or overrides(problem, "sample_grad"):
+            return size, None
+        return size, problem._bind(self._rows, size)
+
+    def _call_bound(self, estimate: Callable[..., Any], x: Any, size: int | None) -> Any:
+        G = estimate(x) if size is None else estimate(x, self._sampler.positions(self.number, size))
+        self.number += 1
+        self.evaluations = self.evaluations + (size or self._sizes)
+        self._comm._clock.compute(None)
+        return G
 
     def full(self, x: Any) -> Any:
         """Return the exact gradient of f_i at x: on the whole shard, and without noise."""
@@ -258,7 +283,7 @@ class Oracle:
 
     def _enter(self, x: Any) -> ProblemCall:
         is_plain = type(x) is np.ndarray or is_device_array(x)
-        if is_plain and x.shape == (*self._lead, self._dim) and x.dtype in _COMPUTED:
+        if is_plain and x.shape == self._shape and x.dtype in _COMPUTED:
             # One point per rank, the usual call, for which `enter` costs as much as a gradient.
             X = x.ravel().reshape(-1, 1, self._dim)
             return ProblemCall(X, self._rows, self._lead, x.dtype, not self._stacked)

@@ -545,6 +545,11 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         return not (replaced or self._has_own_code or self._is_costly)
 
     @property
+    def _takes_tiles(self) -> bool:
+        """Whether the metrics of a few points cost little more than those of one."""
+        return False
+
+    @property
     def _has_samples(self) -> bool:
         return self._shard_sizes is not None or overrides(self, "sample_grad")
 
@@ -581,6 +586,15 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
     def _batch_grads(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
         """Return the gradients (k, batch, dim) on the samples ``chosen`` (k, b), a new array."""
         raise NotImplementedError
+
+    def _bind(self, rows: slice, size: int | None) -> Callable[..., FloatArray] | None:
+        """Return `_estimates` of float64 points (k, dim) on the host, with the data looked up once.
+
+        The function takes the points, and with a ``size`` their samples (k, size). It is ``None``
+        if the problem has no such form.
+        """
+        del rows, size
+        return None
 
     def _estimates(self, X: FloatArray, rows: Rows, draw: Draw) -> FloatArray:
         """Return the stochastic gradients (k, batch, dim) that an algorithm gets."""

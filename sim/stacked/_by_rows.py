@@ -20,6 +20,7 @@ from dectool.communicator.operations._rounds import Rounds, pairwise
 from dectool.communicator.operations._types import Shard
 from dectool.compression import Compressor
 from dectool.errors import ContractError, UnsupportedOperation
+from dectool.kernels import sparse_product
 from dectool.sim.stacked import _coded_collectives, _coded_neighbors, _hierarchy
 from dectool.sim.stacked._clock import RowsClock
 from dectool.sim.stacked._clocks import MessageEdges
@@ -30,6 +31,8 @@ from dectool.sim.stacked._rounds import all_traffic, move
 from dectool.sim.stacked._shared_rng import DRAW_EQUALLY, UNEQUAL_DRAWS
 from dectool.sim.stacked._trees import fill_scalars, stack_trees
 from dectool.topology import Topology
+
+_FLOAT64 = np.dtype(np.float64)
 
 
 @final
@@ -162,6 +165,16 @@ class ByRows(Operations):
         mixed, times = self._average_rows(buffers, layout, plan)
         self.clock.clocks.reach(times)
         return mixed
+
+    def average_value(self, x: Any, plan: StackedPlan) -> Any:
+        """Return W @ X if X is a matrix of float64, which is its own buffer."""
+        if type(x) is not np.ndarray or x.dtype is not _FLOAT64 or x.ndim != 2:
+            return None
+        if len(x) != self.size or plan.factors is not None:
+            return None
+        clocks = self.clock.clocks
+        clocks.reach(clocks.exchange(plan.edges, 8 * x.shape[1]))
+        return sparse_product(plan.matrix, x, "float64")
 
     def start_average(
         self, buffers: Sequence[Buffer], layout: Layout, plan: StackedPlan

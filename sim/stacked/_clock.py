@@ -58,7 +58,8 @@ class RowsClock(Clock):
 
     def compute(self, flops: float | None) -> None:
         """Advance each rank's clock by one computation."""
-        self.clocks.advance(self.draw(flops))
+        if self._computes.model is not None:
+            self.clocks.advance(self.draw(flops))
 
     def draw(self, flops: float | None) -> Any:
         """Return the duration [s] of each rank's next computation."""
@@ -105,7 +106,7 @@ class RowsClock(Clock):
             step,
             value,
             stacked=True,
-            time=float(self.clocks.time.max()),
+            time=self.clocks.latest,
             messages=self.clocks.messages,
             bytes=self.clocks.bytes,
         )

@@ -86,6 +86,7 @@ class Sent:
         self._by_rank: _Int = np.zeros(size, np.int64)
         self._edges: MessageEdges | None = None
         self._on_each = 0
+        self._total: int | None = 0
 
     def count(self, edges: MessageEdges, nbytes: int) -> None:
         """Add ``nbytes`` for each edge."""
@@ -93,11 +94,21 @@ class Sent:
             self._settle()
             self._edges = edges
         self._on_each += nbytes
+        if self._total is not None:
+            self._total += nbytes * len(edges.sources)
+
+    @property
+    def total(self) -> int:
+        """Bytes that all ranks have sent."""
+        if self._total is None:
+            self._total = int(self.by_rank.sum())
+        return self._total
 
     @property
     def by_rank(self) -> _Int:
         """Bytes that each rank has sent, shape (n,); may be changed in place."""
         self._settle()
+        self._total = None
         return self._by_rank
 
     def _settle(self) -> None:
@@ -139,7 +150,12 @@ class Clocks:
     @property
     def bytes(self) -> int:
         """Payload bytes sent by all ranks."""
-        return int(self.sent.by_rank.sum())
+        return self.sent.total
+
+    @property
+    def latest(self) -> float:
+        """The time of the rank that is furthest ahead [s]."""
+        return float(self.time[0] if self._equal else self.time.max())
 
     @property
     def _trivial(self) -> bool:
@@ -191,7 +207,7 @@ class Clocks:
         Returns:
             Times [s], shape (n,), or ``None`` if no clock changes.
         """
-        count = len(edges)
+        count = len(edges.sources)
         self.messages += count
         if isinstance(nbytes, int):
             self.sent.count(edges, nbytes)

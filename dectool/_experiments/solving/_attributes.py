@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._experiments.solving._batched import Batched, NotVectorized
+from dectool._experiments.solving._report import FIRST_REPORTS
 from dectool._experiments.solving._variables import SCALARS, Holder, take_snapshot
 from dectool.algorithms import Algorithm
 
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from dectool._experiments.solving._recorder import HistoryRecorder
     from dectool.communicator import Observation
 
-_CHECKED_RECORDS = (0, 1, 9, 10, 11)
+_CHECKED_RECORDS = (0, 1, *range(FIRST_REPORTS - 3, FIRST_REPORTS))
 """The records around which snapshots tell the changes of steps from those of metrics."""
 
 _FIX = "keep each rank's values in the State that init and step return"

@@ -11,16 +11,15 @@ import numpy as np
 from dectool._experiments.solving._batched import NotVectorized
 from dectool._experiments.solving._lockstep import Lockstep
 from dectool._experiments.solving._lockstep_rank import RankCommunicator, RankOracle
+from dectool._experiments.solving._program import Program, bind_hyperparameters
 from dectool._experiments.solving._report import Reporter
 from dectool._experiments.solving._streams import UNUSED, Draws, save_streams
-from dectool.algorithms import Algorithm
 from dectool.algorithms._states import gather
 from dectool.communicator import _ambient
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator._used_graphs import UsedGraphs
 
 if TYPE_CHECKING:
-    from dectool._experiments.solving._program import Program
     from dectool.communicator import Communicator
 
 
@@ -66,9 +65,7 @@ class _Rank:
 
     def __init__(self, program: Program, lockstep: Lockstep, rank: int) -> None:
         self._program, self._rng_state = program, lockstep.rng_states[rank]
-        self._algorithm = program.instances.of(rank)
-        is_plain = type(self._algorithm).at is Algorithm.at
-        self._is_constant = is_plain and not self._algorithm._schedules()
+        self._algorithm_at = bind_hyperparameters(program.instances.of(rank))
         comm: Any = RankCommunicator(lockstep, rank)
         self._comm = comm
         self._graphs = UsedGraphs()
@@ -81,10 +78,10 @@ class _Rank:
         self._draws = Draws(program.generators, watches_globals=True, simulated=self._rng_state)
         if program.resume is not None:
             return program.restore(comm)
-        return self._algorithm.at(0).init(comm, np.array(program.start[comm.rank]), self.grad)
+        return self._algorithm_at(0).init(comm, np.array(program.start[comm.rank]), self.grad)
 
     def step(self, k: int, state: Any) -> Any:
-        algorithm = self._algorithm if self._is_constant else self._algorithm.at(k)
+        algorithm = self._algorithm_at(k)
         self.exchanges.begin_step(self._graphs)
         return algorithm.step(self._comm, state, self.grad)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from types import SimpleNamespace
@@ -61,6 +60,7 @@ class Program:
         duration: The length of a timed run whose ranks step at their own pace.
         common_duration: The length of a timed run whose ranks take the same steps.
         seed: Seed of the run.
+        may_stop: Whether the run may end at any record, and then needs its whole state.
         reports_state: Whether the recorder needs the whole state at every record.
         indexes_by_rank: Whether arrays of one item per rank are batched, for ``a[comm.rank]``.
         checked: Whether a user's code on "stacked" is guarded against mixing the ranks.
@@ -83,6 +83,7 @@ class Program:
     duration: Duration | None
     common_duration: Duration | None = None
     seed: int = 0
+    may_stop: bool = False
     reports_state: bool = False
     indexes_by_rank: bool = False
     checked: bool = True
@@ -139,15 +140,22 @@ class Program:
         graphs = UsedGraphs()
         arrays = ArraysByRank(algorithm, comm.size) if self.indexes_by_rank else None
 
+        algorithm_at = bind_hyperparameters(algorithm)
+        static = self.schedule.at(0) if self.schedule.period == 1 else None
+        size = comm.size
+
         def call(k: int, name: str, value: Any) -> Any:
-            current = algorithm.at(k)
+            current = algorithm_at(k)
             if not batched:
                 return getattr(current, name)(comm, value, grad)
-            with nullcontext() if arrays is None else arrays.batch(current):
-                return run_vectorized(getattr(current, name), comm.size, seen[0], value, seen[1])
+            if arrays is None:
+                return run_vectorized(getattr(current, name), size, seen[0], value, seen[1])
+            with arrays.batch(current):
+                return run_vectorized(getattr(current, name), size, seen[0], value, seen[1])
 
         def step(k: int, state: State) -> Any:
-            comm.topology, grad.step = self.schedule.at(k), k
+            comm._topology = self.schedule.at(k) if static is None else static
+            grad._step = k
             comm._exchanges.begin_step(graphs)
             if self.duration is not None:
                 on_host.hold_counts(k)
@@ -156,17 +164,12 @@ class Program:
             return call(k, "step", state)
 
         save = partial(save_streams, comm._clock, np.size(comm.rank), draws)
-        on_host = Reporter(self, comm, grad, batched, save)
+        on_host = Reporter(self, comm, grad, batched, save, draws=draws if is_guarded else None)
         reporter: Any = on_host
         wrap: Callable[[Any], Any] = batch_state if batched else _unchanged
         if device is not None and self.measurement is not None:
             reporter = DeviceReporter(reporter, device, self.measurement)
             wrap = device.upload_state
-
-        def observe(k: int, state: State) -> None:
-            if is_guarded and (kind := draws.name_used()):
-                raise draws_outside(kind)
-            reporter.report(k, state)
 
         comm.topology = self.schedule.at(self.first)
         if self.resume is None:
@@ -177,10 +180,11 @@ class Program:
             if stacked and len(set(self.past_draws)) > 1:
                 raise NotVectorized("has drawn different numbers of minibatches on its ranks", "")
             state = self.restore(comm, wrap)
-        if self.duration is None:
-            self.take_steps(comm, step, observe, state)
-        else:
-            by_time(comm, step, observe, state, self.duration)
+        with on_host.confirm_records():
+            if self.duration is None:
+                self.take_steps(comm, step, reporter.report, state)
+            else:
+                by_time(comm, step, reporter.report, state, self.duration)
         if device is not None:
             reporter.finish()
 
@@ -245,6 +249,14 @@ class Program:
             operations.task.state.own = SimpleNamespace(turn=turn)
         elif (at_end := _ambient.at_end.get()) is not None:  # a process may run further programs
             at_end.callback(self.generators.forget)
+
+
+def bind_hyperparameters(algorithm: Algorithm) -> Callable[[int], Algorithm]:
+    """Return ``algorithm.at``, with the search for scheduled hyperparameters done once."""
+    if type(algorithm).at is not Algorithm.at:
+        return algorithm.at
+    names = algorithm._schedules()
+    return partial(algorithm._evaluate_schedules, names) if names else lambda k: algorithm
 
 
 def _unchanged(value: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, final
@@ -15,7 +15,7 @@ from dectool._experiments.solving._among import Judged, judged_by
 from dectool._experiments.solving._checkpoint import Checkpoint, check_windows
 from dectool._experiments.solving._divergence import find_far_away, find_growth
 from dectool._experiments.solving._mean_count import MeanCount
-from dectool._experiments.solving._meter import Meter
+from dectool._experiments.solving._meter import Meter, join_columns
 from dectool._experiments.solving._pace import Duration
 from dectool._experiments.solving._report import Report
 from dectool._experiments.solving._streams import UNUSED, SideStreams, name_saved
@@ -31,6 +31,8 @@ from dectool.problems import Problem
 from dectool.topology import Schedule
 
 _Array = np.ndarray[Any, Any]
+
+_COSTS = ("step", "time", "bytes", "messages", "gradients", "communication_rounds")
 
 _LONG_RUN = 60.0
 """Time [s] after which rank 0 warns of CPU fallbacks itself, instead of the caller at the end."""
@@ -50,6 +52,7 @@ class HistoryRecorder:
         metrics: The user's metrics, by name.
         optimum: Whether to measure against the optimum.
         stop: Function of a record that returns whether to stop.
+        limits: The thresholds of that function, if it consists of such.
         resume: History that the run resumes.
         checkpoint: File and interval of checkpoints.
         duration: The times of the records, if the run is timed.
@@ -65,6 +68,7 @@ class HistoryRecorder:
     metrics: Metrics
     optimum: bool
     stop: Callable[[dict[str, float]], bool] | None
+    limits: Mapping[str, float]
     resume: History | None
     checkpoint: Checkpoint | None
     duration: Duration | None
@@ -77,24 +81,30 @@ class HistoryRecorder:
         self._streams = SideStreams((self.metrics, problem), self.about["seed"], problem.size)
         self._of_state = {name for name, one in self.metrics.items() if _takes_state(one)}
         self._warned: set[str] = set()
-        self._new: list[dict[str, float]] = []
-        self._columns: dict[str, _Array] = {}
-        self._offset = dict.fromkeys(("time", "bytes", "messages", "gradients"), 0.0)
+        self.calls_user = bool(self.metrics) or (self.stop is not None and not self.limits)
+        self._costs: list[tuple[float, ...]] = []
+        self._own: list[dict[str, float]] = []
+        self._early: list[float] = []  # the norms of the iterates in the first half of the run
+        self._reported = 0  # records up to the last report
+        # The latest record.
+        self._step = -1
+        self._x: _Array | None = None
+        self._norm = math.nan
+        self._offset = {"time": 0.0, "bytes": 0, "messages": 0, "gradients": 0}
         self._survivors: dict[tuple[int, ...], Judged] = {}
         previous = None if resume is None else np.ascontiguousarray(resume.state["x"], np.float64)
-        self._meter = Meter(problem, self.optimum, previous, self._streams.call)
-        self._first = self._early = _norm(self.among.rows(self.start))
+        self._meter = Meter(self.among, self.optimum, self._streams.call, previous)
+        self._first = _norm(self.among.rows(self.start))
+        self._resumed = 0.0
         if resume is not None and previous is not None and 2 * resume.step <= self.steps:
-            self._early = max(self._early, _norm(self.among.rows(previous)))
+            self._resumed = _norm(self.among.rows(previous))
         self.faults: FaultReport | None = None
         self._last: Observation | None = None
         self._gradients = np.zeros(problem.size, np.int64)
         past_rounds = 0.0 if resume is None else resume.last["communication_rounds"]
         self._rounds = MeanCount(problem.size, past_rounds)
         self._mean_steps = MeanCount(problem.size)
-        self._steps_done = math.nan
         if resume is not None:
-            self._columns = dict(resume.records)
             self._offset = {name: resume.last[name] for name in self._offset}
             if math.isnan(self._offset["gradients"]):  # format 1 has only the number of draws
                 sizes, b = problem.smooth._shard_sizes, resume.about.get("batch_size")
@@ -129,76 +139,138 @@ class HistoryRecorder:
         steps = observation.step if self.duration is None else observation.values.steps
         return self._record(steps, observation)
 
+    def note(
+        self,
+        step: int,
+        x: _Array,
+        time: float,
+        sent: int,
+        messages: int,
+        gradients: Any,
+        rounds: Any,
+    ) -> bool:
+        """Take a record of "stacked"; return whether the run ends, so that a report must follow."""
+        if step > self._step:
+            offset = self._offset
+            costs = (
+                step,
+                time + offset["time"],
+                sent + offset["bytes"],
+                messages + offset["messages"],
+                self._sum_gradients(gradients),
+                self._rounds.of_all(rounds),
+            )
+            self._take(step, costs, x, self.among)
+        return self._status != "completed"
+
+    def discard_block(self) -> None:
+        """Forget the records since the last report."""
+        if self._last is not None:
+            self._truncate(self._reported, _gather_iterates(self._last))
+            self._step = self._last.step
+            self._status = "completed"
+
+    def _truncate(self, count: int, x: _Array | None) -> None:
+        del self._costs[count:], self._own[count:], self._early[count:]
+        self._x = x
+        with np.errstate(over="ignore", invalid="ignore"):
+            self._meter.truncate(count, x)
+
     def _record(self, steps_done: float, observation: Observation) -> bool:
         """Take a record; in a timed run, the observation's ``step`` is the record's index."""
-        last = self._last
-        if last and last.stacked and observation.step <= last.step:
-            return False  # a run that "stacked" could not finish repeats its first steps
         step = observation.step
         reports, alive = _reports(observation)
-        summary = reports[0].summary
-        if summary is not None and self._status != "completed":
-            # The run has ended at a record without the state, which the ranks send now.
-            self._last = observation
-            if self._status == "stopped":
-                self._write_checkpoint(step)
-            return True
-        record: dict[str, float] = {
-            "step": steps_done,
-            "time": self._time_of(observation),
-            "bytes": observation.bytes + int(self._offset["bytes"]),
-            "messages": observation.messages + int(self._offset["messages"]),
-            "gradients": self._count_gradients(observation, reports, alive),
-            "communication_rounds": self._count_rounds(observation, reports, alive),
-        }
-        judged = self.among if alive is None else self._find_survivors(alive)
-        if summary is None:
-            norm, nonfinite = self._measure(_gather_iterates(observation), judged, record)
-        else:
-            record |= summary.columns
-            norm = summary.norm
-            nonfinite = summary.nonfinite
-        if self.timer is not None and steps_done == self._steps_done:
-            self._meter.flush()
-            record["change"] = math.nan  # no step has ended, and 0 would pass for convergence
-        if self.metrics and nonfinite is None and judged is not None:
-            record |= self._streams.call(partial(self._measure_own, observation, judged.mask))
-        elif self.metrics:
-            record |= dict.fromkeys(self.metrics, math.nan)
-        self._new.append(record)
+        # Otherwise the run has ended at a record without the state, which the ranks send now.
+        if self._status == "completed":
+            if self._last and self._last.stacked and step <= self._step:
+                return False  # a run that "stacked" could not finish repeats its first steps
+            costs = (
+                steps_done,
+                self._time_of(observation),
+                observation.bytes + self._offset["bytes"],
+                observation.messages + self._offset["messages"],
+                self._count_gradients(observation, reports, alive),
+                self._count_rounds(observation, reports, alive),
+            )
+            judged = self.among if alive is None else self._find_survivors(alive)
+            if judged is not None:
+                self._meter.judge_by(judged)
+            x = _gather_iterates(observation) if "x" in reports[0].state else None
+            self._take(step, costs, x, judged, observation)
         self._last = observation
-        self._steps_done = steps_done
-        self.advance(step)
-        if summary is not None and observation.time > _LONG_RUN:
+        self._reported = len(self._costs)
+        if reports[0].summary is not None and observation.time > _LONG_RUN:
             self._warn_of_fallbacks()
-        if nonfinite is not None:
-            # The last finite checkpoint stays, as this state cannot be resumed.
+        if self._status == "diverged":
+            return True  # the last finite checkpoint stays, as this state cannot be resumed
+        if step == self.steps and self._status == "completed" and (where := self._diverged()):
             self._status = "diverged"
-            self._where = f"x of rank {nonfinite} at step {steps_done:.0f} is not finite"
-            return True
-        if not self.optimum and 2 * step <= self.steps:
-            self._early = max(self._early, norm)
-        if self.stop is not None:
-            self._meter.flush()
-            self._status = "stopped" if self.stop(record) else self._status
-        if step == self.steps and self._status != "stopped" and (where := self._diverged(norm)):
-            self._status, self._where = "diverged", where
+            self._where = where
         if reports[0].is_whole or self._status != "stopped":
             self._write_checkpoint(step)
         return self._status == "stopped"
 
-    def _measure(
-        self, x: _Array, judged: Judged | None, record: dict[str, float]
-    ) -> tuple[float, int | None]:
-        """Queue a record for the default metrics; return a summary's norm and nonfinite rank."""
-        X = np.ascontiguousarray(x, np.float64)
-        self._meter.add(record, X, judged)
-        if judged is None:
-            return 0.0, None
-        rows = judged.rows(X)
-        if np.isfinite(rows).all():
-            return math.nan if self.optimum else _norm(rows), None
-        return math.nan, judged.rows(self.problem.ranks)[np.argmin(np.isfinite(rows).all(axis=1))]
+    def _take(
+        self,
+        step: int,
+        costs: tuple[float, ...],
+        x: Any,
+        judged: Judged | None,
+        observation: Observation | None = None,
+    ) -> None:
+        """Add a record, and decide whether the run ends there."""
+        summary = None if observation is None else _reports(observation)[0][0].summary
+        norm = 0.0
+        nonfinite = None
+        if summary is not None:
+            self._meter.add_measured(summary.columns)
+            norm = summary.norm
+            nonfinite = summary.nonfinite
+        elif judged is None:
+            self._meter.add_unjudged(x)
+        else:
+            self._meter.add(x)
+            rows = judged.rows(x)
+            norm = _norm(np.asarray(rows, np.float64))
+            if not norm < math.inf and not (is_finite := np.isfinite(rows).all(axis=1)).all():
+                nonfinite = judged.rows(self.problem.ranks)[np.argmin(is_finite)]
+        if self.metrics:
+            own = dict.fromkeys(self.metrics, math.nan)
+            if nonfinite is None and judged is not None:
+                own = self._streams.call(partial(self._measure_own, x, observation, judged.mask))
+            self._own.append(own)
+        if not self.optimum and 2 * step <= self.steps:
+            self._early.append(norm)
+        before = self._x
+        self._costs += [costs]
+        self._x = x
+        self._step = step
+        self._norm = norm
+        self._last = observation or self._last
+        self.advance(step)
+        if nonfinite is not None:
+            self._status = "diverged"
+            self._where = f"x of rank {nonfinite} at step {costs[0]:.0f} is not finite"
+        elif self.stop is not None:
+            is_far = summary is None and self._exceeds_limits(x, before)
+            if not is_far and self.stop(self._complete_last()):
+                self._status = "stopped"
+
+    def _exceeds_limits(self, x: _Array, before: _Array | None) -> bool:
+        """Return whether the run surely goes on, so that its record can wait for its block."""
+        for name, limit in self.limits.items():
+            if name in self.metrics:
+                if self._own[-1][name] > limit:
+                    return True
+            elif self._meter.exceeds(name, limit, x, before):
+                return True
+        return False
+
+    def _complete_last(self) -> dict[str, float]:
+        record = dict(zip(_COSTS, self._costs[-1], strict=True)) | self._meter.complete_last()
+        if self.timer is not None and len(self._costs) > 1 and self._costs[-2][0] == record["step"]:
+            record["change"] = math.nan
+        return record | self._own[-1] if self.metrics else record
 
     def _warn_of_fallbacks(self) -> None:
         """Warn once of each line that has needed the host on any rank."""
@@ -218,37 +290,40 @@ class HistoryRecorder:
             self._survivors[ranks] = judged_by(self.problem, ranks)
         return self._survivors.get(ranks)
 
-    def _measure_own(self, observation: Observation, mask: _Array | None) -> dict[str, float]:
-        state = _gather_state(observation) if self._of_state else {}
+    def _measure_own(
+        self, x: _Array, observation: Observation | None, mask: _Array | None
+    ) -> dict[str, float]:
+        state = _gather_state(observation) if self._of_state and observation else {}
         of_iterates: dict[str, Any] = {
             name: partial(_call_with_state, function, state) if name in self._of_state else function
             for name, function in self.metrics.items()
         }
-        return measure_own(
-            of_iterates, _gather_iterates(observation).reshape(-1, *self.problem.shape), mask
-        )
+        return measure_own(of_iterates, x.reshape(-1, *self.problem.shape), mask)
 
-    def _diverged(self, norm: float) -> str | None:
-        """Describe the end of a run whose last iterates have this norm, if it has diverged."""
+    def _diverged(self) -> str | None:
+        """Describe the end of a run, if it has diverged."""
         columns = self._complete_columns()
         if self.optimum:
             return find_far_away(columns, self.among.problem, self.problem.smooth._variance)
-        return find_growth(columns, self._first, self._early, norm)
+        early = max(self._first, self._resumed, *self._early)
+        return find_growth(columns, self._first, early, self._norm)
 
     def _count_gradients(
         self, observation: Observation, reports: list[Report], alive: _Array | None
     ) -> int:
         """Return the per-sample gradients of all ranks so far, including ranks that are lost."""
         if observation.stacked:  # no rank restarts there
-            each = reports[0].gradients
-            total = each.sum() if isinstance(each, np.ndarray) else each * self.problem.size
-            return int(self._offset["gradients"]) + int(total)
+            return self._sum_gradients(reports[0].gradients)
         ranks = slice(None) if alive is None else alive
         now = np.array([one.gradients for one in reports]).reshape(-1)
         before = self._gradients[ranks]
         self._offset["gradients"] += int(before[now < before].sum())  # a restart counts from 0
         self._gradients[ranks] = now
         return int(self._offset["gradients"]) + int(self._gradients.sum())
+
+    def _sum_gradients(self, each: Any) -> int:
+        total = np.add.reduce(each) if isinstance(each, np.ndarray) else each * len(self.start)
+        return int(self._offset["gradients"]) + int(total)
 
     def _count_rounds(
         self, observation: Observation, reports: list[Report], alive: _Array | None
@@ -303,32 +378,27 @@ class HistoryRecorder:
 
         It is ``None`` if this process has taken no record, or the iterates are still on GPUs.
         """
-        if self._last is None or "x" not in _reports(self._last)[0][0].state:
+        if self._last is None or self._x is None:
             return None
-        step = self._last.step if self.duration is None else self._steps_done
-        self._meter.drop_after(step)
-        self._new = [record for record in self._new if record["step"] <= step]
+        self._truncate(len(self._costs), self._x)
         history = self._history("interrupted")
-        if not _reports(self._last)[0][0].is_whole:
+        if self._last.step < self._step or not _reports(self._last)[0][0].is_whole:
             # Only x was copied, and the next step may have changed the rest in place.
-            history.state = {"x": history.state["x"]}
+            history.state = {"x": self._x}
             history.about["partial_state"] = True
         return history
 
     def _complete_columns(self) -> dict[str, _Array]:
         """Return all records so far, by column."""
         with np.errstate(over="ignore", invalid="ignore"):
-            self._meter.flush()
-        if self._new:
-            old, count, columns = self._columns, len(self._columns.get("step", ())), {}
-            built_in = [name for name in self._new[0] if name not in self.metrics]
-            # A resumed run may have other metrics than the history before it.
-            for name in dict.fromkeys([*old, *built_in, *self.metrics]):
-                new = np.array([record.get(name, math.nan) for record in self._new])
-                before = old.get(name, np.full(count, math.nan))
-                columns[name] = np.concatenate([before, new]) if count else new
-            self._columns, self._new = columns, []
-        return self._columns
+            measured = self._meter.complete()
+        new = dict(zip(_COSTS, map(np.array, zip(*self._costs, strict=True)), strict=False))
+        new |= measured
+        if self.timer is not None:  # where no step has ended, 0 would pass for convergence
+            new["change"] = np.where(np.diff(new["step"], prepend=-1), new["change"], math.nan)
+        new |= {name: np.array([own[name] for own in self._own]) for name in self.metrics}
+        # A resumed run may have other metrics than the history before it.
+        return join_columns([{} if self.resume is None else self.resume.records, new])
 
     def _history(self, status: str) -> History:
         x0 = self.start.reshape(self.problem.size, *self.problem.shape)

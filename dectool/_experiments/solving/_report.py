@@ -1,8 +1,13 @@
-"""What a rank passes to the recorder at a recorded step."""
+"""What a rank passes to the recorder at a recorded step.
+
+On "stacked" the recorder is at hand, so most records are only x and the costs. A report follows a
+block of them, and wherever the state is needed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
@@ -12,8 +17,10 @@ import numpy as np
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._experiments.solving._batched import Batched, NotVectorized, stacked
 from dectool._experiments.solving._device_meter import DeviceMeter, Measurement, Summary
-from dectool._experiments.solving._vectorize import gather_state
+from dectool._experiments.solving._streams import Draws
+from dectool._experiments.solving._vectorize import draws_outside, gather_state
 from dectool._utils._origin import is_builtin
+from dectool.algorithms import State
 from dectool.algorithms._states import map_leaves, snapshot
 from dectool.communicator import StopRun, Window
 from dectool.communicator._exchanges import ExchangeLog
@@ -23,10 +30,15 @@ from dectool.errors import ArgumentError
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
     from dectool._experiments.solving._program import Program
-    from dectool.algorithms import State
+    from dectool._experiments.solving._recorder import HistoryRecorder
     from dectool.backends.mpi.operations._clock import MPIClock
     from dectool.communicator import Communicator
     from dectool.problems import Oracle
+
+_BLOCK = 256
+"""Most records between two reports on "stacked"."""
+FIRST_REPORTS = 12
+"""Records that are all reported, since most code shows in its first steps what it does."""
 
 _SMALL = 16
 """Size in iterates up to which an array of the state is passed on at every record."""
@@ -78,6 +90,7 @@ class Reporter:
         batched: Whether the states consist of :class:`Batched` values.
         save_streams: Returns the states of the random generators, from which a run can resume.
         rank_logs: The point-to-point messages of ranks in lockstep, which bypass ``comm``.
+        draws: The generators that the code must not use, because it runs once for all ranks.
     """
 
     program: Program
@@ -86,11 +99,18 @@ class Reporter:
     batched: bool
     save_streams: Callable[[], list[dict[str, Any]]]
     rank_logs: Sequence[ExchangeLog] = ()
+    draws: Draws | None = None
 
     def __post_init__(self) -> None:
         self._stacked = bool(np.ndim(self.comm.rank))
         self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
         self._held: tuple[int, int] | None = None
+        self._records = 0
+        self._clock: Any = self.comm._clock
+        is_timed = self.program.duration or self.program.common_duration
+        self._recorder: HistoryRecorder | None = None
+        if self.comm.backend == "stacked" and not (is_timed or self.program.reports_state):
+            self._recorder = self._clock._observer
 
     def hold_counts(self, step: int) -> None:
         """Keep the counts from before a step, for the records whose times fall within it."""
@@ -104,6 +124,17 @@ class Reporter:
         program = self.program
         x = self.copy_iterate(state)
         keep = step % program.keep_every == 0 or step == program.steps
+        recorder = self._recorder
+        self._records += 1
+        if recorder and not keep and self._records > FIRST_REPORTS and self._records % _BLOCK:
+            if recorder.calls_user:  # who must not see iterates that are then discarded
+                self._check_draws()
+            clocks = self._clock.clocks
+            counts = clocks.bytes, clocks.messages, self.grad.evaluations, self._count_rounds()
+            if not recorder.note(step, x, clocks.latest, *counts):
+                return
+        keep |= program.may_stop
+        self._check_draws()
         windows: list[str] = []
         if keep or program.reports_state:
             values, windows = _name_windows(self._gathered(state))
@@ -116,6 +147,27 @@ class Reporter:
         values["x"] = x
         self.comm._clock.observe(step, self.describe(state, values, windows, keep))
 
+    def _check_draws(self) -> None:
+        if self.draws is not None and (kind := self.draws.name_used()):
+            raise draws_outside(kind)
+
+    @contextmanager
+    def confirm_records(self) -> Iterator[None]:
+        """Discard the last block of records if the steps end early, and have drawn in it."""
+        try:
+            yield
+        except (NotVectorized, KeyboardInterrupt):
+            recorder = self._recorder
+            if recorder and not recorder.calls_user and self.draws and self.draws.name_used():
+                recorder.discard_block()
+            raise
+
+    def _count_rounds(self) -> Any:
+        shared = self.comm._exchanges.rounds if self._held is None else self._held[1]
+        if self.rank_logs:
+            return shared + np.array([log.rounds for log in self.rank_logs])
+        return shared
+
     def describe(
         self, state: State, values: dict[str, Any], windows: list[str], keep: bool
     ) -> Report:
@@ -125,10 +177,6 @@ class Reporter:
         streams = self.save_streams() if keep else []
         aliases = _find_aliases(state) if keep and not is_builtin(type(program.algorithm)) else {}
         fallbacks = () if program.device is None else program.device.fallbacks
-        steps, shared = self._held or (0, self.comm._exchanges.rounds)
-        rounds: Any = shared
-        if self.rank_logs:
-            rounds = shared + np.array([log.rounds for log in self.rank_logs])
         logs = [self.comm._exchanges, *self.rank_logs] if keep else []
         return Report(
             values,
@@ -139,8 +187,8 @@ class Reporter:
             windows,
             keep,
             fallbacks,
-            rounds=rounds,
-            steps=steps,
+            rounds=self._count_rounds(),
+            steps=0 if self._held is None else self._held[0],
             wall_time=None if self.comm._clock.virtual else self.comm._clock.now(),
             graphs=[log.graphs for log in logs if log.graphs is not None],
         )
@@ -154,14 +202,16 @@ class Reporter:
         Raises:
             ArgumentError: The state has no x of the right shape.
         """
-        if not isinstance(state, Mapping) or "x" not in state:
+        if type(state) is State:
+            state = state._values
+        if not isinstance(state, (dict, Mapping)) or "x" not in state:
             found = f"the fields {list(state)}" if isinstance(state, Mapping) else repr(type(state))
             name = self.program.algorithm.name
             raise ArgumentError(f"{name} returned {found}; init and step must return State(x=...)")
         own = state["x"]
         if self.batched:
             own = stacked(own) if type(own) is Batched else gather_state(own, self.comm.size)
-        x = own.copy() if is_device_array(own) else np.array(own)
+        x = own.copy() if type(own) is np.ndarray or is_device_array(own) else np.array(own)
         if x.shape != self._shape:
             shape, right = x.shape[1:] if self.batched else x.shape, self._shape[-1:]
             wrong = f"returned x of shape {shape}, but each rank's x must have shape {right}"

@@ -313,8 +313,6 @@ def solve(
     if gpu is not None and gpu.runs_steps:
         is_live |= algorithm.waits and not algorithm.asynchronous
         measurement = Measurement(judged, optimum, not is_live, needs_iterates=bool(metrics))
-    elif rule is not None or common is not None:
-        keep_every = 1  # the run may end at any record, and then needs its state
     program = Program(
         algorithm,
         problem,
@@ -329,6 +327,7 @@ def solve(
         None if algorithm.waits else limit,
         common_duration=common,
         seed=seed,
+        may_stop=rule is not None or common is not None,
         reports_state=reports_state,
         channel=users_channel,
         device=gpu,
@@ -363,6 +362,7 @@ def solve(
             metrics=metrics,
             optimum=optimum,
             stop=rule,
+            limits=stop if isinstance(stop, Mapping) else {},
             resume=history,
             checkpoint=target,
             duration=limit,

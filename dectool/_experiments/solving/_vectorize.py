@@ -126,8 +126,14 @@ class VectorizedCommunicator:
                 vars(self)[name] = numbers
             return numbers
         if name in OPERATIONS or (name[0] == "i" and name[1:] in OPERATIONS):
-            return functools.partial(self._communicate, name)
+            return vars(self).setdefault(name, functools.partial(self._communicate, name))
         raise NotVectorized(f"uses comm.{name}", "")
+
+    def neighbor_allreduce(self, x: Any, *args: Any, **options: Any) -> Any:
+        """See :meth:`dectool.Communicator.neighbor_allreduce`."""
+        if type(x) is Batched and type(x._rows) is np.ndarray and not (args or options):
+            return Batched(self._comm.neighbor_allreduce(x._rows))
+        return self._communicate("neighbor_allreduce", x, *args, **options)
 
     def per_rank(self, function: Callable[[int], Any]) -> Any:
         """See :meth:`dectool.Communicator.per_rank`."""
@@ -185,7 +191,8 @@ class VectorizedCommunicator:
                     )
                 if next(numbers) and leaf.ndim == 1:
                     return combine(leaf.tolist())
-                return Batched(np.require(leaf, requirements=("C", "W")))
+                flags = leaf.flags
+                return Batched(leaf if flags.c_contiguous and flags.writeable else leaf.copy())
 
             return map_leaves(batch, result)
 
@@ -229,7 +236,14 @@ class VectorizedOracle:
             return combine(np.broadcast_to(found, RANKS.get()).tolist())
         return found
 
+    @property
+    def step(self) -> int:
+        """See :attr:`Oracle.step`."""
+        return self._oracle._step
+
     def __call__(self, x: Any, batch: Any = None) -> Any:
+        if batch is None:
+            return Batched(self._oracle(stacked(x)))
         return self._evaluate(self._oracle, x, check_vector(batch))
 
     def value(self, x: Any, batch: Any = None) -> Any:

@@ -352,6 +352,10 @@ class Operations(abc.ABC):
                 copies where they have not.
         """
 
+    def average_value(self, x: Any, plan: Any) -> Any:
+        """Return the :meth:`average` of all ranks' rows if they need no packing, else ``None``."""
+        del x, plan
+
     @abc.abstractmethod
     def start_average(self, buffers: Sequence[Buffer], layout: Layout, plan: Any) -> Started:
         """Start an :meth:`average`."""

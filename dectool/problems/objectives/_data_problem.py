@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
-from typing import Any, Literal, Self, TypeAlias, cast
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar, Literal, Self, TypeAlias, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
@@ -21,7 +21,8 @@ from dectool.problems._problem import Curvature
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._matrix import MatrixLike, real_matrix
 from dectool.problems.data._split import split
-from dectool.problems.objectives._features import Features, ScoredOnce, Sparse, features_of
+from dectool.problems.objectives import _tiles
+from dectool.problems.objectives._features import Dense, Features, ScoredOnce, Sparse, features_of
 from dectool.problems.objectives._shards import Samples, Shards
 from dectool.problems.partition import Partitioner
 
@@ -61,6 +62,9 @@ class DataProblem(FiniteSum):
         ArgumentTypeError: An array is not numeric.
         DataError: There are too few classes.
     """
+
+    _loss_of_scores: ClassVar[_tiles.Loss | None] = None
+    """The loss, if it is a function of one score per sample."""
 
     def __init__(
         self,
@@ -202,6 +206,13 @@ class DataProblem(FiniteSum):
     def _batch_grads(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
         return self._regularized_grad(X, self._shards.draw(self._ranks[rows], chosen, X))
 
+    def _bind(self, rows: slice, size: int | None) -> Callable[..., FloatArray]:
+        if size is None:
+            samples = self._shards.take(rows, np.empty(0))
+            return lambda x: self._regularized_grad(x[:, None], samples)[:, 0]
+        draw = self._shards.bind_draw(self._ranks[rows], size)
+        return lambda x, chosen: self._regularized_grad(x[:, None], draw(chosen))[:, 0]
+
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         return self._regularized_hessian(X, self._shards.take(rows, X))
 
@@ -220,8 +231,23 @@ class DataProblem(FiniteSum):
             return super()._value_and_gradient(X)
         # Records dominate the time of a stochastic method, so both share one pass for the scores.
         pool = self._shards.pool(X)
+        loss = type(self)._loss_of_scores
+        if loss and type(X) is np.ndarray and X.dtype == np.float64 and self._takes_tiles:
+            A = cast(Dense, pool.A)._rows[0]
+            value, gradient = _tiles.evaluate(loss, X[0], A, pool.t[0], pool.w[0])
+            if not self._l2:
+                return value[None], gradient[None]
+            return value + 0.5 * self._l2 * (X * X).sum(axis=-1), gradient + self._l2 * X
         s = pool._replace(A=cast(Features, ScoredOnce(pool.A)))
         return self._regularized_loss(X, s), self._regularized_grad(X, s)
+
+    @property
+    def _takes_tiles(self) -> bool:
+        A = self._local.A
+        n, m, d = A.shape
+        if type(self)._loss_of_scores is None or not isinstance(A, Dense):
+            return False
+        return 0 < d <= _tiles.MOST_FEATURES and _tiles.rounds_rows_equally(n * m, d)
 
     @property
     def _local(self) -> Samples:

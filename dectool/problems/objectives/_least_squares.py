@@ -59,6 +59,11 @@ class LeastSquares(DataProblem):
         r *= s.w[:, None]
         return s.A.back(r)
 
+    @staticmethod
+    def _loss_of_scores(z: FloatArray, t: FloatArray) -> tuple[FloatArray, FloatArray]:
+        r = z - t
+        return 0.5 * r * r, r
+
     def _loss_hessian(self, X: FloatArray, s: Samples) -> FloatArray:
         return np.repeat(s.A.gram(s.w[:, None]), X.shape[1], axis=1)
 

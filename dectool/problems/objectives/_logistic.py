@@ -72,6 +72,13 @@ class LogisticRegression(Classifier):
         np.negative(z, out=z)
         return s.A.back(z)
 
+    @staticmethod
+    def _loss_of_scores(z: FloatArray, t: FloatArray) -> tuple[FloatArray, FloatArray]:
+        del t  # the rows include it
+        # One exponential serves both, and is much faster than np.logaddexp.
+        e = np.exp(-np.abs(z))
+        return np.log1p(e) - np.minimum(z, 0.0), np.maximum(e, z < 0.0) / (-1.0 - e)
+
     def _loss_hessian(self, X: FloatArray, s: Samples) -> FloatArray:
         return s.A.gram(_hessian_weights(X, s))
 

@@ -60,6 +60,10 @@ class _Modified(FiniteSum):
         return super()._takes_batches and self._base._takes_batches
 
     @property
+    def _takes_tiles(self) -> bool:
+        return self._base._takes_tiles
+
+    @property
     def _has_samples(self) -> bool:
         return self._base._has_samples
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cached_property
 from typing import final
 
@@ -107,6 +108,12 @@ class Quadratic(Problem):
     def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
         H, b = self._data.take(rows, X)
         return self._times(H, X) - b[:, None]
+
+    def _bind(self, rows: slice, size: int | None) -> Callable[..., FloatArray]:
+        H, b = self._data.take(rows, np.empty(0))
+        if self._diagonal:
+            return lambda x: H * x - b
+        return lambda x: self._times(H, x[:, None])[:, 0] - b
 
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         H = self._data.at(X.dtype)[0][rows]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -10,7 +10,7 @@ from numpy.typing import DTypeLike
 
 from dectool._device_arrays._placement import find_span, is_device_array, rows_on, zeros_on
 from dectool.problems._arrays import Casts, FloatArray, IndexArray, Rows
-from dectool.problems.objectives._features import Features
+from dectool.problems.objectives._features import Dense, Features
 
 
 class Samples(NamedTuple):
@@ -81,6 +81,23 @@ class Shards:
             span, rows = find_span(rows, len(scale))
             A, t, _ = self.take(span, like)
         return Samples(A.take_samples(rows, chosen), t[rows[:, None], chosen], weight)
+
+    def bind_draw(self, rows: IndexArray, size: int) -> Callable[[IndexArray], Samples]:
+        """Return :meth:`draw` of ``size`` samples in float64, as a function of their positions."""
+        like = np.empty(0)
+        A, t, _, _ = self._at(np.float64)
+        if not isinstance(A, Dense):
+            return lambda chosen: self.draw(rows, chosen, like)
+        w = self.draw(rows, np.zeros((len(rows), size), np.intp), like).w
+        first = rows[:, None] * t.shape[1]
+        features = A.pooled()._rows[0]
+        targets = t.reshape(-1, *t.shape[2:])
+
+        def draw(chosen: IndexArray) -> Samples:
+            places = first + chosen
+            return Samples(Dense(features.take(places, 0)), targets.take(places, 0), w)
+
+        return draw
 
     def _at(self, dtype: DTypeLike) -> tuple[Features, FloatArray, FloatArray, FloatArray]:
         return cast(Any, self._data.at(dtype))  # type: ignore[no-any-return]
