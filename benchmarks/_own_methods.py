@@ -31,12 +31,15 @@ class Experiment(NamedTuple):
         loop: Runs the NumPy loop, and returns the last iterates (n, d).
         replay: The loop with dectool's random numbers, if it draws any.
         limit: If the order of events is random, the point that both must approach.
+        agents: For a method that runs Python for each rank, a loop over the agents. If ``replay``
+            is set, its iterates have other random numbers.
     """
 
     solve: Callable[[], dectool.History]
     loop: Callable[[], Any]
     replay: Callable[[], Any] | None = None
     limit: Any = None
+    agents: Callable[[], Any] | None = None
 
 
 def _solving(algorithm: Algorithm, problem: Any, graph: Any, **options: Any) -> Any:
@@ -47,6 +50,12 @@ def _solving(algorithm: Algorithm, problem: Any, graph: Any, **options: Any) -> 
 
 def _matrix(graph: Any) -> Any:
     return graph.to_dense() if graph.size <= _DENSE else sparse.csr_array(graph.W)
+
+
+def _bind_gossip(graph: Any) -> Callable[[list[Any]], list[Any]]:
+    """Return a function that gives each agent the weighted sum of its neighbors' values."""
+    rows = [[*zip(*graph.row(i), strict=True)] for i in range(graph.size)]
+    return lambda values: [sum(w * values[j] for j, w in row) for row in rows]
 
 
 def _times(A: Any, X: Any) -> Any:
@@ -190,7 +199,21 @@ def ios(n: int) -> Experiment:
             X = total / (degree + 1 - discard)
         return X
 
-    return Experiment(_solving(IOS(lr, attackers, discard), problem, graph), loop)
+    def agents():
+        X = np.zeros((n, d))
+        for _ in range(STEPS):
+            for x, a in zip(X, A, strict=True):
+                x[:] -= lr * (l2 * x - 1 / (1 + np.exp(a @ x)) @ a / m)
+            sent = signs * X
+            for x, sources in zip(X, neighbors, strict=True):
+                kept = sent[sources]
+                for _ in range(discard):
+                    mean = (x + kept.sum(axis=0)) / (1 + len(kept))
+                    kept = np.delete(kept, np.linalg.norm(kept - mean, axis=1).argmax(), axis=0)
+                x[:] = (x + kept.sum(axis=0)) / (1 + len(kept))
+        return X
+
+    return Experiment(_solving(IOS(lr, attackers, discard), problem, graph), loop, agents=agents)
 
 
 # Allouah, Koloskova, El Firdoussi, Jaggi & Guerraoui, The privacy power of correlated noise in
@@ -246,7 +269,24 @@ def decor(n: int) -> Experiment:
         dectool.run(program, n=n, backend="stacked")
         return loop(np.array(noise))
 
-    return Experiment(_solving(DECOR(lr, clip, own, correlated), problem, graph), loop, replay)
+    gossip = _bind_gossip(graph)
+
+    def agents():
+        xs = list(np.zeros((n, d)))
+        rng = np.random.default_rng(0)
+        for _ in range(STEPS):
+            for i in range(n):
+                g = (A[i] @ xs[i] - y[i]) @ A[i] / m
+                xs[i] -= lr * (g * min(1.0, clip / np.linalg.norm(g)) + rng.normal(0, own, d))
+            for i, j in edges:
+                noise = rng.normal(0, lr * correlated, d)
+                xs[i] -= noise
+                xs[j] += noise
+            xs = gossip(xs)
+        return np.array(xs)
+
+    solve = _solving(DECOR(lr, clip, own, correlated), problem, graph)
+    return Experiment(solve, loop, replay, agents=agents)
 
 
 # Mukherjee & Chakraborty, A decentralized algorithm for large scale min-max problems, CDC 2020:
@@ -299,7 +339,20 @@ def extragradient(n: int) -> Experiment:
             R, G = W @ (R + new - G), new
         return Z
 
-    return Experiment(_solving(TrackedExtragradient(lr), problem, graph), loop)
+    gossip = _bind_gossip(graph)
+
+    def agents():
+        zs = list(np.zeros((n, 2 * d)))
+        rs = gs = list(-signs * b)
+        for _ in range(STEPS):
+            ahead = [signs * (H[i] @ (zs[i] - lr * rs[i]) - b[i]) for i in range(n)]
+            zs = gossip([zs[i] - lr * (rs[i] + ahead[i] - gs[i]) for i in range(n)])
+            new = [signs * (H[i] @ zs[i] - b[i]) for i in range(n)]
+            rs = gossip([rs[i] + new[i] - gs[i] for i in range(n)])
+            gs = new
+        return np.array(zs)
+
+    return Experiment(_solving(TrackedExtragradient(lr), problem, graph), loop, agents=agents)
 
 
 # Qureshi, Xin, Kar & Khan, Push-SAGA: a decentralized stochastic algorithm with variance reduction
@@ -399,7 +452,7 @@ def walkman(n: int) -> Experiment:
     def replay():
         return loop(dectool.run(lambda comm: comm.rng("walk", shared=True), n=1).values[0])
 
-    return Experiment(_solving(Walkman(beta), problem, graph), loop, replay)
+    return Experiment(_solving(Walkman(beta), problem, graph), loop, replay, agents=loop)
 
 
 # Falsone, Margellos, Garatti & Prandini, Dual decomposition for multi-agent distributed
@@ -601,7 +654,7 @@ def asy_sonata(n: int) -> Experiment:
         return X
 
     solve = _solving(AsySONATA(lr), problem, graph, backend="sim", compute=Exponential(1.0))
-    return Experiment(solve, loop, limit=problem.optimum)
+    return Experiment(solve, loop, limit=problem.optimum, agents=loop)
 
 
 METHODS: dict[str, tuple[Callable[[int], Experiment], int]] = {

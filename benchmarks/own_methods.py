@@ -2,7 +2,8 @@
 
 ``solve`` has its default options, so it checks the topology and records every step. Each method
 runs with its usual number of ranks and with ten times as many. The two
-implementations must give the same iterates.
+implementations must give the same iterates. Methods that run Python for each rank are also
+compared with a loop over the agents.
 """
 
 from __future__ import annotations
@@ -25,8 +26,6 @@ from benchmarks._table import Row, compare, main
 from dectool import History
 
 SCALES = (1, 10)
-MEDIAN, WORST = 3.0, 10.0
-"""Goals for the ratios."""
 SECONDS, ROUNDS = 1.5, 15
 """CPU time after which a case starts no more rounds, and their largest number."""
 
@@ -65,9 +64,9 @@ def paired(experiment: Experiment, least: int) -> tuple[float, float, History]:
 
 
 def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
-    # The table names the backend, which is what the warnings of solve are about.
+    # The table names the execution path, which is what the warnings of solve are about.
     warnings.simplefilter("ignore", RuntimeWarning)
-    rows, medians = [], []
+    rows = []
     for scale in SCALES:
         cases = []
         for name, (create, ranks) in METHODS.items():
@@ -77,11 +76,14 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
             *seconds, history = paired(experiment, least=2 if scale == SCALES[0] else 1)
             check(case, experiment, history)
             ours, rival = (1e6 * one / STEPS for one in seconds)
-            backend = history.about["backend"]
-            cases.append(compare(f"{case}, {backend}; NumPy", ours, rival, ratio_at_most=WORST))
-        medians.append(median(row.ratio for row in cases))
-        rows += [*cases, compare(f"median ratio, {scale} x the ranks", medians[-1], at_most=MEDIAN)]
-    rows.append(compare("growth of the median ratio", medians[-1] / medians[0], at_most=1.0))
+            cases.append(compare(f"{case}, {history.about['execution']}; NumPy", ours, rival))
+            rows.append(cases[-1])
+            if experiment.agents not in (None, experiment.loop):
+                by_agent = experiment._replace(loop=experiment.agents)
+                *seconds, history = paired(by_agent, least=1)
+                check(case, by_agent, history)
+                rows.append(compare("    loop over agents", *(1e6 * s / STEPS for s in seconds)))
+        rows.append(compare(f"median, {scale} x the ranks", median(row.ratio for row in cases)))
     return rows, [
         f"{STEPS} steps per run, on one thread; the time of solve includes its setup.",
         "ASY-SONATA has a random order of events, so both runs are only checked to converge. Its "

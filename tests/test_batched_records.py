@@ -1,11 +1,14 @@
 """The default metrics, which solve computes for many records at once."""
 
+import tracemalloc
+from dataclasses import dataclass
+
 import numpy as np
 import pytest
 from scipy import sparse
 
 import dectool
-from dectool import algorithms, problems
+from dectool import algorithms, problems, sim
 from dectool._experiments.solving import _meter
 from dectool.metrics import measure
 from tests.solving import same_records
@@ -82,3 +85,85 @@ def test_a_batch_is_small_in_memory(d, batches, monkeypatch):
     monkeypatch.setattr(_meter, "_measure_spread", counted)
     dectool.solve(algorithms.DGD(0.05), problems.Quadratic.random(4, d), steps=20)
     assert found == batches
+
+
+@pytest.mark.slow
+def test_the_memory_of_a_million_variables_does_not_grow_with_the_records():
+    problem = problems.Averaging(np.ones((2, 10**6)))
+    tracemalloc.start()
+    try:
+        dectool.solve(algorithms.Gossip(), problem, steps=30)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 14 * 16e6  # copies of the iterates
+
+
+@pytest.mark.parametrize("name", ["least squares", "logistic"])
+def test_tiles_give_the_objective_and_its_gradient(name):
+    features = RNG.normal(size=(2100, 3))  # three products
+    kind = problems.LeastSquares if name == "least squares" else problems.LogisticRegression
+    problem = kind(features, np.sign(features[:, 0]), n=N, l2=0.1)
+    points = RNG.normal(size=(11, 3)) * np.geomspace(0.01, 1000, 11)[:, None]
+    values, gradients = problem._value_and_gradient(points[None])
+    np.testing.assert_allclose(values[0], problem.objective(points), 1e-13)
+    np.testing.assert_allclose(gradients[0], problem.gradient(points), 1e-12)
+
+
+@dataclass(frozen=True)
+class Late(algorithms.Algorithm):
+    """Descends with momentum, in place, until something happens within a block of records."""
+
+    event: str = ""
+
+    def init(self, comm, x, grad):
+        return algorithms.State(x=x, m=np.zeros_like(x))
+
+    def step(self, comm, s, grad):
+        m = s.m
+        m += 0.5 * (grad(s.x) - m)
+        x = comm.neighbor_allreduce(s.x - 0.05 * m)
+        if grad.step == 17 and "draws" in self.event:
+            x = x + np.random.normal()  # noqa: NPY002
+        if grad.step == 20 and "branches" in self.event and comm.rank == 1:
+            x = 2 * x
+        if grad.step == 20 and "overflows" in self.event:
+            x = x * np.inf
+        if grad.step == 20 and "is interrupted" in self.event:
+            raise KeyboardInterrupt
+        return s.replace(x=x)
+
+
+def solve_late(event="", problem=None, **options):
+    options = {"steps": 30, "compute": sim.Exponential(1.0), **options}
+    return dectool.solve(Late(event), problem or problems.Quadratic.random(3, 2), **options)
+
+
+@pytest.mark.filterwarnings("ignore:Late:RuntimeWarning")
+@pytest.mark.parametrize("metrics", [None, {"largest": np.max}], ids=["default", "own"])
+@pytest.mark.parametrize("event", ["draws", "branches", "draws, branches", "overflows"])
+def test_an_event_within_a_block_gives_the_records_of_sim(event, metrics):
+    ours, theirs = (solve_late(event, metrics=metrics, backend=b) for b in ("stacked", "sim"))
+    same_records(ours, theirs)
+    np.testing.assert_equal((ours.status, ours.state), (theirs.status, theirs.state))
+
+
+@pytest.mark.parametrize(("event", "kept"), [("is interrupted", 20), ("draws, is interrupted", 11)])
+def test_an_interrupt_keeps_the_block_unless_ranks_have_shared_a_draw(event, kept):
+    with pytest.raises(KeyboardInterrupt) as raised:
+        solve_late(event)
+    expected = solve_late(steps=kept)
+    same_records(raised.value.history, expected)
+    np.testing.assert_array_equal(raised.value.history.x, expected.x)
+
+
+@pytest.mark.parametrize("name", ["diagonal", "noise", "logistic"])
+@pytest.mark.parametrize("metric", ["distance", "gap", "change", "grad_norm", "own"])
+def test_a_run_stops_exactly_at_its_threshold_with_its_whole_state(name, metric):
+    problem = PROBLEMS[name]()
+    options = {"metrics": {"own": lambda X: -np.abs(X).sum()} if metric == "own" else None}
+    whole = solve_late("", problem, **options)
+    limits = {metric: whole[metric][20].item()}
+    stopped = solve_late("", problem, stop=limits, **options)
+    assert (stopped.status, stopped.step) == ("stopped", whole.first(**limits)["step"])
+    np.testing.assert_equal(solve_late("", problem, resume=stopped, **options).state, whole.state)

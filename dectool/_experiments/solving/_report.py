@@ -144,6 +144,8 @@ class Reporter:
             values = {}
         else:  # the run may end here as diverged, and its history then has these
             values = _select_small(self._gathered(state), _SMALL * x.size)
+            if not is_builtin(type(program.algorithm)):  # its next step may change them in place
+                values = snapshot(values)
         values["x"] = x
         self.comm._clock.observe(step, self.describe(state, values, windows, keep))
 
