@@ -5,16 +5,13 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
 
+from dectool._utils._batched import RUNNING_RANK
 from dectool.communicator import entry_for_each, generator, has_entry_for_each
 from dectool.errors import UnsupportedOperation
-
-RUNNING_RANK: ContextVar[int | None] = ContextVar("running_rank", default=None)
-"""The rank for which ``comm.per_rank`` is calling its function on "stacked", if any."""
 
 
 @contextmanager

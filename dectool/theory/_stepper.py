@@ -14,7 +14,6 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._batched import NotVectorized
 from dectool._experiments.solving._streams import save_streams
 from dectool._experiments.solving._vectorize import (
     VectorizedCommunicator,
@@ -28,6 +27,7 @@ from dectool._experiments.solving._vectorize import (
 )
 from dectool._runtime._generators import OwnGenerators, changed_since, global_states
 from dectool._runtime._run import run
+from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._algorithm import _state

@@ -5,8 +5,9 @@ from __future__ import annotations
 import copy
 from typing import Any, ClassVar, Self, final
 
+from dectool._utils._batched import RUNNING_RANK
 from dectool.communicator import Clock, Observation, Observer, StopRun, generator
-from dectool.sim._random import RUNNING_RANK, StackedGenerator
+from dectool.sim._random import StackedGenerator
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.stacked._clocks import Clocks
 from dectool.sim.stacked._shared_rng import SharedGenerators

@@ -8,7 +8,8 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from dectool.sim._random import RUNNING_RANK, for_all_ranks
+from dectool._utils._batched import RUNNING_RANK
+from dectool.sim._random import for_all_ranks
 
 UNEQUAL_DRAWS = "draws from a shared generator in comm.per_rank, but not equally on all ranks"
 DRAW_EQUALLY = "make the same draws on every rank, or use comm.rng(name) without shared=True"

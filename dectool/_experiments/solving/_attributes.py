@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._batched import Batched, NotVectorized
 from dectool._experiments.solving._report import FIRST_REPORTS
 from dectool._experiments.solving._variables import SCALARS, Holder, take_snapshot
+from dectool._utils._batched import Batched, NotVectorized
 from dectool.algorithms import Algorithm
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._batched import Batched
 from dectool._runtime._reach import find_reachable, list_names
+from dectool._utils._batched import Batched
 from dectool.algorithms import Algorithm
 from dectool.sim._code import globals_in
 

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from dectool._experiments.solving._attributes import SharedVariables, watch_attributes
-from dectool._experiments.solving._batched import PER_RANK, NotVectorized
 from dectool._experiments.solving._by_rank import ArraysByRank
 from dectool._experiments.solving._undo import prepare_undo
 from dectool._experiments.solving._vectorize import (
@@ -25,6 +24,7 @@ from dectool._experiments.solving._vectorize import (
     note_rank_axis,
 )
 from dectool._runtime._generators import USE_RNG, global_states, set_global_states
+from dectool._utils._batched import PER_RANK, NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 
 if TYPE_CHECKING:

@@ -17,9 +17,9 @@ from typing import Any, Self, final
 import greenlet
 import numpy as np
 
-from dectool._experiments.solving._batched import RANKS, Batched, NotVectorized, combine
 from dectool._experiments.solving._vectorize import VectorizedCommunicator
 from dectool._runtime._generators import OwnGenerators
+from dectool._utils._batched import RANKS, Batched, NotVectorized, combine
 from dectool._utils._greenlets import create_greenlet
 from dectool.algorithms._states import _like, _parts
 from dectool.communicator import Communicator

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._experiments.solving._attributes import Instances
-from dectool._experiments.solving._batched import NotVectorized
 from dectool._experiments.solving._by_rank import ArraysByRank
 from dectool._experiments.solving._device import SolveDevice, mention_idle_gpus
 from dectool._experiments.solving._pace import Duration, by_common_time, by_steps, by_time
@@ -25,6 +24,7 @@ from dectool._experiments.solving._vectorize import (
     run_vectorized,
 )
 from dectool._runtime._generators import OwnGenerators
+from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import select, snapshot

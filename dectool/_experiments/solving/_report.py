@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 import numpy as np
 
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
-from dectool._experiments.solving._batched import Batched, NotVectorized, stacked
 from dectool._experiments.solving._device_meter import DeviceMeter, Measurement, Summary
 from dectool._experiments.solving._streams import Draws
 from dectool._experiments.solving._vectorize import draws_outside, gather_state
+from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import State
 from dectool.algorithms._states import map_leaves, snapshot

@@ -17,7 +17,9 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._batched import (
+from dectool._runtime._generators import USE_RNG, find_creators
+from dectool._runtime._reach import find_reachable, list_names
+from dectool._utils._batched import (
     RANKS,
     STOPS,
     Batched,
@@ -25,8 +27,6 @@ from dectool._experiments.solving._batched import (
     combine,
     stacked,
 )
-from dectool._runtime._generators import USE_RNG, find_creators
-from dectool._runtime._reach import find_reachable, list_names
 from dectool.algorithms._states import ByRank, gather, map_leaves
 from dectool.communicator import Communicator
 from dectool.compression import Payload

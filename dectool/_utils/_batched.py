@@ -19,11 +19,12 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving import _batched_rules as rules
-from dectool.sim._random import RUNNING_RANK
+from dectool._utils import _batched_rules as rules
 
 RANKS: ContextVar[int] = ContextVar("ranks", default=0)
 """Number of ranks of the running algorithm; 0 outside, where a value is an array (n, ...)."""
+RUNNING_RANK: ContextVar[int | None] = ContextVar("running_rank", default=None)
+"""The rank for which ``comm.per_rank`` is calling its function on "stacked", if any."""
 STOPS: ContextVar[list[NotVectorized] | None] = ContextVar("stops", default=None)
 """Collects what the running algorithm has raised, in case it catches that."""
 
@@ -31,6 +32,7 @@ PER_RANK = "comm.per_rank(lambda i: a[i]) in place of a[comm.rank]"
 """The end of the advice for code that may have stopped at an index."""
 
 _NUMBERS = (bool, int, float, complex, np.generic)
+_USUAL_NUMBERS = frozenset({int, float, np.float64, np.float32})
 _SHAREABLE = (type(None), bool, int, str, np.dtype, np.random.Generator)
 _ELEMENTWISE = {np.where: 3, np.clip: 3, np.nan_to_num: 1}
 """Elementwise functions that are not ufuncs, and their number of arguments."""
@@ -95,7 +97,9 @@ class Batched:
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
         if method == "__call__" and ufunc.signature is None and ufunc.nout == 1 and not options:
-            return _elementwise(ufunc, inputs, in_one_call=ufunc is not np.power)
+            if ufunc is np.power:
+                return for_each_rank(ufunc, *inputs)
+            return _elementwise(ufunc, inputs)
         if method == "__call__" and ufunc is np.matmul and not options:
             return _multiply_matrices(ufunc, *inputs)
         if method == "at" and type(inputs[0]) is not Batched:  # ufunc.at ignores read-only flags
@@ -104,7 +108,9 @@ class Batched:
 
     def __array_function__(self, function: Any, types: Any, args: Any, options: Any) -> Any:
         if _ELEMENTWISE.get(function) == len(args) and not options:
-            return _elementwise(function, args, in_one_call=any(map(np.ndim, args)))
+            if any(map(_count_axes, args)):
+                return _elementwise(function, args)
+            return for_each_rank(function, *args)
         if function is np.concatenate and len(args) == 1 and not options:
             is_plain = type(args[0]) in (tuple, list)
             result = _apply_rule(rules.concatenate, args[0]) if is_plain else None
@@ -226,7 +232,7 @@ def for_each_rank(function: Callable[..., Any], /, *args: Any, **options: Any) -
         if "read-only" in str(error):
             raise _shared_target() from error
         # The error may be that of a single rank, so the code's own handler must not see it.
-        raise NotVectorized(f"raises {error!r} on some rank", "") from error
+        raise _failed(error) from error
     return combine(results)
 
 
@@ -336,6 +342,10 @@ def _call_view_method(name: str, target: Batched, /, *args: Any, **options: Any)
     return _call_method(name, target, *args, **options) if result is None else result
 
 
+def _failed(error: Exception) -> NotVectorized:
+    return NotVectorized(f"raises {error!r} on some rank", "")
+
+
 def _shared_target() -> NotVectorized:
     return NotVectorized(
         "writes a rank's value into a plain array",
@@ -361,59 +371,97 @@ def _is_basic(index: Any) -> bool:
     return index is None or index is ... or type(index) is int
 
 
-def _elementwise(function: Any, args: Sequence[Any], *, in_one_call: bool = True) -> Any:
+def _count_axes(value: Any) -> int:
+    """Return ``np.ndim`` of a rank's value."""
+    if type(value) is Batched and type(value._rows) is np.ndarray and RANKS.get():
+        return value._rows.ndim - 1
+    return 0 if type(value) in _USUAL_NUMBERS else np.ndim(value)
+
+
+def _elementwise(function: Any, args: Sequence[Any]) -> Any:
     """Apply an elementwise function, in one call if all arguments are arrays or numbers."""
-    depth, aligned = 0, []
-    for operand in args:
-        if type(operand) is Batched and type(operand._rows) is np.ndarray:
-            depth = max(depth, operand._rows.ndim - 1)
-        elif type(operand) is np.ndarray:
-            depth = max(depth, operand.ndim)
-        elif type(operand) is Batched or not isinstance(operand, _NUMBERS):
-            in_one_call = False
-    if not (in_one_call and RANKS.get()):
+    if not RANKS.get():
         return for_each_rank(function, *args)
+    ndim = 1
     for operand in args:
-        if type(operand) is Batched:
-            # Broadcasting aligns trailing axes, so new axes go between the rank axis and the rest.
-            missing = depth + 1 - operand._rows.ndim
-            aligned.append(
-                operand._rows[(slice(None), *[None] * missing)] if missing else operand._rows
-            )
-        else:
+        kind = type(operand)
+        if kind is Batched and type(operand._rows) is np.ndarray:
+            ndim = max(ndim, operand._rows.ndim)
+        elif kind is np.ndarray:
+            ndim = max(ndim, operand.ndim + 1)
+        elif not issubclass(kind, _NUMBERS):
+            return for_each_rank(function, *args)
+    aligned = []
+    for operand in args:
+        if type(operand) is not Batched:
             aligned.append(operand)
+        elif missing := ndim - operand._rows.ndim:
+            # Broadcasting aligns trailing axes, so new axes go between the rank axis and the rest.
+            aligned.append(operand._rows[(slice(None), *[None] * missing)])
+        else:
+            aligned.append(operand._rows)
     try:
         return Batched(function(*aligned))
     except Exception as error:
-        raise NotVectorized(f"raises {error!r} on some rank", "") from error
+        raise _failed(error) from error
 
 
-def _is_array(value: Any) -> bool:
-    return isinstance(value, np.ndarray)  # true for a batched array, too
+def _raise_to_power(op: Any, base: Any, exponent: Any) -> Any:
+    # Powers of scalars, and powers by each rank's scalar, take other code paths in NumPy.
+    if isinstance(base, np.ndarray) and type(exponent) is not Batched:  # a batched array, too
+        return _elementwise(op, (base, exponent))
+    return for_each_rank(op, base, exponent)
+
+
+def _define_binary(op: Any, *, reflected: bool = False) -> Any:
+    """Return the method of a binary operator."""
+    special: dict[Any, Callable[..., Any]] = {
+        operator.matmul: _multiply_matrices,
+        operator.pow: _raise_to_power,
+        divmod: for_each_rank,
+    }
+    if op in special:
+        apply = special[op]
+        return lambda self, other: apply(op, other, self) if reflected else apply(op, self, other)
+    ndarray = np.ndarray
+
+    def method(self: Batched, other: Any) -> Any:
+        # Most of a step's operations have operands that need no alignment.
+        rows = self._rows
+        if type(rows) is ndarray and RANKS.get():
+            if type(other) is Batched:
+                operand = other._rows
+                is_aligned = type(operand) is ndarray and operand.ndim == rows.ndim
+            else:
+                operand = other
+                is_aligned = type(other) in _USUAL_NUMBERS
+            if is_aligned:
+                try:
+                    return Batched(op(operand, rows) if reflected else op(rows, operand))
+                except Exception as error:
+                    raise _failed(error) from error
+        return _elementwise(op, (other, self) if reflected else (self, other))
+
+    return method
+
+
+def _define_in_place(op: Any, plain: Any) -> Any:
+    """Return the method of an augmented assignment; ``plain`` is that of its operator."""
+    is_elementwise = op not in (operator.ipow, operator.imatmul)
+
+    def method(self: Batched, other: Any) -> Any:
+        if issubclass(self.__class__, _NUMBERS):
+            return plain(self, other)
+        if is_elementwise and _count_axes(other) <= _count_axes(self):
+            _elementwise(op, (self, other))
+        else:
+            for_each_rank(op, self, other)
+        return self
+
+    return method
 
 
 def _define_operators() -> None:
-    def binary(op: Any, *, reflected: bool = False) -> Any:
-        def method(self: Batched, other: Any) -> Any:
-            a, b = (other, self) if reflected else (self, other)
-            if op is operator.matmul:
-                return _multiply_matrices(op, a, b)
-            # Powers of scalars, and powers by each rank's scalar, take other code paths in NumPy.
-            exact = op is not operator.pow or (_is_array(a) and type(b) is not Batched)
-            return _elementwise(op, (a, b), in_one_call=exact and op is not divmod)
-
-        return method
-
-    def in_place(op: Any, plain: Any) -> Any:
-        def method(self: Any, other: Any) -> Any:
-            if isinstance(self, _NUMBERS):
-                return plain(self, other)
-            fits = op not in (operator.ipow, operator.imatmul) and np.ndim(other) <= np.ndim(self)
-            _elementwise(op, (self, other), in_one_call=fits)
-            return self
-
-        return method
-
     def unary(op: Any) -> Any:
         return lambda self: _elementwise(op, (self,))
 
@@ -426,13 +474,14 @@ def _define_operators() -> None:
     arithmetic = "add sub mul truediv floordiv mod pow matmul and or xor lshift rshift"
     for name in arithmetic.split():
         op = getattr(operator, f"__{name}__")
-        methods[name], methods[f"r{name}"] = binary(op), binary(op, reflected=True)
-        methods[f"i{name}"] = in_place(getattr(operator, f"__i{name}__"), methods[name])
+        methods[name] = _define_binary(op)
+        methods[f"r{name}"] = _define_binary(op, reflected=True)
+        methods[f"i{name}"] = _define_in_place(getattr(operator, f"__i{name}__"), methods[name])
     for name in ("lt", "le", "gt", "ge", "eq", "ne"):
-        methods[name] = binary(getattr(operator, name))
+        methods[name] = _define_binary(getattr(operator, name))
     for name in ("neg", "pos", "abs", "invert"):
         methods[name] = unary(getattr(operator, name))
-    methods |= {"divmod": binary(divmod), "rdivmod": binary(divmod, reflected=True)}
+    methods |= {"divmod": _define_binary(divmod), "rdivmod": _define_binary(divmod, reflected=True)}
     for convert in (float, int, complex, operator.index, hash, str, format):
         methods[convert.__name__] = conversion(convert)
     for name, method in methods.items():
