@@ -10,7 +10,8 @@ from typing import Any
 import numpy as np
 
 from dectool._utils._batched import RUNNING_RANK
-from dectool.communicator import entry_for_each, generator, has_entry_for_each
+from dectool.communicator import entry_for_each, has_entry_for_each
+from dectool.communicator._random import create_streams
 from dectool.errors import UnsupportedOperation
 
 
@@ -57,7 +58,7 @@ class StackedGenerator:
         number: int | None = None,
         told: set[str] | frozenset[str] = frozenset(),
     ) -> None:
-        self._generators = [generator(seed, rank, purpose, number) for rank in range(size)]
+        self._generators = list(create_streams(seed, size, purpose, number))
         self._told = told
 
     def only(self, ranks: Any) -> StackedGenerator:
@@ -104,6 +105,11 @@ class StackedGenerator:
         def draw(*args: Any, **kwargs: Any) -> Any:
             if (running := RUNNING_RANK.get()) is not None:
                 return methods[running](*args, **kwargs)
+            is_shared = not any(
+                isinstance(value, np.ndarray) for value in (*args, *kwargs.values())
+            )
+            if is_shared and name != "shuffle" and "out" not in kwargs:
+                return entry_for_each(np.array([method(*args, **kwargs) for method in methods]))
             given = [of_each(f"argument {place}", value) for place, value in enumerate(args)]
             named = {key: of_each(key, value) for key, value in kwargs.items()}
             return entry_for_each(

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any
 from weakref import WeakValueDictionary
 
 import numpy as np
 
+from dectool._utils._seeding import FEWEST, POOL, create_generators, hash_seeds
 from dectool.errors import ArgumentTypeError
 
 NO_RANK = 2**32 - 1
 """Stands for the rank in a stream that all ranks share."""
+
+_BLOCK = 4096
+"""Number of streams whose seeds are hashed together: those of all ranks, for several numbers."""
 
 
 def generator(seed: int, rank: int, purpose: str, number: int | None = None) -> np.random.Generator:
@@ -22,16 +28,49 @@ def generator(seed: int, rank: int, purpose: str, number: int | None = None) -> 
         >>> a.random() == b.random()
         True
     """
+    return np.random.default_rng(_seed_stream(seed, rank, purpose, number))
+
+
+def create_streams(
+    seed: int, size: int, purpose: str, number: int | None = None
+) -> Iterator[np.random.Generator]:
+    """Yield the :func:`generator` of each of ``size`` ranks."""
+    is_usual = isinstance(purpose, str) and _fits(seed, POOL) and _fits(number, 1)
+    if number is None or size < FEWEST or not is_usual:
+        return (generator(seed, rank, purpose, number) for rank in range(size))
+    count = min(32, max(1, _BLOCK // size))
+    block, place = divmod(int(number), count)
+    states = _hash_block(int(seed), size, purpose, block * count, count)[place]
+    return create_generators(states, lambda rank: _seed_stream(seed, rank, purpose, number))
+
+
+def _fits(value: Any, words: int) -> bool:
+    return issubclass(type(value), (int, np.integer)) and 0 <= int(value) < 1 << 32 * words
+
+
+@lru_cache(maxsize=32)
+def _hash_block(seed: int, size: int, purpose: str, first: int, count: int) -> Any:
+    """Return the hashed seeds (count, size, 4) of the streams with numbers from ``first``."""
+    entropy = np.empty((count, size, POOL + 4), np.uint32)
+    entropy[..., :POOL] = np.frombuffer(seed.to_bytes(4 * POOL, "little"), "<u4")
+    entropy[..., POOL] = np.arange(size)
+    entropy[..., POOL + 1 : -1] = _hash_purpose(purpose)
+    entropy[..., -1] = np.arange(first, first + count)[:, None]
+    return hash_seeds(entropy.reshape(count * size, -1)).reshape(count, size, -1)
+
+
+def _seed_stream(seed: int, rank: int, purpose: str, number: int | None) -> np.random.SeedSequence:
+    key = (rank, *_hash_purpose(purpose))
+    return np.random.SeedSequence(seed, spawn_key=key if number is None else (*key, number))
+
+
+def _hash_purpose(purpose: str) -> tuple[int, int]:
     if not isinstance(purpose, str):
         raise ArgumentTypeError(
             f"rng(purpose={purpose!r}): purpose must be a string, such as 'minibatch'"
         )
-    key: tuple[int, ...]
     digest = hashlib.sha256(purpose.encode()).digest()
-    key = (rank, int.from_bytes(digest[:4], "little"), int.from_bytes(digest[4:8], "little"))
-    if number is not None:
-        key = (*key, number)
-    return np.random.default_rng(np.random.SeedSequence(seed, spawn_key=key))
+    return int.from_bytes(digest[:4], "little"), int.from_bytes(digest[4:8], "little")
 
 
 _ENTRY_FOR_EACH: WeakValueDictionary[int, Any] = WeakValueDictionary()

@@ -108,6 +108,8 @@ class RandomSource:
             )
         if self._alone:
             return np.asarray(getattr(self._rng, method)(*parameters, size=shape, **options))
+        if not any(map(np.ndim, parameters)):
+            return self._draw(method, *parameters, size=(1, *shape[1:]), **options).reshape(shape)
         columns = [
             np.broadcast_to(one, shape)[:, None] if np.ndim(one) else [one] * self._rows
             for one in parameters

@@ -8,9 +8,13 @@ from typing import final
 
 import numpy as np
 
+from dectool._utils._seeding import FEWEST, POOL, create_generators, hash_seeds
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, raw, unraw
 from dectool.compression._sparsifier import Rows, Sparsifier, check_count_or_fraction, kept
+
+_FEW = 256
+"""Number of indices up to which seeding takes much of the time, so that they are cached."""
 
 
 @final
@@ -96,6 +100,9 @@ class RandomK(Sparsifier):
     def decode_indices(self, head: Array, count: int, many: int) -> Array:
         """Return the indices derived from the seeds."""
         seeds = unraw(head, np.dtype("<u8"))[:, 0]
+        if len(seeds) >= 4 * FEWEST and many <= _FEW:
+            distinct, rows = np.unique(seeds, return_inverse=True)
+            return _sample_places(tuple(distinct.tolist()), count, many).take(rows, axis=0)
         out = np.empty((len(seeds), many), np.int64)
         for index, seed in enumerate(seeds.tolist()):
             out[index] = places_of(seed, count, many)
@@ -105,12 +112,23 @@ class RandomK(Sparsifier):
 def places_of(seed: int, count: int, many: int) -> Array:
     """Sample ``many`` of ``count`` indices uniformly without replacement; return them sorted."""
     # Cached, as every receiver of a payload needs them, and simulated ranks share this process.
-    return _few_places(seed, count, many) if many <= 256 else _places(seed, count, many)
+    return _few_places(seed, count, many) if many <= _FEW else _places(seed, count, many)
 
 
 def _places(seed: int, count: int, many: int) -> Array:
     generator = np.random.Generator(np.random.PCG64(seed))
     return np.sort(generator.choice(count, many, replace=False, shuffle=False))
+
+
+@lru_cache(maxsize=4)
+def _sample_places(seeds: tuple[int, ...], count: int, many: int) -> Array:
+    """Return :func:`places_of` for each seed."""
+    entropy = np.zeros((len(seeds), POOL), np.uint32)
+    entropy[:, :2] = np.array(seeds, "<u8")[:, None].view("<u4")
+    generators = create_generators(
+        hash_seeds(entropy), lambda row: np.random.SeedSequence(seeds[row])
+    )
+    return np.sort([rng.choice(count, many, replace=False, shuffle=False) for rng in generators])
 
 
 _few_places = lru_cache(maxsize=4096)(_places)

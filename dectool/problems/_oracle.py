@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from types import SimpleNamespace
@@ -14,6 +14,7 @@ from dectool._device_arrays._placement import as_array, is_device_array
 from dectool._utils._checks import check_int
 from dectool._utils._origin import is_vectorized
 from dectool.communicator import Communicator, generator
+from dectool.communicator._random import create_streams
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import IndexArray
 from dectool.problems._calling import ProblemCall, enter
@@ -299,6 +300,11 @@ class Oracle:
                 return self._sampler.generator(self._ranks[j], number, batch.size)
             return generator(self._comm._clock.seed, self._ranks[j], purpose, number)
 
+        def sources(purpose: str) -> Iterable[Any]:
+            if not self._stacked:
+                return [source(0, purpose)]
+            return create_streams(self._comm._clock.seed, len(self._ranks), purpose, number)
+
         if self._selects_itself and (not drawn or (each and batch.size is not None)):
             raise ArgumentError(
                 f"{self._smooth!r} draws minibatches in its own sample_grad, so single samples "
@@ -306,10 +312,10 @@ class Oracle:
             )
         if not drawn:
             self.number += 1
-            draw = self._given(self._check_positions(batch), source)
+            draw = self._given(self._check_positions(batch), source)._replace(generators=sources)
             return draw if self._has_samples else draw._replace(size=None)
         chosen = None if batch.indices is None else np.array(batch.indices, copy=None, ndmin=2)
-        return Draw(batch.size if self._has_samples else None, chosen, source)
+        return Draw(batch.size if self._has_samples else None, chosen, source, sources)
 
     def _given(self, chosen: IndexArray, source: Any) -> Draw:
         """Return a draw of these samples (k, b), which an overridden ``sample_grad`` gets too."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -35,11 +35,26 @@ class Draw(NamedTuple):
             the problem draws them itself.
         generator: Function of a row and a purpose that returns a new generator. Its numbers are the
             same each time, so the draw can be evaluated at several points.
+        generators: Function of a purpose other than "minibatch" that returns those of all rows,
+            if that is faster.
     """
 
     size: int | None
     indices: IndexArray | None
     generator: Callable[[int, str], Any]
+    generators: Callable[[str], Iterable[Any]] | None = None
+
+    def standard_normal(self, purpose: str, rows: int, dim: int) -> FloatArray:
+        """Return ``dim`` standard normal numbers from the generator of each row."""
+        generators: Iterable[Any]
+        if self.generators is None:
+            generators = [self.generator(j, purpose) for j in range(rows)]
+        else:
+            generators = self.generators(purpose)
+        numbers = np.empty((rows, dim))
+        for rng, row in zip(generators, numbers, strict=True):
+            rng.standard_normal(out=row)
+        return numbers
 
 
 def estimates_of(problem: Problem, X: FloatArray, rows: Rows, draw: Draw) -> FloatArray:

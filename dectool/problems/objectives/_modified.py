@@ -126,7 +126,7 @@ class Noisy(_Modified):
 
     def _estimates(self, X: FloatArray, rows: Rows, draw: Draw) -> FloatArray:
         purpose = f"noise {self._noises}"  # nested problems have independent noise
-        xi = [draw.generator(j, purpose).standard_normal(self.dim) for j in range(len(X))]
+        xi = draw.standard_normal(purpose, len(X), self.dim)
         noise = np.asarray(self._std[rows] * xi, X.dtype, like=X)
         return self._base._estimates(X, rows, draw) + noise[:, None]
 
