@@ -20,6 +20,11 @@ def rebuild(m):
     return u * s @ vt
 
 
+def shift_entries(m, x):
+    m[np.arange(len(x)) // 2, np.argmax(m, axis=1)] -= x[np.argsort(x)]
+    return m
+
+
 # Functions of a rank's vector x, its square matrices m and a, and a matrix p of all ranks.
 OPERATIONS = {
     "dot": lambda x, m, a, p: x @ m[0],
@@ -34,6 +39,11 @@ OPERATIONS = {
     "svd": lambda x, m, a, p: rebuild(m) + rebuild(a.T) + np.linalg.svd(m, compute_uv=False),
     "qr": lambda x, m, a, p: np.linalg.qr(m).Q @ x + np.linalg.qr(m, mode="r") @ x,
     "inverse": lambda x, m, a, p: np.linalg.inv(m) @ np.linalg.eigh(m + m.T)[1],
+    "np.dot": lambda x, m, a, p: np.dot(m, x) + a.T.dot(x) + np.dot(x, p) + x.dot(m[:, 0]),
+    "np.dot matrices": lambda x, m, a, p: np.dot(m.T, m) + m.dot(a.T) + np.outer(x, m[0]),
+    "reductions": lambda x, m, a, p: m.sum() + m.mean(0) + np.max(m, axis=-2, keepdims=True),
+    "norms": lambda x, m, a, p: sum(np.linalg.norm(v, o) for v in (x, m) for o in (1, 2, np.inf)),
+    "entries": lambda x, m, a, p: shift_entries(m.copy(), x),
     "item": lambda x, m, a, p: x[np.argmax(x)] + m[np.argmin(x)],
 }
 

@@ -2,8 +2,8 @@
 
 Invariant: an operation on :class:`Batched` values gives every rank exactly what it would compute
 alone, or raises :class:`NotVectorized`. The general rule, :func:`for_each_rank`, repeats the
-operation for each rank. Elementwise operations, reductions of the last axis and the operations in
-``_batched_rules.py`` take one NumPy call instead.
+operation for each rank. Elementwise operations and those in ``_batched_rules.py`` take one NumPy
+call instead.
 
 A value can reach plain Python, as in ``if`` or ``float``, only if all ranks agree on it.
 """
@@ -36,8 +36,6 @@ _USUAL_NUMBERS = frozenset({int, float, np.float64, np.float32})
 _SHAREABLE = (type(None), bool, int, str, np.dtype, np.random.Generator)
 _ELEMENTWISE = {np.where: 3, np.clip: 3, np.nan_to_num: 1}
 """Elementwise functions that are not ufuncs, and their number of arguments."""
-_LIKE = (np.zeros_like, np.ones_like, np.copy)
-_REDUCTIONS = (np.sum, np.mean, np.max, np.min, np.linalg.norm)
 
 
 class NotVectorized(BaseException):
@@ -85,8 +83,8 @@ class Batched:
                 return Batched(rows.swapaxes(1, 2))
             if name in rules.METHODS and rows.ndim > 1:
                 return partial(_call_view_method, name, self)
-            if name in ("sum", "mean", "max", "min"):
-                return partial(getattr(np, name), self)
+            if name in ("sum", "mean", "max", "min", "dot"):
+                return partial(call_function, getattr(np, name), self)
             if name == "copy" and rows.flags.c_contiguous:
                 return lambda order="C": (
                     _call_method("copy", self, order) if order != "C" else (Batched(rows.copy()))
@@ -122,19 +120,7 @@ class Batched:
             result = _apply_rule(partial(function, **options), args) if is_plain else None
             if result is not None:
                 return result
-        if type(rows) is np.ndarray and rows.ndim > 1 and rows.flags.c_contiguous and rows.size:
-            if function in _LIKE and not options:
-                return Batched(function(rows))
-            if function in _REDUCTIONS and options.keys() <= {"axis", "keepdims"}:
-                axis = options.get("axis")
-                # Without an axis, the norm is a dot product, which rounds differently.
-                whole = axis is None and rows.ndim == 2 and function is not np.linalg.norm
-                if function is np.linalg.norm and not options and rows.dtype.kind == "f":
-                    flat = rows.reshape(len(rows), 1, -1)
-                    return Batched(np.sqrt(flat @ flat.swapaxes(1, 2))[:, 0, 0])
-                if whole or (type(axis) is int and axis in (-1, rows.ndim - 2)):
-                    return Batched(function(rows, **{**options, "axis": -1}))
-        return for_each_rank(function, *args, **options)
+        return call_function(function, *args, **options)
 
     def __getitem__(self, index: Any) -> Any:
         rows, parts = self._rows, index if type(index) is tuple else (index,)
@@ -149,10 +135,13 @@ class Batched:
             numbers = Batched(np.array(index._rows)) if is_python else index
             if (item := _apply_rule(rules.take_item, (self, numbers))) is not None:
                 return item
-        return for_each_rank(operator.getitem, self, index)
+        entries = _apply_rule(rules.take_entries, (self, *parts))
+        return for_each_rank(operator.getitem, self, index) if entries is None else entries
 
     def __setitem__(self, index: Any, value: Any) -> None:
-        for_each_rank(operator.setitem, self, index, value)
+        parts = index if type(index) is tuple else (index,)
+        if _apply_rule(rules.put_entries, (self, value, *parts)) is None:
+            for_each_rank(operator.setitem, self, index, value)
 
     def __iter__(self) -> Iterator[Any]:
         if type(self._rows) is np.ndarray:
@@ -236,11 +225,24 @@ def for_each_rank(function: Callable[..., Any], /, *args: Any, **options: Any) -
     return combine(results)
 
 
+def call_function(function: Any, /, *args: Any, **options: Any) -> Any:
+    """Call a function of NumPy or SciPy by its rule, or else for each rank in turn."""
+    count, rule = rules.find_rule(function)
+    settings = (*args[count:], *options.values())
+    if rule is not None and len(args) >= count and Batched not in map(type, settings):
+        result = _apply_rule(
+            lambda *rows: rule(function, *rows, *args[count:], **options), args[:count]
+        )
+        if result is not None:
+            return result
+    return for_each_rank(function, *args, **options)
+
+
 def combine(results: Sequence[Any]) -> Any:
     """Return the values of all ranks as one value, or as a tuple or list of them."""
     first = results[0]
     kind = type(first)
-    if kind is Batched or any(type(result) is not kind for result in results):
+    if kind is Batched or len({*map(type, results)}) > 1:
         raise NotVectorized("computes values of different types on different ranks", "")
     if isinstance(first, _SHAREABLE) and all(result == first for result in results):
         return first
@@ -321,8 +323,10 @@ def _apply_rule(rule: Callable[..., Any], operands: Sequence[Any]) -> Any:
             arrays.append(operand._rows)
         else:
             return None
+        if not arrays[-1].size:
+            return None
     try:
-        result = rule(*arrays) if all(operand.size for operand in arrays) else None
+        result = rule(*arrays)
     except Exception:  # a single rank raises it again, in its own terms
         return None
     if isinstance(result, tuple):
@@ -360,9 +364,16 @@ def _call_method(name: str, target: Batched, /, *args: Any, **options: Any) -> A
         type(operand) is Batched for operand in (*args, *options.values())
     ):
         raise NotVectorized("shuffles a plain sequence in place", "use rng.permutation")
+    if all(map(_is_literal, (*args, *options.values()))):
+        return for_each_rank(operator.methodcaller(name, *args, **options), target)
     return for_each_rank(
         lambda own, /, *a, **k: getattr(own, name)(*a, **k), target, *args, **options
     )
+
+
+def _is_literal(value: Any) -> bool:
+    """Return whether a value is a number or a shape that all ranks can share."""
+    return all(map(_is_literal, value)) if type(value) is tuple else type(value) in _USUAL_NUMBERS
 
 
 def _is_basic(index: Any) -> bool:

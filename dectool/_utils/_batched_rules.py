@@ -44,6 +44,29 @@ def take_item(rows: _Array, index: _Array) -> _Array | None:
     return rows[0] if is_shared and (index == ranks).all() else None
 
 
+def take_entries(rows: _Array, *indices: _Array) -> _Array | None:
+    """Return ``a[i, j]`` for one integer vector per axis, such as the scores of the labels."""
+    places = _locate_entries(rows, indices)
+    return None if places is None else np.ascontiguousarray(rows[places])
+
+
+def put_entries(rows: _Array, values: _Array, *indices: _Array) -> _Array | None:
+    """Assign a vector to the entries of :func:`take_entries`, and return the array."""
+    places = _locate_entries(rows, indices)
+    if places is None or values.ndim != 2 or np.may_share_memory(rows, values):
+        return None
+    rows[places] = np.ascontiguousarray(values)
+    return rows
+
+
+def _locate_entries(rows: _Array, indices: tuple[_Array, ...]) -> tuple[_Array, ...] | None:
+    are_vectors = all(index.ndim == 2 and index.dtype.kind in "iu" for index in indices)
+    if not (are_vectors and 0 < len(indices) == rows.ndim - 1):
+        return None
+    # In C order, the last of repeated indices is assigned last.
+    return np.arange(len(rows))[:, None], *map(np.ascontiguousarray, indices)
+
+
 def _reshape(rows: _Array, *shape: Any) -> _Array | None:
     sizes = shape[0] if len(shape) == 1 and type(shape[0]) in (tuple, list) else shape
     if not (rows.flags.c_contiguous and sizes and all(type(size) is int for size in sizes)):
@@ -57,3 +80,82 @@ def _ravel(rows: _Array, *order: Any) -> _Array | None:
 
 METHODS: dict[str, Callable[..., _Array | None]] = {"reshape": _reshape, "ravel": _ravel}
 """Methods that return a view."""
+
+
+def _is_dense(rows: _Array) -> bool:
+    return rows.ndim > 1 and rows.flags.c_contiguous
+
+
+def _create_like(function: Any, rows: _Array) -> Any:
+    return function(rows) if _is_dense(rows) else None
+
+
+def _convert(function: Any, rows: _Array, dtype: Any = None) -> Any:
+    return function(rows, dtype) if _is_dense(rows) else None
+
+
+def _reduce(function: Any, rows: _Array, axis: Any = None, *, keepdims: bool = False) -> Any:
+    if not _is_dense(rows):
+        return None
+    axes = tuple(range(1, rows.ndim))
+    if axis is not None:
+        if type(axis) is not int:
+            return None
+        axes = (axes[axis],)
+    # Other dtypes are converted in buffers, whose ends would fall elsewhere.
+    is_exact = axes == (rows.ndim - 1,) or rows.dtype.char in "fd"
+    return function(rows, axis=axes, keepdims=keepdims) if is_exact else None
+
+
+def _apply_to_last_axis(function: Any, rows: _Array, axis: Any = None, **options: Any) -> Any:
+    is_last = rows.ndim == 2 if axis is None else type(axis) is int and axis in (-1, rows.ndim - 2)
+    if is_last and _is_dense(rows) and options.keys() <= {"keepdims", "ord"}:
+        return function(rows, axis=-1, **options)
+    return None
+
+
+def _norm(function: Any, rows: _Array, ord: Any = None, axis: Any = None, **options: Any) -> Any:
+    is_euclidean = ord is None or (ord, rows.ndim) in ((2, 2), ("fro", 3))
+    if axis is None and is_euclidean:  # a dot product, which rounds differently from a sum
+        if options or rows.dtype.kind != "f" or not _is_dense(rows):
+            return None
+        flat = rows.reshape(len(rows), 1, -1)
+        return np.sqrt(flat @ flat.swapaxes(1, 2))[:, 0, 0]
+    if ord not in (None, 1, 2, np.inf):
+        return None
+    return _apply_to_last_axis(function, rows, axis, ord=ord, **options)
+
+
+def _dot(_: Any, a: _Array, b: _Array) -> Any:
+    """Return ``np.dot`` where it calls the same BLAS routine as ``@``."""
+    for rows in (a, b):
+        if rows.dtype.char not in "fd" or 1 in rows.shape[1:] or not rows[0].flags.forc:
+            return None
+    return multiply_matrices(a, b)
+
+
+def _outer(_: Any, a: _Array, b: _Array) -> Any:
+    if a.ndim == b.ndim == 2 and a.dtype.kind == b.dtype.kind == "f":
+        return np.multiply(a[:, :, None], b[:, None], order="C")
+    return None
+
+
+_Rule = tuple[int, Callable[..., Any] | None]
+_FUNCTIONS: dict[Any, _Rule] = {
+    **dict.fromkeys((np.zeros_like, np.ones_like, np.copy), (1, _create_like)),
+    **dict.fromkeys((np.array, np.asarray), (1, _convert)),
+    **dict.fromkeys((np.sum, np.mean, np.max, np.min), (1, _reduce)),
+    np.linalg.norm: (1, _norm),
+    np.dot: (2, _dot),
+    np.outer: (2, _outer),
+}
+
+
+def find_rule(function: Any) -> _Rule:
+    """Return the number of a function's array arguments, and its rule, if it has one.
+
+    The rule takes the function, these arrays and the other arguments.
+    """
+    if function.__name__ in ("logsumexp", "softmax", "log_softmax"):  # SciPy is slow to import
+        return 1, _apply_to_last_axis
+    return _FUNCTIONS.get(function, (0, None))

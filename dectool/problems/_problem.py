@@ -541,8 +541,9 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
     @property
     def _takes_batches(self) -> bool:
         """Whether its metrics may be computed for several points at once, and at any later time."""
-        replaced = any(overrides(self, name) for name in ("value", "objective", "gradient", "gap"))
-        return not (replaced or self._has_own_code or self._is_costly)
+        methods = ("value", "grad", "objective", "gradient", "gap")
+        replaced = any(overrides(self, name) for name in methods)
+        return is_builtin(type(self)) and not (replaced or self._is_costly)
 
     @property
     def _takes_tiles(self) -> bool:

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from numbers import Number
+from types import MappingProxyType
 from typing import Any, cast, final
 
 import numpy as np
@@ -22,6 +23,12 @@ from dectool.problems._overrides import checked_result
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._split import split
+from dectool.problems.objectives._batched_loss import (
+    FEWEST_RANKS,
+    MOST_ELEMENTS,
+    BatchedFunction,
+    Column,
+)
 from dectool.problems.objectives._data_problem import Partition
 
 
@@ -48,6 +55,9 @@ def from_functions(
     If all arrays of a shard have the same length, their rows are the samples: a minibatch calls the
     functions with a subset of the rows, so ``loss`` must return the mean over the rows that it is
     given, or one value per row.
+
+    NumPy functions without side effects are called once for all ranks, if the shards or minibatches
+    are small and have equal shapes. The results are bitwise those of one call per rank.
 
     Args:
         loss: Function ``loss(x, shard)``. It may instead take the items of a tuple as separate
@@ -134,6 +144,10 @@ class FromFunctions(FiniteSum):
     def __repr__(self) -> str:
         return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
 
+    def __getstate__(self) -> dict[str, Any]:
+        cached = ("_batched", "_columns")
+        return {name: value for name, value in vars(self).items() if name not in cached}
+
     @property
     def has_optimum(self) -> bool:
         """Whether the optimum was given."""
@@ -142,6 +156,36 @@ class FromFunctions(FiniteSum):
     @property
     def _has_own_code(self) -> bool:
         return True
+
+    @property
+    def _takes_batches(self) -> bool:
+        functions = self._batched.values()
+        if not (functions and all(function.is_constant for function in functions)):
+            return False
+        # A function that modifies its shard fails on the read-only copy.
+        arguments = self._stack_arguments(slice(1), None)
+        X = np.full((1, 1, self.dim), 0.3)
+        with np.errstate(all="ignore"):
+            return (
+                super()._takes_batches
+                and arguments is not None
+                and all(function.call(X, arguments) is not None for function in functions)
+            )
+
+    @cached_property
+    def _batched(self) -> dict[str, BatchedFunction]:
+        """The batched forms of the methods of ``_loss``, by name."""
+        structures = {repr(_map(type, shard)) for shard in self._shards}
+        if self._loss.takes_tensors or len(structures) > 1:
+            return {}
+        return {
+            "value": BatchedFunction(self._loss._function, self._shape, ()),
+            "gradient": BatchedFunction(self._loss._grad, self._shape, self._shape),
+        }
+
+    @cached_property
+    def _columns(self) -> list[Column]:
+        return [*map(Column, zip(*map(_leaves, self._shards), strict=True))]
 
     @property
     def _has_curvature(self) -> bool:
@@ -212,6 +256,39 @@ class FromFunctions(FiniteSum):
         shape: tuple[int, ...],
     ) -> FloatArray:
         r"""Return a function's results (k, batch, \*shape), on whole shards or chosen samples."""
+        loop = partial(self._loop_over_ranks, function, rows, chosen, shape)
+        is_many = len(X) >= FEWEST_RANKS and type(X) is np.ndarray and X.size
+        batched = self._batched.get(function.__name__) if is_many else None
+        if batched is None or not batched.is_usable:
+            return loop(X)
+        arguments = self._stack_arguments(rows, chosen)
+        if arguments is None:
+            return loop(X)
+        return batched.evaluate(X, arguments, None if chosen is None else chosen.shape[1], loop)
+
+    def _stack_arguments(self, rows: Rows, chosen: IndexArray | None) -> Sequence[Any] | None:
+        """Return the arguments after x as read-only batched values, if the shards allow it."""
+        ranks = self._ranks[rows].tolist()
+        samples = 1 if self._shard_sizes is None else int(self._shard_sizes[0])
+        longest = max(*self._shape, samples if chosen is None else chosen.shape[1])
+        if len(ranks) * longest**2 > MOST_ELEMENTS:  # a loss may compute A.T @ A or A @ A.T
+            return None
+        leaves = []
+        for column in self._columns:
+            leaves.append(column.stack(ranks, chosen))
+            if leaves[-1] is NotImplemented:
+                return None
+        shard = _map(lambda _: leaves.pop(0), self._shards[0], MappingProxyType)
+        return shard if self._unpacks else (shard,)
+
+    def _loop_over_ranks(
+        self,
+        function: Callable[[Any, Sequence[Any]], Any],
+        rows: Rows,
+        chosen: IndexArray | None,
+        shape: tuple[int, ...],
+        X: FloatArray,
+    ) -> FloatArray:
         found = zeros_on(X, (*X.shape[:2], *shape))
         points, places = X.reshape(*X.shape[:2], *self._shape), range(X.shape[1])
         for j, rank in enumerate(self._ranks[rows].tolist()):
@@ -287,12 +364,12 @@ def _is_container(value: Any) -> bool:
     return isinstance(value, (tuple, dict))
 
 
-def _map(function: Callable[[Any], Any], shard: Any) -> Any:
+def _map(function: Callable[[Any], Any], shard: Any, mapping: Any = dict) -> Any:
     if not _is_container(shard):
         return function(shard)
     if isinstance(shard, dict):
-        return {key: _map(function, item) for key, item in shard.items()}
-    items = [_map(function, item) for item in shard]
+        return mapping({key: _map(function, item, mapping) for key, item in shard.items()})
+    items = [_map(function, item, mapping) for item in shard]
     return type(shard)(*items) if hasattr(shard, "_fields") else tuple(items)
 
 

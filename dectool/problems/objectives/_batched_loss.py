@@ -1,0 +1,152 @@
+"""A user's NumPy loss or gradient, evaluated for many ranks in one call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, final
+
+import numpy as np
+
+from dectool._utils._batched import (
+    RANKS,
+    RUNNING_RANK,
+    STOPS,
+    Batched,
+    NotVectorized,
+    combine,
+    stacked,
+)
+from dectool.problems._arrays import FloatArray, IndexArray
+from dectool.problems._overrides import checked_result
+from dectool.problems._pure import CONSTANTS, PureCopy
+
+FEWEST_RANKS = 4
+"""Number of ranks from which a batched call is faster than the loop."""
+_LARGEST_LEAF = 1 << 17
+"""Size [byte] of one rank's array up to which copying it is faster than a call."""
+_LARGEST_STACK = 1 << 26
+"""Size [byte] of the copy of all ranks' arrays."""
+MOST_ELEMENTS = 1 << 27
+"""Number of elements of the largest temporary that a batched call should create."""
+
+
+@final
+class Column:
+    """The same leaf of every rank's shard."""
+
+    def __init__(self, leaves: Sequence[Any]) -> None:
+        self._leaves = leaves
+        kinds = {*map(type, leaves)}
+        self._is_constant = len(kinds) == 1 and isinstance(leaves[0], CONSTANTS)
+        self._has_equal_rows = False
+        self._span = 0  # [byte] from a leaf's first element to its end; 0 if the layouts differ
+        first = leaves[0]
+        if kinds == {np.ndarray} and first.ndim and first.size and first.dtype.kind in "biufc":
+            self._has_equal_rows = len({(leaf.dtype, leaf.shape[1:]) for leaf in leaves}) == 1
+            layouts = {(leaf.dtype, leaf.shape, leaf.strides) for leaf in leaves}
+            if len(layouts) == 1 and min(first.strides) >= 0:
+                last = np.subtract(first.shape, 1) @ first.strides
+                self._span = int(last) + first.itemsize
+
+    def stack(self, ranks: list[int], chosen: IndexArray | None) -> Any:
+        """Return the leaves of k ranks, or their samples (k, b), as a read-only batched value.
+
+        The copy is not kept, since the user may modify the data between two calls. The result is
+        ``NotImplemented`` if the leaves are unequal or large.
+        """
+        leaves = [self._leaves[rank] for rank in ranks]
+        first = leaves[0]
+        if self._is_constant:
+            return combine(leaves)
+        span = self._span
+        if chosen is not None and self._has_equal_rows:
+            first = first[chosen[0]]
+            span = first.nbytes if first.flags.c_contiguous else 0
+        if not 0 < span <= min(_LARGEST_LEAF, _LARGEST_STACK // len(ranks)):
+            return NotImplemented
+        if chosen is not None:
+            leaves = [leaf[samples] for leaf, samples in zip(leaves, chosen, strict=True)]
+        if first.flags.c_contiguous:
+            rows = np.array(leaves)
+        else:  # the strides decide how NumPy sums and multiplies
+            memory = np.empty(len(ranks) * span, np.uint8)
+            shape, strides = (len(ranks), *first.shape), (span, *first.strides)
+            rows = np.ndarray(shape, first.dtype, memory, strides=strides)
+            rows[...] = leaves
+        rows.flags.writeable = False
+        return Batched(rows)
+
+
+@final
+class BatchedFunction:
+    """A function of a point and a shard, which is batched until that fails once.
+
+    Args:
+        function: The user's function.
+        shape: Shape of a point.
+        result: Shape of a result. In place of a scalar, the function may return one per sample.
+    """
+
+    def __init__(self, function: Any, shape: tuple[int, ...], result: tuple[int, ...]) -> None:
+        self._function = function
+        self._shape = shape
+        self._result = result
+        self._copy = PureCopy(function)
+        self._checked: set[Any] = set()
+        self._has_failed = False
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it is free of side effects, and no batched call has failed."""
+        if not (self._has_failed or self._copy.is_current):
+            self._copy = PureCopy(self._function)
+        return not self._has_failed and self._copy.function is not None
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether it is usable, and its result depends only on its arguments."""
+        return self.is_usable and self._copy.is_constant
+
+    def evaluate(
+        self,
+        X: FloatArray,
+        arguments: Sequence[Any],
+        samples: int | None,
+        loop: Callable[[FloatArray], FloatArray],
+    ) -> FloatArray:
+        """Return ``loop(X)``, which is called once for each dtype and number of samples."""
+        results = self.call(X, arguments)
+        if results is not None and (X.dtype, samples) not in self._checked:
+            self._has_failed = loop(X[:, -1:]).tobytes() != results[:, -1:].tobytes()
+            if X[:, -1].any():  # the usual start, zero, hides differences in rounding
+                self._checked.add((X.dtype, samples))
+        return loop(X) if results is None or self._has_failed else results
+
+    def call(self, X: FloatArray, arguments: Sequence[Any]) -> FloatArray | None:
+        """Return the flattened results at X (k, batch, dim); ``None`` if the ranks need a loop."""
+        results = np.empty(X.shape if self._result else X.shape[:2], X.dtype)
+        # A batched step may be running, which a failure here must not stop.
+        stops: list[NotVectorized] = []
+        tokens = RANKS.set(len(X)), STOPS.set(stops), RUNNING_RANK.set(None)
+        try:
+            for place in range(X.shape[1]):
+                x = Batched(X[:, place].copy().reshape(len(X), *self._shape))
+                rows = self._check_result(self._copy.function(x, *arguments))
+                results[:, place] = rows.reshape(len(X), *results.shape[2:])
+            if stops:  # NumPy has caught it
+                raise stops[0]
+        except (NotVectorized, Exception):  # the loop raises a true error again
+            self._has_failed = True
+            return None
+        finally:
+            RANKS.reset(tokens[0])
+            STOPS.reset(tokens[1])
+            RUNNING_RANK.reset(tokens[2])
+        return results
+
+    def _check_result(self, result: Any) -> Any:
+        rows = np.asarray(result._rows) if type(result) is Batched else stacked(result)
+        if not self._result and rows.ndim == 2:
+            rows = stacked(np.mean(result))
+        checked_result("function", rows[0], self._result)
+        return rows
