@@ -54,7 +54,6 @@ class Payload:
 
     Attributes:
         compressor: The compressor, needed to read the payload.
-        stored: :attr:`data` without a copy to the host: on a GPU if the array was compressed there.
         sizes: Size of each row [byte].
         leaf: Library and dtype of the array, and the shape of one row.
         lead: Leading axes, such as the rank axis; ``()`` for a single vector.
@@ -69,7 +68,7 @@ class Payload:
         array([ 0., -3.,  0.], dtype=float32)
     """
 
-    __slots__ = ("compressor", "lead", "leaf", "sizes", "stored")
+    __slots__ = ("_stored", "_values", "compressor", "lead", "leaf", "sizes")
 
     def __init__(
         self,
@@ -80,11 +79,34 @@ class Payload:
         sizes: Array | None = None,
     ) -> None:
         self.compressor = compressor
-        self.stored: Any = data
+        self._stored: Any = data
+        self._values: Array | None = None  # decompressed, while nobody can have changed the bytes
         self.leaf = leaf
         self.lead = lead
         rows, width = data.shape
         self.sizes: Array = np.full(rows, width, np.int64) if sizes is None else sizes
+
+    @property
+    def stored(self) -> Any:
+        """:attr:`data` without a copy to the host: on a GPU if the array was compressed there."""
+        if self._values is not None:
+            if isinstance(self._stored, Phantom):
+                encoded = self.compressor.compress_buffer(self._values, self.leaf, self.lead, None)
+                self._stored = encoded.stored
+            self._values = None
+        return self._stored
+
+    @stored.setter
+    def stored(self, data: Any) -> None:
+        self._stored = data
+        self._values = None
+
+    def _decompress(self, compressor: Compressor, reference: Array | None) -> Array | Phantom:
+        """Return ``compressor.decompress_buffer``, without decoding if the values are known."""
+        if self._values is None or reference is not None:
+            return compressor.decompress_buffer(self, reference)
+        compressor._check_sender(self)
+        return self._values.copy()
 
     @property
     def data(self) -> Array | Phantom:
@@ -362,6 +384,26 @@ class Compressor(abc.ABC):
             return Payload(self, *_pad_rows(encoded, leaf, shape))
         return Payload(self, encoded, leaf, shape)
 
+    def _compress_with_values(self, rows: Array, leaf: Leaf, rng: Any) -> Payload:
+        """Do :meth:`compress_buffer` for all ranks, whose receivers share one decompression."""
+        lead = rows.shape[:1]
+        is_plain = rows.size and leaf.dtype in ("float32", "float64") and is_builtin(type(self))
+        values = self._project(rows) if is_plain else None
+        if values is not None:
+            size = self._size(rows.shape[1], leaf.dtype)
+            payload = Payload(self, Phantom((len(rows), size), 1), leaf, lead)
+            payload._values = values
+            return payload
+        payload = self.compress_buffer(rows, leaf, lead, rng)
+        if not self.needs_reference:
+            payload._values = np.asarray(self.decompress_buffer(payload, None))
+        return payload
+
+    def _project(self, rows: Array) -> Array | None:
+        """Return C(rows) in a new array, if that needs no bytes and has the same payload."""
+        del rows
+        return None
+
     def decompress(self, payload: Payload, reference: Any = None) -> Any:
         """Return the decompressed array, with the library, shape and dtype of x.
 
@@ -378,7 +420,7 @@ class Compressor(abc.ABC):
         if hasattr(payload, "decompress_by"):  # the payloads of all ranks in a vectorized algorithm
             return payload.decompress_by(self, reference)
         near = None if reference is None else self._open_reference(payload, reference)
-        return close_array(self.decompress_buffer(payload, near), payload.leaf, payload.lead)
+        return close_array(payload._decompress(self, near), payload.leaf, payload.lead)
 
     def decompress_buffer(
         self, payload: Payload, reference: Array | None = None

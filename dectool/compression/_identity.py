@@ -43,6 +43,9 @@ class Identity(Compressor):
     def _size(self, count: int, dtype: str) -> int:
         return count * ITEMSIZE[dtype]
 
+    def _project(self, rows: Array) -> Array:
+        return rows.copy()
+
     def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         del draw
         return to_bytes(rows, dtype).copy()

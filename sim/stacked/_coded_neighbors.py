@@ -31,7 +31,7 @@ def start_gather(
         own: The ranks' own buffers, which compressors that send a difference need.
     """
     edges = plan.edges
-    times = ops.clock.clocks.exchange(edges, coded.sizes[edges.sources])
+    times = ops.clock.clocks.exchange(edges, _count_bytes(coded, plan))
     if coded.compressor.needs_reference and own is not None:
         near = [take(buffer, edges.targets) for buffer in own]
         received = coded.rows(edges.sources).decompress_buffers(near)
@@ -44,7 +44,7 @@ def start_gather(
 def start_average(ops: ByRows, coded: Coded, plan: StackedPlan) -> Started:
     """Multiply the decompressed payloads by W, without building an edge array."""
     dense = coded.decompress_buffers()
-    times = ops.clock.clocks.exchange(plan.edges, coded.sizes[plan.edges.sources])
+    times = ops.clock.clocks.exchange(plan.edges, _count_bytes(coded, plan))
     pending, finish = _decompressing(ops, plan, row_bytes(dense), dense, times)
 
     def mix(results: Sequence[Any]) -> Sequence[Buffer]:
@@ -85,14 +85,22 @@ def start_scatter(
     return _decompressing(ops, plan, row_bytes(buffers), rows_of_edges, times)
 
 
+def _count_bytes(coded: Coded, plan: StackedPlan) -> Any:
+    """Return the size of each edge's message, or one number if they are equal."""
+    sizes = coded.sizes
+    distinct = set(sizes.tolist())
+    return distinct.pop() if len(distinct) == 1 else sizes[plan.edges.sources]
+
+
 def _decompressing(
     ops: ByRows, plan: StackedPlan, nbytes: int, buffers: Sequence[Buffer], times: Any
 ) -> Started:
     """Return buffers available at ``times``; each rank then takes time to decompress them."""
-    received = np.bincount(plan.edges.targets, minlength=ops.size) * nbytes
 
     def finish(results: Sequence[Any]) -> Sequence[Buffer]:
-        ops.clock.spend("decompress", received)
+        if ops.clock.clocks.network.codec.decompress < np.inf:
+            degrees = np.bincount(plan.edges.targets, minlength=ops.size)
+            ops.clock.spend("decompress", degrees * nbytes)
         found: Sequence[Buffer] = results[0]
         return found
 

@@ -41,7 +41,8 @@ from dectool.kernels import weighted_sum
 _SINGLE: dict[Leaf, Layout] = {}
 
 
-def _single(leaf: Leaf) -> Layout:
+def single_layout(leaf: Leaf) -> Layout:
+    """Return the layout of one array."""
     layout = _SINGLE.get(leaf)
     if layout is None:
         if len(_SINGLE) > 4096:
@@ -85,13 +86,13 @@ def pack(
             flat = x if len(shape) == lead + 1 else x.reshape((*shape[:lead], -1))
             return (flat,), known
         buffer, leaf = open_resident(x, lead)
-        layout = _single(leaf)
+        layout = single_layout(leaf)
         if x.size and layout.numpy_shape is not None and x.dtype.isnative and len(_FAST) < 4096:
             _FAST[x.dtype, shape, lead] = layout
         return (_to_host_unless_resident(buffer, resident),), layout
     if is_array(x):
         buffer, leaf = opener(x, lead)
-        return (_to_host_unless_resident(buffer, resident),), _single(leaf)
+        return (_to_host_unless_resident(buffer, resident),), single_layout(leaf)
     if isinstance(x, Bucket):
         buffer = x.opened(lead)
         if is_on_device(buffer):

@@ -95,7 +95,7 @@ class Coded:
         near = [None] * len(self.payloads) if reference is None else self._parts(reference)
         dense = []
         for payload, part in zip(self.payloads, near, strict=True):
-            buffer = self.compressor.decompress_buffer(payload, _as_reference(payload, part))
+            buffer = payload._decompress(self.compressor, _as_reference(payload, part))
             dense.append(buffer if self.lead else _only_row(buffer))
         return self._fuse(dense)
 

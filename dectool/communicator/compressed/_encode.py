@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from dectool.communicator.arrays._devices import is_on_device, resident_with
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, dense, row_bytes
+from dectool.communicator.arrays._packing import (
+    Buffer,
+    Layout,
+    Phantom,
+    dense,
+    row_bytes,
+    single_layout,
+)
 from dectool.communicator.compressed._coded import Coded, is_payload, vectors
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError
 
@@ -52,7 +59,7 @@ def compress(
     layout.require_averageable(operation)
     rng = ops.clock.rng(purpose, number)
     compressor = cast("Compressor", compressor)  # encode() rejects None
-    coded = encode(buffers, layout, compressor, rng, ops.lead, operation)
+    coded = encode(buffers, layout, compressor, rng, ops.lead, operation, decodes=bool(ops.lead))
     ops.clock.spend_on(compressor, "compress", row_bytes(buffers))
     return coded, buffers
 
@@ -113,6 +120,8 @@ def encode(
     rng: Any,
     lead: tuple[int, ...],
     operation: str,
+    *,
+    decodes: bool = False,
 ) -> Coded:
     """Compress buffers.
 
@@ -123,6 +132,7 @@ def encode(
         rng: Random generator.
         lead: The rank axis, if there is one.
         operation: Name of the operation, for error messages.
+        decodes: Whether the payloads of all ranks keep their decompressed values.
 
     Raises:
         ArgumentTypeError: ``compressor`` is not one, or an array has an unsupported dtype.
@@ -136,7 +146,10 @@ def encode(
             if isinstance(buffer, Phantom)
             else buffer.reshape(rows, buffer.shape[-1])
         )
-        payloads.append(compressor.compress_buffer(flat, leaf, lead, rng))
+        if decodes and isinstance(flat, np.ndarray):
+            payloads.append(compressor._compress_with_values(flat, leaf, rng))
+        else:
+            payloads.append(compressor.compress_buffer(flat, leaf, lead, rng))
     return Coded(compressor, layout, payloads, lead)
 
 
@@ -191,4 +204,4 @@ def wrap_payload(payload: Payload, lead: tuple[int, ...], operation: str) -> Cod
             f"{operation}: a payload of {payload.compressor.name} can only be decoded with a "
             "reference vector; pass x, compressor= instead"
         )
-    return Coded(payload.compressor, Layout((payload.leaf,), None), [payload], lead)
+    return Coded(payload.compressor, single_layout(payload.leaf), [payload], lead)
