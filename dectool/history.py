@@ -60,8 +60,8 @@ class History(ColumnTable):
             :func:`dectool.solve`), "unfinished" (a checkpoint), or "interrupted" (the ``history``
             of a ``KeyboardInterrupt``).
         about: Metadata of the run: algorithm, parameters, problem, topology, backend, device, seed,
-            network, "weights" (the rule that gave W at step 0), and "among" if the metrics are
-            those of some ranks.
+            network, "weights" (the rule that gave W at step 0), "execution" (how the steps
+            ran; see :doc:`/architecture`), and "among" if the metrics are those of some ranks.
         faults: Fault report, if faults were injected. Crashed ranks have NaN rows in ``state``.
     """
 

@@ -192,7 +192,7 @@ def test_a_bias_moves_gossip_by_its_closed_form() -> None:
         channel=lambda x, source, dest, step: x + step * B[dest, source],
     )
     np.testing.assert_allclose(history.x, expected, rtol=1e-14)
-    assert (history.about["backend"], history.about["channel"]) == ("sim", "<lambda>")
+    assert (history.about["backend"], history.about["channel"]) == ("stacked", "<lambda>")
 
 
 def test_the_bytes_of_error_feedback_are_altered_as_values() -> None:

@@ -114,10 +114,11 @@ def test_the_records_are_those_of_the_simulator(name, clock, simulated):
     found = solve(STEPS[name], **CLOCKS[clock])
     # Messages between two ranks take turns at a port, which only events can time.
     assert bool(simulated) == (name == "pass on" and clock == "timed")
+    path = "per rank" if simulated else "lockstep"
     expected = solve(STEPS[name], backend="sim", **CLOCKS[clock])
     same_bits(found, expected)
     same_records(found, expected)
-    assert found.about == expected.about
+    assert found.about == expected.about | {"execution": path}
 
 
 @pytest.mark.parametrize("name", ["some ranks", "noise", "coin", "compressed", "batch"])

@@ -10,16 +10,19 @@ import functools
 import inspect
 import warnings
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 import numpy as np
 
+from dectool._experiments.solving._batched import NotVectorized
 from dectool.communicator.altered._access import alter
 from dectool.communicator.altered._alteration import Alteration
 from dectool.errors import ArgumentTypeError
+from dectool.sim.stacked import ByRows
+from dectool.sim.stacked._altered import AlteredRows
 
 if TYPE_CHECKING:
-    from dectool.communicator import Communicator
+    from dectool.communicator import Communicator, Operations
     from dectool.history import History
 
 _FORM = "a function (x, source, dest, step) that returns what dest receives when source sends x"
@@ -30,6 +33,7 @@ class UsersChannel:
     """A function that alters messages, as the user gave it.
 
     Attributes:
+        function: The function.
         name: Its name, which is the same in every process.
 
     Raises:
@@ -39,18 +43,31 @@ class UsersChannel:
     def __init__(self, function: Any) -> None:
         if not callable(function):
             raise ArgumentTypeError(f"channel is {function!r}; expected {_FORM}")
-        self._function = function
+        self.function = function
         self.name = _name_of(function)
         self._takes_rng = _check_parameters(function, self.name)
 
     def attach(self, comm: Communicator, step: Callable[[], int]) -> None:
-        """Alter the messages of a rank, whose current step ``step`` returns."""
+        """Alter the messages of a rank, or of all on "stacked"; ``step`` returns the step."""
+        ops, function = comm._operations, self.function
 
-        def call(x: Any, source: int, dest: int, step: int) -> Any:
-            options = {"rng": comm.rng("channel")} if self._takes_rng else {}
-            return self._function(x, source, dest, step, **options)
+        @functools.cache
+        def find_rng(dest: int) -> Any:
+            return comm.rng("channel").of(dest)
 
-        alter(comm, Alteration(call, self.name, step))
+        def call_with_rng(x: Any, source: int, dest: int, step: int) -> Any:
+            rng = find_rng(dest) if ops.lead else comm.rng("channel")
+            return function(x, source, dest, step, rng=rng)
+
+        alteration = Alteration(call_with_rng if self._takes_rng else function, self.name, step)
+        if isinstance(ops, ByRows):
+            comm._operations = cast("Operations", AlteredRows(ops, alteration, _refuse))
+        else:
+            alter(comm, alteration)
+
+
+def _refuse(reason: str) -> NoReturn:
+    raise NotVectorized(reason, "")
 
 
 def check_channel(function: Any, resume: History | None, *, check: bool) -> UsersChannel | None:

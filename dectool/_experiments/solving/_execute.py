@@ -1,21 +1,22 @@
 """Runs the program of a solve on the fastest path that gives each rank its own result.
 
-On "stacked" those are: all ranks in one array, then rank by rank in lockstep, then "sim". A path
-that cannot go on raises :class:`NotVectorized`, and the run starts over on the next.
+On "stacked", the :data:`PATHS` that apply are tried from the top. One that cannot go on raises
+:class:`NotVectorized`, and the run starts over on the next. Other backends run "per rank".
 """
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 from weakref import WeakKeyDictionary
 
 from dectool._experiments.solving._attributes import SharedVariables, watch_attributes
 from dectool._experiments.solving._by_rank import ArraysByRank
+from dectool._experiments.solving._stateless import is_stateless, protect_arrays
 from dectool._experiments.solving._undo import prepare_undo
 from dectool._experiments.solving._vectorize import (
     check_batchable,
@@ -32,6 +33,24 @@ if TYPE_CHECKING:
     from dectool._experiments.solving._recorder import HistoryRecorder
     from dectool.algorithms import Algorithm
     from dectool.communicator import Outcome
+
+
+class _Path(NamedTuple):
+    """The backend that runs the program, and the one that the history names."""
+
+    runs_on: str
+    reported: str
+
+
+PATHS = {
+    "vectorized": _Path("stacked", "stacked"),  # the step is written for one row per rank
+    "batched": _Path("stacked", "stacked"),  # it gets Batched values
+    "indexed": _Path("stacked", "stacked"),  # and so are the arrays that it indexes by rank
+    "lockstep": _Path("stacked", "sim"),  # a greenlet per rank, and one operation for all
+    "per rank": _Path("sim", "sim"),  # each rank runs the program by itself
+    "unchecked": _Path("stacked", "stacked"),  # as "vectorized", for a step that computes W @ x
+}
+"""The ways to run a step, by their names in ``about["execution"]``."""
 
 _EXPLAINED: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
 
@@ -50,115 +69,154 @@ def execute(
         start: Function of a program and the keywords ``backend`` and ``observer`` that runs it.
         new_recorder: Creates a recorder.
     """
-    algorithm, recorder = program.algorithm, new_recorder()
-    who = f"{algorithm.name} on {program.problem.name}"
+    run = _Run(program, backend, start, new_recorder)
     if unseeded := program.generators.unseeded:
         channel = "" if program.channel is None else ", or in a channel from a parameter named rng"
-        _warn_of_draws(f"{who} {unseeded}, and seed= has no effect on that; {USE_RNG}{channel}")
-    # The recorder skips the steps that it has, so metrics and stop rules see each record once.
-    run = partial(_attempt, partial(start, observer=recorder), SharedVariables(algorithm, recorder))
+        _warn_of_draws(f"{run.who} {unseeded}, and seed= has no effect on that; {USE_RNG}{channel}")
     try:
-        outcome = _run_vectorized(program, run) if backend == "stacked" else run(program, backend)
-    except NotVectorized as found:
-        stop = found
+        if backend != "stacked":
+            outcome = run.attempt("per rank")
+        elif program.channel is not None:
+            outcome = run.run_with_channel(program.channel.function)
+        else:
+            outcome = run.run_at_once()
+    except NotVectorized as error:
+        stop = error
     else:
         observer: Any = outcome.observer
         if program.has_rank_axis and observer.has_drawn_outside():
             _warn_of_draws(
-                f"{who} has vectorized = True and draws from a generator other than comm.rng, so "
-                f"'stacked' and the other backends draw different numbers; {USE_RNG}"
+                f"{run.who} has vectorized = True and draws from a generator other than comm.rng, "
+                f"so 'stacked' and the other backends draw different numbers; {USE_RNG}"
             )
         return outcome
+    return run.fall_back(stop)
 
-    reason, fix = explain(who, stop), stop.args[1]
-    is_product = is_mixing_product(stop, program.problem.size)
-    if fix == USE_RNG and unseeded:
-        reason = ""
-    elif fix and not is_product:  # otherwise it may be a mistake, which the ranks will raise
-        _warn_once(algorithm, reason)
-    recorder.about["backend"] = "sim"
-    try:
-        outcome = _run_rank_by_rank(program, run)
-    except ValueError as error:
-        if not is_product:
-            raise
-        program.instances.reset()
+
+@final
+class _Run:
+    """The attempts at one solve; see :func:`execute` for the arguments."""
+
+    def __init__(
+        self,
+        program: Program,
+        backend: Any,
+        start: Callable[..., Outcome],
+        new_recorder: Callable[[], HistoryRecorder],
+    ) -> None:
+        self.who = f"{program.algorithm.name} on {program.problem.name}"
+        self._program = program
+        self._code = program.algorithm, (program.problem if program.problem._has_own_code else None)
+        self._backend = backend
+        self._start = start
+        self._new_recorder = new_recorder
+        self._reset_records()
+
+    def _reset_records(self) -> None:
+        # A recorder skips the steps that it has, so metrics and stop rules see each record once.
+        self._recorder = self._new_recorder()
+        self._variables = SharedVariables(self._program.algorithm, self._recorder)
+
+    def run_at_once(self) -> Outcome:
+        """Call each step once for all ranks, or raise :class:`NotVectorized`."""
+        algorithm = self._program.algorithm
+        if is_vectorized(algorithm):
+            return self.attempt("vectorized")
+        check_batchable(algorithm)
         try:
-            unchecked = replace(program, checked=False)
-            outcome = start(unchecked, backend=backend, observer=new_recorder())
-        except Exception:
-            raise error from error.__cause__
-        reason = (
-            f"{algorithm.name} multiplies x by a matrix of all ranks, so it ran with one row per "
-            "rank in every array. Set vectorized = True in the class if it is meant for 'stacked' "
-            "only, or use comm.neighbor_allreduce(x)"
-        )
-    if reason:
-        _warn_once(algorithm, reason)
-    return outcome
+            return self.attempt("batched")
+        except NotVectorized as first:
+            may_index = first.args[1].endswith(PER_RANK)
+            if not (may_index and ArraysByRank(algorithm, self._program.problem.size)):
+                raise
+            try:
+                return self.attempt("indexed")
+            except NotVectorized as second:  # it has passed the index, unless that was no cause
+                raise (second if second.args[1] not in ("", first.args[1]) else first) from None
 
+    def run_with_channel(self, channel: Any) -> Outcome:
+        """Run all ranks at once if no code can tell that from "sim", which also raises errors."""
+        program, recorder = self._program, self._recorder
+        code = (channel, *self._code, program.schedule, recorder.stop, *recorder.metrics.values())
+        if not (program.has_rank_axis or program.duration) and all(map(is_stateless, code)):
+            before = global_states()
+            with suppress(NotVectorized, Exception), protect_arrays(channel):
+                return self.run_at_once()
+            set_global_states(before)
+            self._reset_records()
+        return self.attempt("per rank")
 
-def _attempt(
-    start: Callable[..., Outcome],
-    variables: SharedVariables,
-    program: Program,
-    backend: Any,
-    *,
-    in_lockstep: bool = False,
-) -> Outcome:
-    """Run the program on one path; if that cannot go on, undo what it has changed."""
-    algorithm, before = program.algorithm, global_states()
-    is_own = not is_builtin(type(algorithm))
-    is_watched = is_own and backend in ("stacked", "sim")
-    batched = backend == "stacked" and not in_lockstep and not program.has_rank_axis
-    ranks: Any = program
-    if in_lockstep:
-        from dectool._experiments.solving._lockstep_program import run_in_lockstep
-
-        ranks = partial(run_in_lockstep, program)
-    try:
-        with (
-            variables.watch(batched=batched) if is_watched else nullcontext(),
-            watch_attributes(algorithm) if is_own else nullcontext(),
-        ):
-            return start(ranks, backend=backend)
-    except NotVectorized:
-        set_global_states(before)
-        program.instances.reset()
-        raise
-    except Exception as error:
-        if not is_vectorized(algorithm):
-            note_rank_axis(error)
-        raise
-    finally:
-        program.generators.forget()
-
-
-def _run_vectorized(program: Program, run: Callable[..., Outcome]) -> Outcome:
-    if is_vectorized(program.algorithm):
-        return run(program, "stacked")
-    check_batchable(program.algorithm)
-    try:
-        return run(program, "stacked")
-    except NotVectorized as first:
-        may_index = first.args[1].endswith(PER_RANK)
-        if not (may_index and ArraysByRank(program.algorithm, program.problem.size)):
-            raise
+    def fall_back(self, stop: NotVectorized) -> Outcome:
+        """Call each step for each rank, and warn of the reason."""
+        program, algorithm = self._program, self._program.algorithm
+        reason, fix = explain(self.who, stop), stop.args[1]
+        is_product = is_mixing_product(stop, program.problem.size)
+        if fix == USE_RNG and program.generators.unseeded:
+            reason = ""
+        elif fix and not is_product:  # otherwise it may be a mistake, which the ranks will raise
+            _warn_once(algorithm, reason)
+        undo = None if program.duration else prepare_undo(self._code)
         try:
-            return run(replace(program, indexes_by_rank=True), "stacked")
-        except NotVectorized as second:  # it has passed the index, unless that was not the cause
-            raise (second if second.args[1] not in ("", first.args[1]) else first) from None
+            try:
+                outcome = self.attempt("per rank" if undo is None else "lockstep")
+            except NotVectorized:
+                assert undo is not None
+                undo()  # the ranks may keep their values in a list or a dict of their own
+                outcome = self.attempt("per rank")
+        except ValueError as error:
+            if not is_product:
+                raise
+            program.instances.reset()
+            self._reset_records()
+            try:
+                outcome = self.attempt("unchecked")
+            except Exception:
+                raise error from error.__cause__
+            reason = (
+                f"{algorithm.name} multiplies x by a matrix of all ranks, so it ran with one row "
+                "per rank in every array. Set vectorized = True in the class if it is meant for "
+                "'stacked' only, or use comm.neighbor_allreduce(x)"
+            )
+        if reason:
+            _warn_once(algorithm, reason)
+        return outcome
 
+    def attempt(self, path: str) -> Outcome:
+        """Run the program on one path; if that cannot go on, undo what it has changed."""
+        program, backend = self._program, self._backend
+        self._recorder.about["execution"] = path
+        if backend == "stacked":
+            backend = PATHS[path].runs_on
+            self._recorder.about["backend"] = PATHS[path].reported
+        if path == "indexed":
+            program = replace(program, indexes_by_rank=True)
+        elif path == "unchecked":
+            program = replace(program, checked=False)
+        ranks: Any = program
+        if path == "lockstep":
+            from dectool._experiments.solving._lockstep_program import run_in_lockstep
 
-def _run_rank_by_rank(program: Program, run: Callable[..., Outcome]) -> Outcome:
-    problem = program.problem if program.problem._has_own_code else None
-    undo = None if program.duration else prepare_undo((program.algorithm, problem))
-    if undo is not None:
+            ranks = partial(run_in_lockstep, program)
+        algorithm, before = program.algorithm, global_states()
+        is_own = not is_builtin(type(algorithm)) and program.checked
+        is_watched = is_own and backend in ("stacked", "sim")
+        batched = path in ("batched", "indexed")
         try:
-            return run(program, "stacked", in_lockstep=True)
+            with (
+                self._variables.watch(batched=batched) if is_watched else nullcontext(),
+                watch_attributes(algorithm) if is_own else nullcontext(),
+            ):
+                return self._start(ranks, backend=backend, observer=self._recorder)
         except NotVectorized:
-            undo()  # the ranks may keep their values in a list or a dict of their own
-    return run(program, "sim")
+            set_global_states(before)
+            program.instances.reset()
+            raise
+        except Exception as error:
+            if not is_vectorized(algorithm):
+                note_rank_axis(error)
+            raise
+        finally:
+            program.generators.forget()
 
 
 def _warn_of_draws(message: str) -> None:
@@ -169,5 +227,5 @@ def _warn_once(algorithm: Algorithm, message: str) -> None:
     # Python's own record of warnings is cleared whenever a filter changes.
     explained = _EXPLAINED.setdefault(type(algorithm), set())
     if message not in explained:
-        warnings.warn(message, RuntimeWarning, stacklevel=4)
+        warnings.warn(message, RuntimeWarning, stacklevel=5)
         explained.add(message)

@@ -128,8 +128,8 @@ def solve(
         missing: Policy for lost messages in neighbor averages: "error", "renormalize" or "self".
         channel: A function ``(x, source, dest, step)`` that returns what rank ``dest`` receives
             when ``source`` sends the array ``x``, such as an attack or noise. If it has a parameter
-            ``rng``, it gets a seeded generator. It applies to every operation, and makes "stacked"
-            run on "sim"; see the note below, and :doc:`/stragglers`.
+            ``rng``, it gets a seeded generator. It applies to every operation; see the note below,
+            and :doc:`/stragglers`.
         seed: Seed for all sources of randomness.
         x0: Initial iterates, of shape ``(n, *shape)``, or ``shape`` to use the same on all ranks;
             default: the problem's initial points, usually zeros. Without a problem, only a vector
@@ -257,8 +257,6 @@ def solve(
     target = check_checkpoint(checkpoint, checkpoint_every, record_every)
     check_pace(algorithm, backend, resume, checkpoint)
     users_channel = check_channel(channel, history, check=check)
-    if users_channel is not None and backend == "stacked":
-        backend = "sim"  # the function takes one message at a time
     if check:
         check_needs(algorithm.name, algorithm.needs, schedule)
     check_oracle(algorithm, problem, batch_size, check)

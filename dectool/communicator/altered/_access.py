@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, cast
 
 from dectool.communicator.altered._alteration import Alteration
-from dectool.communicator.altered._operations import AlteredOperations
+from dectool.communicator.altered._operations import Altered, AlteredOperations
 from dectool.communicator.operations import ByMessages, Operations
 from dectool.errors import UnsupportedOperation
 
@@ -37,12 +37,15 @@ def unaltered(comm: Communicator) -> Communicator:
 def as_received(comm: Communicator, x: Any, source: int) -> Any:
     """Return an array that was decoded from bytes of :func:`unaltered`, as it arrives."""
     ops = _find_altered(comm)
-    if ops is None or source == ops.rank:
+    if ops is None:
+        return x
+    comm._require_single_ranks("a channel on decoded bytes")
+    if source == comm.rank:
         return x
     return ops.alteration.of_array(x, ops.honest.world(source), ops.honest.me).copy()
 
 
-def _find_altered(comm: Communicator) -> AlteredOperations | None:
+def _find_altered(comm: Communicator) -> Altered | None:
     # A vectorized algorithm has a proxy, which raises for private attributes.
     ops = vars(comm).get("_operations")
-    return ops if isinstance(ops, AlteredOperations) else None
+    return ops if isinstance(ops, Altered) else None

@@ -51,20 +51,32 @@ class Alteration:
         """
         if source == dest:
             return buffers
-        altered, has_changed = [], False
-        for buffer, group in zip(buffers, layout.groups, strict=True):
+        copies: list[Any] = [b.copy()[None] if isinstance(b, np.ndarray) else b for b in buffers]
+        self.apply_to_rows(copies, layout, [source], [dest])
+        pairs = zip(copies, buffers, strict=True)
+        has_changed = any(new.tobytes() != np.asarray(old).tobytes() for new, old in pairs)
+        return tuple(copy[0] for copy in copies) if has_changed else buffers
+
+    def apply_to_rows(
+        self, rows: Sequence[Buffer], layout: Layout, sources: Sequence[int], dests: Sequence[int]
+    ) -> None:
+        """Alter buffers with one row per message in place; see :meth:`of_buffers`."""
+        if not sources:
+            return
+        arrays = []
+        for buffer, group in zip(rows, layout.groups, strict=True):
             if not isinstance(buffer, np.ndarray) or group.dtype == BFLOAT16:
                 raise UnsupportedOperation(
-                    f"channel={self.name} takes NumPy arrays, but rank {source} sent {layout}; "
+                    f"channel={self.name} takes NumPy arrays, but rank {sources[0]} sent {layout}; "
                     "send arrays with data and a dtype of NumPy, such as float32"
                 )
-            copy = buffer.copy()
             for member, start, count in zip(group.members, group.starts, group.counts, strict=True):
-                part = copy[start : start + count].reshape(layout.leaves[member].shape)
-                part[...] = self.of_array(part, source, dest)
-            has_changed = has_changed or copy.tobytes() != buffer.tobytes()
-            altered.append(copy)
-        return tuple(altered) if has_changed else buffers
+                shape = (len(sources), *layout.leaves[member].shape)
+                arrays.append(buffer[:, start : start + count].reshape(shape))
+        for index, (source, dest) in enumerate(zip(sources, dests, strict=True)):
+            if source != dest:
+                for array in arrays:
+                    array[index] = self.of_array(array[index, ...], source, dest)
 
     def of_array(self, x: Array, source: int, dest: int) -> Array:
         """Return what arrives of one array, with its shape and dtype.

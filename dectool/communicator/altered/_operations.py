@@ -39,8 +39,18 @@ UNCHANGED = frozenset(
 """The attributes of :class:`Operations` that return no value of another rank."""
 
 
+class Altered:
+    """Base class of the wrappers of a backend's operations, which receive all assignments."""
+
+    honest: Any
+    alteration: Alteration
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self.honest, name, value)
+
+
 @final
-class AlteredOperations:
+class AlteredOperations(Altered):
     """Stands for the :class:`Operations` of one rank; see those for the methods.
 
     Args:
@@ -49,7 +59,6 @@ class AlteredOperations:
     """
 
     honest: ByMessages
-    alteration: Alteration
     training = None
     site = None
 
@@ -65,9 +74,6 @@ class AlteredOperations:
             f"channel={self.alteration.name} cannot alter the backend's operation {name!r}; use "
             "the methods of the communicator, or omit channel"
         )
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(self.honest, name, value)
 
     def pack_resident(
         self, x: Any, dtypes: Collection[str], rows: int = 0
