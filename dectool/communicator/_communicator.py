@@ -46,7 +46,7 @@ from dectool.communicator.arrays._packing import (
     unpack,
 )
 from dectool.communicator.compressed._coded import is_payload
-from dectool.communicator.compressed._encode import check_compressor, compress
+from dectool.communicator.compressed._encode import check_compressor, compress, compress_value
 from dectool.communicator.operations._coded_collectives import ALLREDUCE, BROADCAST
 from dectool.communicator.operations._collectives import (
     FAMILIES,
@@ -856,8 +856,7 @@ class Communicator:
             >>> dectool.run(program, topology=topology.complete(2), backend="sim").values[0]
             (array([0., 4.]), 9)
         """
-        coded, _ = compress(self._operations, x, compressor, "compress", purpose, number)
-        return coded if coded.layout.structure is not None else coded.payloads[0]
+        return compress_value(self._operations, x, compressor, purpose, number)
 
     def buckets(
         self,

@@ -14,9 +14,6 @@ from dectool.compression._packing import place_size, read_places, write_places
 from dectool.compression._sparsifier import Rows, WithPlaces, check_count_or_fraction, kept
 from dectool.kernels import at_least, largest_places, magnitudes
 
-_SHORT = 1 << 10
-"""Row length up to which a mask is faster than indices."""
-
 
 @final
 @dataclass(frozen=True)
@@ -80,16 +77,7 @@ class TopK(WithPlaces):
         return write_places(places, rows.shape[1]), places
 
     def _project(self, rows: Array) -> Array:
-        count = rows.shape[1]
-        k = self.kept(count)
-        if count <= _SHORT:
-            sizes = magnitudes(rows)
-            ordered = sizes.copy()
-            ordered.partition(count - k)
-            is_kept = sizes >= ordered[:, count - k, None]
-            if np.count_nonzero(is_kept) == k * len(rows):  # no ties
-                return np.where(is_kept, rows, 0)
-        places = np.arange(len(rows))[:, None], largest_places(rows, k)
+        places = np.arange(len(rows))[:, None], largest_places(rows, self.kept(rows.shape[1]))
         values = np.zeros(rows.shape, rows.dtype)
         values[places] = rows[places]
         return values

@@ -14,6 +14,9 @@ from dectool.kernels._tiles import TILE, tiles
 
 _SAMPLE = 1 << 14
 
+_FEW = 1 << 9
+"""Number of elements up to which sorting, with its few calls, is fastest."""
+
 _SHORT = 1 << 10
 """Row length up to which NumPy, which handles all rows at once, is faster."""
 
@@ -39,6 +42,10 @@ def largest_places(rows: Array, k: int) -> Array:
         array([[1, 2]])
     """
     n, count = rows.shape
+    if rows.size <= _FEW:
+        first = (~magnitudes(rows)).argsort(kind="stable")[:, :k].astype(np.int64)
+        first.sort()
+        return first
     places = np.empty((n, k), np.int64)
     if k == count:
         places[:] = np.arange(count)
@@ -81,10 +88,12 @@ def _of_tile(size: Array, k: int) -> Array:
     """Return the positions for each row of a tile of magnitudes."""
     last = size.shape[1] - k
     least = np.partition(size, last, axis=1)[:, last, None]
-    chosen = size > least
-    equal = size == least
-    missing = k - chosen.sum(axis=1, keepdims=True)
-    chosen |= equal & (np.cumsum(equal, axis=1) <= missing)
+    chosen = size >= least
+    if np.count_nonzero(chosen) > k * len(size):  # ties
+        chosen = size > least
+        equal = size == least
+        missing = k - chosen.sum(axis=1, keepdims=True)
+        chosen |= equal & (np.cumsum(equal, axis=1) <= missing)
     return np.nonzero(chosen)[1].reshape(len(size), k)
 
 

@@ -156,12 +156,14 @@ class _Run:
         elif fix and not is_product:  # otherwise it may be a mistake, which the ranks will raise
             _warn_once(algorithm, reason)
         undo = None if program.duration else prepare_undo(self._code)
+        outcome = None
         try:
-            try:
-                outcome = self.attempt("per rank" if undo is None else "lockstep")
-            except NotVectorized:
-                assert undo is not None
-                undo()  # the ranks may keep their values in a list or a dict of their own
+            if undo is not None:
+                try:
+                    outcome = self.attempt("lockstep")
+                except NotVectorized:
+                    undo()  # the ranks may keep their values in a list or a dict of their own
+            if outcome is None:
                 outcome = self.attempt("per rank")
         except ValueError as error:
             if not is_product:

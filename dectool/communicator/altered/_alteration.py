@@ -73,10 +73,17 @@ class Alteration:
             for member, start, count in zip(group.members, group.starts, group.counts, strict=True):
                 shape = (len(sources), *layout.leaves[member].shape)
                 arrays.append(buffer[:, start : start + count].reshape(shape))
+        function, step = self.function, self.step()
         for index, (source, dest) in enumerate(zip(sources, dests, strict=True)):
-            if source != dest:
-                for array in arrays:
-                    array[index] = self.of_array(array[index, ...], source, dest)
+            for array in arrays if source != dest else ():
+                x = array[index, ...]
+                result = function(x.copy(), source, dest, step)
+                is_like_x = (
+                    type(result) is np.ndarray
+                    and result.dtype is x.dtype
+                    and result.shape == x.shape
+                )
+                x[...] = result if is_like_x else self._convert(result, x, source, dest)
 
     def of_array(self, x: Array, source: int, dest: int) -> Array:
         """Return what arrives of one array, with its shape and dtype.
@@ -85,14 +92,15 @@ class Alteration:
             ArgumentError: The function returns another shape.
             ArgumentTypeError: It returns no numbers, or numbers of another kind.
         """
-        step = self.step()
         # The function may write to its argument, or keep it.
-        result = self.function(x.copy(), source, dest, step)
+        return self._convert(self.function(x.copy(), source, dest, self.step()), x, source, dest)
+
+    def _convert(self, result: Any, x: Array, source: int, dest: int) -> Array:
         found = np.asarray(result)
         if found.shape == x.shape and found.dtype == x.dtype:
             return found
         where = f"for x of shape {x.shape} and dtype {x.dtype} from rank {source} to rank {dest}"
-        where += f" in step {step}"
+        where += f" in step {self.step()}"
         if found.dtype.kind in "OSU":
             raise ArgumentTypeError(
                 f"channel={self.name} returned a {type(result).__name__} {where}; return an array "

@@ -64,6 +64,22 @@ def compress(
     return coded, buffers
 
 
+def compress_value(
+    ops: Operations, x: Any, compressor: Compressor, purpose: str, number: int | None
+) -> Coded | Payload:
+    """Return the result of :meth:`dectool.Communicator.compress`."""
+    is_rows = ops.lead and type(x) is np.ndarray and x.shape[:-1] == ops.lead
+    if not (is_rows and x.dtype.kind == "f" and hasattr(type(compressor), "_compress_with_values")):
+        coded, _ = compress(ops, x, compressor, "compress", purpose, number)
+        return coded if coded.layout.structure is not None else coded.payloads[0]
+    buffers, layout = ops.pack(x)
+    rows: Any = buffers[0]
+    clock = ops.clock
+    payload = compressor._compress_with_values(rows, layout.leaves[0], clock.rng(purpose, number))
+    clock.spend_on(compressor, "compress", row_bytes(buffers))
+    return payload
+
+
 def template(
     buffers: Sequence[Buffer], layout: Layout, compressor: Compressor, operation: str
 ) -> Coded:
