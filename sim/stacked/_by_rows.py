@@ -18,7 +18,7 @@ from dectool.communicator.operations._node_rounds import block_placement
 from dectool.communicator.operations._plans import check_peer, kept_plan
 from dectool.communicator.operations._rounds import Rounds, pairwise
 from dectool.communicator.operations._types import Shard
-from dectool.compression import Compressor
+from dectool.compression import Compressor, Payload
 from dectool.errors import ContractError, UnsupportedOperation
 from dectool.kernels import sparse_product
 from dectool.sim.stacked import _coded_collectives, _coded_neighbors, _hierarchy
@@ -167,7 +167,9 @@ class ByRows(Operations):
         return mixed
 
     def average_value(self, x: Any, plan: StackedPlan) -> Any:
-        """Return W @ X if X is a matrix of float64, which is its own buffer."""
+        """Return W @ X if X is a matrix of float64, which is its own buffer, or a payload."""
+        if type(x) is Payload:
+            return _coded_neighbors.average_payload(self, x, plan)
         if type(x) is not np.ndarray or x.dtype is not _FLOAT64 or x.ndim != 2:
             return None
         if len(x) != self.size or plan.factors is not None:

@@ -7,14 +7,21 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, row_bytes
+from dectool.communicator.arrays._packing import (
+    Buffer,
+    Layout,
+    Phantom,
+    row_bytes,
+    single_layout,
+    unpack,
+)
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import check_compressor, encode_rows
 from dectool.communicator.operations import Started
 from dectool.sim.stacked._done import Done, take
 
 if TYPE_CHECKING:
-    from dectool.compression import Compressor
+    from dectool.compression import Compressor, Payload
     from dectool.sim.stacked._by_rows import ByRows
     from dectool.sim.stacked._plan import StackedPlan
 
@@ -31,7 +38,7 @@ def start_gather(
         own: The ranks' own buffers, which compressors that send a difference need.
     """
     edges = plan.edges
-    times = ops.clock.clocks.exchange(edges, _count_bytes(coded, plan))
+    times = ops.clock.clocks.exchange(edges, _count_bytes(coded.sizes, plan))
     if coded.compressor.needs_reference and own is not None:
         near = [take(buffer, edges.targets) for buffer in own]
         received = coded.rows(edges.sources).decompress_buffers(near)
@@ -44,7 +51,7 @@ def start_gather(
 def start_average(ops: ByRows, coded: Coded, plan: StackedPlan) -> Started:
     """Multiply the decompressed payloads by W, without building an edge array."""
     dense = coded.decompress_buffers()
-    times = ops.clock.clocks.exchange(plan.edges, _count_bytes(coded, plan))
+    times = ops.clock.clocks.exchange(plan.edges, _count_bytes(coded.sizes, plan))
     pending, finish = _decompressing(ops, plan, row_bytes(dense), dense, times)
 
     def mix(results: Sequence[Any]) -> Sequence[Buffer]:
@@ -54,6 +61,17 @@ def start_average(ops: ByRows, coded: Coded, plan: StackedPlan) -> Started:
         ]
 
     return pending, mix
+
+
+def average_payload(ops: ByRows, payload: Payload, plan: StackedPlan) -> Any:
+    """Do a whole :func:`start_average` if the payload knows its values; else return ``None``."""
+    values, leaf = payload._values, payload.leaf
+    if values is None or payload.lead != ops.lead or plan.factors is not None or not plan.edges:
+        return None
+    clocks = ops.clock.clocks
+    clocks.reach(clocks.exchange(plan.edges, _count_bytes(payload.sizes, plan)))
+    _charge_decompression(ops, plan, row_bytes([values]))
+    return unpack([plan.average(values, leaf.dtype)], single_layout(leaf))
 
 
 def start_scatter(
@@ -85,11 +103,15 @@ def start_scatter(
     return _decompressing(ops, plan, row_bytes(buffers), rows_of_edges, times)
 
 
-def _count_bytes(coded: Coded, plan: StackedPlan) -> Any:
+def _count_bytes(sizes: Any, plan: StackedPlan) -> Any:
     """Return the size of each edge's message, or one number if they are equal."""
-    sizes = coded.sizes
     distinct = set(sizes.tolist())
     return distinct.pop() if len(distinct) == 1 else sizes[plan.edges.sources]
+
+
+def _charge_decompression(ops: ByRows, plan: StackedPlan, nbytes: int) -> None:
+    if ops.clock.clocks.network.codec.decompress < np.inf:
+        ops.clock.spend("decompress", np.bincount(plan.edges.targets, minlength=ops.size) * nbytes)
 
 
 def _decompressing(
@@ -98,9 +120,7 @@ def _decompressing(
     """Return buffers available at ``times``; each rank then takes time to decompress them."""
 
     def finish(results: Sequence[Any]) -> Sequence[Buffer]:
-        if ops.clock.clocks.network.codec.decompress < np.inf:
-            degrees = np.bincount(plan.edges.targets, minlength=ops.size)
-            ops.clock.spend("decompress", degrees * nbytes)
+        _charge_decompression(ops, plan, nbytes)
         found: Sequence[Buffer] = results[0]
         return found
 

@@ -133,6 +133,8 @@ class VectorizedCommunicator:
         """See :meth:`dectool.Communicator.neighbor_allreduce`."""
         if type(x) is Batched and type(x._rows) is np.ndarray and not (args or options):
             return Batched(self._comm.neighbor_allreduce(x._rows))
+        if type(x) is _BatchedPayload and not (args or options):
+            return Batched(self._comm.neighbor_allreduce(x.payload))
         return self._communicate("neighbor_allreduce", x, *args, **options)
 
     def per_rank(self, function: Callable[[int], Any]) -> Any:
