@@ -167,3 +167,17 @@ def test_a_run_stops_exactly_at_its_threshold_with_its_whole_state(name, metric)
     stopped = solve_late("", problem, stop=limits, **options)
     assert (stopped.status, stopped.step) == ("stopped", whole.first(**limits)["step"])
     np.testing.assert_equal(solve_late("", problem, resume=stopped, **options).state, whole.state)
+
+
+def test_a_record_has_the_data_of_its_step_if_a_metric_replaces_them():
+    targets = np.zeros((4, 1))
+
+    def advance(X):
+        targets[:] += 1.0
+        return 0.0
+
+    problem = problems.from_functions(
+        lambda x, t: (x - t) @ (x - t), list(targets), shape=1, grad=lambda x, t: 0 * x
+    )
+    history = dectool.solve(algorithms.DGD(0.1), problem, steps=20, metrics={"advance": advance})
+    np.testing.assert_array_equal(history["objective"], np.arange(21) ** 2)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 import numpy as np
 
-from dectool._experiments.solving._batched import NotVectorized
+from dectool._utils._batched import NotVectorized
 from dectool.communicator.altered._access import alter
 from dectool.communicator.altered._alteration import Alteration
 from dectool.errors import ArgumentTypeError

@@ -42,6 +42,7 @@ class Meter:
         optimum: Whether to measure against the optimum.
         call: Calls a function that runs the user's code, and returns its result.
         previous: The iterates of the record before the first, (n, dim), if there is one.
+        defers: Whether the problem stays the same, so that it may be evaluated later.
     """
 
     def __init__(
@@ -50,14 +51,17 @@ class Meter:
         optimum: bool,
         call: Callable[..., Any],
         previous: _Array | None = None,
+        *,
+        defers: bool = True,
     ) -> None:
         problem = judged.problem
         self._judged = judged
         self._optimum = optimum
         self._call = call if problem._has_own_code else None
-        self._most_means = _count_means(problem)
+        defers = defers and problem._takes_batches
+        self._most_means = _count_means(problem) if defers else 1
         cached = min(_RECORDS, _ELEMENTS // max(1, problem.size * problem.dim))
-        self._most_iterates = max(1, cached) if problem._takes_batches else 1
+        self._most_iterates = max(1, cached) if defers else 1
         # Each stage changes these only after its work, and without a call in between, at which
         # Python would raise an interrupt. An interrupted stage can therefore be repeated.
         self._previous = previous
@@ -192,8 +196,6 @@ def _average_ranks(X: _Array) -> _Array:
 
 def _count_means(problem: Problem) -> int:
     """Return the number of points to evaluate at once; an objective has a score per sample."""
-    if not problem._takes_batches:
-        return 1
     samples = problem.smooth._shard_sizes
     scores = 0 if samples is None else int(samples.max()) * math.prod(problem.shape[1:])
     count = min(_RECORDS, _ELEMENTS // (problem.size * max(problem.dim, scores, 1)))

@@ -58,6 +58,7 @@ class HistoryRecorder:
         duration: The times of the records, if the run is timed.
         timer: Selects the records of a timed run whose ranks report every step.
         live: Whether it needs each record during the run.
+        defers: Whether nothing changes the problem during the run; see :class:`Meter`.
     """
 
     problem: Problem
@@ -74,6 +75,7 @@ class HistoryRecorder:
     duration: Duration | None
     timer: RecordTimer | None
     live: bool
+    defers: bool
 
     def __post_init__(self) -> None:
         problem, resume = self.problem, self.resume
@@ -93,7 +95,9 @@ class HistoryRecorder:
         self._offset = {"time": 0.0, "bytes": 0, "messages": 0, "gradients": 0}
         self._survivors: dict[tuple[int, ...], Judged] = {}
         previous = None if resume is None else np.ascontiguousarray(resume.state["x"], np.float64)
-        self._meter = Meter(self.among, self.optimum, self._streams.call, previous)
+        self._meter = Meter(
+            self.among, self.optimum, self._streams.call, previous, defers=self.defers
+        )
         self._first = _norm(self.among.rows(self.start))
         self._resumed = 0.0
         if resume is not None and previous is not None and 2 * resume.step <= self.steps:

@@ -233,6 +233,7 @@ def solve(
     from dectool._experiments.solving._execute import execute
     from dectool._experiments.solving._program import Program
     from dectool._experiments.solving._recorder import HistoryRecorder
+    from dectool._experiments.solving._stateless import is_stateless
     from dectool._runtime._seeded_schedule import seed_schedule
     from dectool.algorithms import check_needs
 
@@ -349,6 +350,7 @@ def solve(
         launcher=launcher,
     )
     recorders: list[HistoryRecorder] = []
+    callbacks = [algorithm, schedule, channel, rule, *metrics.values()]  # they may edit the shards
 
     def new_recorder() -> HistoryRecorder:
         recorder = HistoryRecorder(
@@ -366,6 +368,7 @@ def solve(
             duration=limit,
             timer=None if common is None else RecordTimer(common),
             live=is_live,
+            defers=not problem._has_own_code or all(map(is_stateless, callbacks)),
         )
         recorder.advance = advance
         recorders.append(recorder)
