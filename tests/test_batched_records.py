@@ -177,7 +177,7 @@ def test_a_record_has_the_data_of_its_step_if_a_metric_replaces_them():
         return 0.0
 
     problem = problems.from_functions(
-        lambda x, t: (x - t) @ (x - t), list(targets), shape=1, grad=lambda x, t: 0 * x
+        lambda x, t: (x - t) @ (x - t), list(targets), shape=1, grad=lambda x, t: 2 * (x - t)
     )
-    history = dectool.solve(algorithms.DGD(0.1), problem, steps=20, metrics={"advance": advance})
+    history = dectool.solve(algorithms.Gossip(), problem, steps=20, metrics={"advance": advance})
     np.testing.assert_array_equal(history["objective"], np.arange(21) ** 2)
