@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._utils._checks import check_scalar
+from dectool._utils._seed_use import note_seed_use
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 if TYPE_CHECKING:
@@ -335,7 +336,9 @@ class ComputeTimes:
         """Return the k-th values of all ranks, before the model converts them to times."""
         assert self.model is not None
         stream = np.random.SeedSequence(self._seed, spawn_key=(_COMPUTE_STREAM, k))
-        times = np.asarray(self.model.draw(np.random.default_rng(stream), self._size), np.float64)
+        rng = np.random.default_rng(stream)
+        note_seed_use(rng)
+        times = np.asarray(self.model.draw(rng, self._size), np.float64)
         if np.shape(times) != (self._size,):
             raise ArgumentError(
                 f"{self.model!r} drew times of shape {np.shape(times)}; draw must return one for "

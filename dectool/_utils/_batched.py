@@ -211,6 +211,11 @@ def for_each_rank(function: Callable[..., Any], /, *args: Any, **options: Any) -
         whole = _of_all_ranks((args, options))
         return function(*whole[0], **whole[1])
     try:
+        for argument in () if options else args:
+            # Rows that repeat a few numbers, as in a sweep, know shorter ways.
+            apply = getattr(argument._rows, "apply", None) if type(argument) is Batched else None
+            if apply is not None and (result := apply(function, args)) is not None:
+                return result
         columns = [_split(argument, n) for argument in args]
         if options or not args:
             given = zip(_split(options, n), *columns, strict=True)

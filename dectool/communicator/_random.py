@@ -10,6 +10,7 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
+from dectool._utils._seed_use import note_seed_use
 from dectool._utils._seeding import FEWEST, POOL, create_generators, hash_seeds
 from dectool.errors import ArgumentTypeError
 
@@ -28,7 +29,10 @@ def generator(seed: int, rank: int, purpose: str, number: int | None = None) -> 
         >>> a.random() == b.random()
         True
     """
-    return np.random.default_rng(_seed_stream(seed, rank, purpose, number))
+    rng = np.random.default_rng(_seed_stream(seed, rank, purpose, number))
+    # Only compressors get a generator whether they draw or not.
+    note_seed_use(rng if purpose == "compression" else None)
+    return rng
 
 
 def create_streams(
@@ -38,6 +42,7 @@ def create_streams(
     is_usual = isinstance(purpose, str) and _fits(seed, POOL) and _fits(number, 1)
     if number is None or size < FEWEST or not is_usual:
         return (generator(seed, rank, purpose, number) for rank in range(size))
+    note_seed_use()
     count = min(32, max(1, _BLOCK // size))
     block, place = divmod(int(number), count)
     states = _hash_block(int(seed), size, purpose, block * count, count)[place]

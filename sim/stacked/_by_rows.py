@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import copy
 import warnings
-from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, Self, final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, ClassVar, Self
 
 import numpy as np
 
@@ -27,7 +27,7 @@ from dectool.sim.stacked._clocks import MessageEdges
 from dectool.sim.stacked._done import Background, Done, take
 from dectool.sim.stacked._plan import StackedPlan, given_plan, one_per_rank, pair_plan
 from dectool.sim.stacked._ranks import all_ranks
-from dectool.sim.stacked._rounds import all_traffic, move
+from dectool.sim.stacked._rounds import RoundTraffic, all_traffic, move
 from dectool.sim.stacked._shared_rng import DRAW_EQUALLY, UNEQUAL_DRAWS
 from dectool.sim.stacked._trees import fill_scalars, stack_trees
 from dectool.topology import Topology
@@ -35,7 +35,6 @@ from dectool.topology import Topology
 _FLOAT64 = np.dtype(np.float64)
 
 
-@final
 class ByRows(Operations):
     """Operations of all ranks of a synchronous program at once.
 
@@ -297,12 +296,17 @@ class ByRows(Operations):
         """Run a collective on copies of the buffers, all messages of a round at once."""
         self.check_rows(buffers, self.size, "ranks")
         data = own(buffers)
-        for messages in all_traffic(rounds, self.size, buffers, cuts):
+        for messages in self._list_traffic(rounds, buffers, cuts):
             self.clock.clocks.deliver(messages)
             for d, part, dtype in zip(data, messages.parts, dtypes, strict=True):
                 if not isinstance(d, Phantom):
                     move(d, messages, part, op, dtype)
         return data
+
+    def _list_traffic(
+        self, rounds: Rounds, buffers: Sequence[Buffer], cuts: Sequence[Any] | None
+    ) -> Iterable[RoundTraffic]:
+        return all_traffic(rounds, self.size, buffers, cuts)
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Return for every rank one row per rank."""

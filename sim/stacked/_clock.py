@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from typing import Any, ClassVar, Self, final
+from typing import Any, ClassVar, Self
 
 from dectool._utils._batched import RUNNING_RANK
 from dectool.communicator import Clock, Observation, Observer, StopRun, generator
@@ -13,7 +13,6 @@ from dectool.sim.stacked._clocks import Clocks
 from dectool.sim.stacked._shared_rng import SharedGenerators
 
 
-@final
 class RowsClock(Clock):
     """Times, counters and random generators of all ranks; times have shape (n,).
 

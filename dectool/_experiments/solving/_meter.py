@@ -199,4 +199,8 @@ def _count_means(problem: Problem) -> int:
     samples = problem.smooth._shard_sizes
     scores = 0 if samples is None else int(samples.max()) * math.prod(problem.shape[1:])
     count = min(_RECORDS, _ELEMENTS // (problem.size * max(problem.dim, scores, 1)))
-    return max(1, count // TILE) * TILE if problem._takes_tiles else max(1, count)
+    if not problem._takes_tiles:
+        return max(1, count)
+    # Several tiles share the data while they are in the cache, but an interrupt waits for them.
+    is_large = problem.size * scores * problem.dim > 1 << 24
+    return max(1 if is_large else 4, count // TILE) * TILE

@@ -139,7 +139,10 @@ class VectorizedCommunicator:
 
     def per_rank(self, function: Callable[[int], Any]) -> Any:
         """See :meth:`dectool.Communicator.per_rank`."""
-        results, is_equal = self._comm._clock.shared.call_per_rank(function, self._comm.size)
+        size = self._comm.size
+        (rows,) = self._comm._operations.lead  # a study has the ranks of several runs
+        shared = self._comm._clock.shared
+        results, is_equal = shared.call_per_rank(lambda row: function(row % size), rows)
         if not is_equal:
             raise NotVectorized(UNEQUAL_DRAWS, DRAW_EQUALLY)
         return combine(results)
@@ -188,9 +191,8 @@ class VectorizedCommunicator:
 
             def batch(leaf: Any) -> Any:
                 if to_edges:
-                    return _split_edges(
-                        leaf, np.bincount(graph.edges.receivers, minlength=graph.size)
-                    )
+                    degrees = np.bincount(graph.edges.receivers, minlength=graph.size)
+                    return _split_edges(leaf, np.resize(degrees, self._comm._operations.lead))
                 if next(numbers) and leaf.ndim == 1:
                     return combine(leaf.tolist())
                 flags = leaf.flags

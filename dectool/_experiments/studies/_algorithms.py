@@ -30,7 +30,8 @@ from dectool._experiments.solving._solve import (
 )
 from dectool._experiments.studies._arguments import Sweep, combinations, format_swept, named
 from dectool._experiments.studies._checkpoints import with_files
-from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool._experiments.studies._execution import Execution, Group, Outcome, Trial
+from dectool._experiments.studies._groups import name_group, solve_group
 from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import checked_faults
@@ -109,7 +110,9 @@ def compare_algorithms(
     for run, solved, own in planned:
         final = with_files(run, solved, _with_sampler(solved, own, sampler), derived)
         job = partial(_solve, run, *solved, limits, final, **revision)
-        trials.append(Trial(dataclasses.replace(run, stop=stop), job))
+        key = name_group(*solved, final)
+        group = None if key is None else Group(key, solve_group)
+        trials.append(Trial(dataclasses.replace(run, stop=stop), job, group=group))
     by_seed = {seed: instance for (_, seed), instance in problems.items()}
     kinds = {"algorithms": algorithms, **places, "problems": by_seed}
     parts = {f"{kind}[{k!r}]": part for kind, many in kinds.items() for k, part in many.items()}

@@ -6,12 +6,15 @@ import os
 import shutil
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, cast
+
+import numpy as np
 
 from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._dispatch import DOUBT, Dispatcher
@@ -28,6 +31,18 @@ Outcome = Mapping[str, Any]
 """Numbers, text, arrays and dicts of them. "inputs" has the ``digest`` of files by path."""
 
 
+class Group(NamedTuple):
+    """Trials that are faster together; their jobs need no directory.
+
+    Attributes:
+        key: What they have in common.
+        run: Takes some of their jobs by number, and yields each number with the job's outcome.
+    """
+
+    key: Hashable
+    run: Callable[[Mapping[int, Any]], Iterator[tuple[int, Outcome]]]
+
+
 class Trial(NamedTuple):
     """A run that is yet to be made.
 
@@ -37,12 +52,17 @@ class Trial(NamedTuple):
             values that it refers to are the key under which its outcome is stored.
         detail: What tells it from other runs with the same names, for the name of its directory.
         retiming: Set if it may be timed from another run's log. It is then not stored itself.
+        group: Set if it may run together with others.
     """
 
     run: Run
     job: Callable[[Path | None], Outcome]
     detail: str = ""
     retiming: Retiming | None = None
+    group: Group | None = None
+
+
+_Placed = tuple[Trial, Path | None]
 
 
 @dataclass(frozen=True)
@@ -141,8 +161,13 @@ class Execution:
                     for k, source in turns
                 ]
                 progress.start(self._count_workers(len(jobs)))
-                results = stack.enter_context(closing(self._results(jobs, parts, workers)))
-                for index, result in results:
+                due = [(trials[k], places[k]) for k, _ in turns]
+                is_grouped = self.executor is None and all(trial.group for trial, _ in due)
+                if is_grouped:
+                    results = self._run_groups(due, parts, workers)
+                else:
+                    results = self._results(jobs, parts, workers)
+                for index, result in stack.enter_context(closing(results)):
                     number, source = turns[index]
                     detail = trials[number].detail
                     try:
@@ -159,7 +184,7 @@ class Execution:
                         if source is None:
                             place = None if is_doubted else places[number]
                             outcome = families.label(number, outcome, is_stored=bool(place))
-                            if place is not None:
+                            if place is not None and not is_grouped:
                                 save(place, outcome)
                             families.add(number, outcome, names[number].directory)
                         elif families.is_refused(number, outcome):
@@ -175,6 +200,29 @@ class Execution:
         """Return how many of some jobs run at a time; an executor is taken to run one."""
         return 1 if self.executor is not None else min(self.processes or simulation_cores(), jobs)
 
+    def _run_groups(
+        self, due: Sequence[_Placed], parts: Mapping[str, Any], workers: WorkerPool
+    ) -> Results:
+        """Yield results that are stored already; each worker gets a share of every group."""
+        groups: dict[Group | None, list[int]] = {}
+        for index, (trial, _) in enumerate(due):
+            groups.setdefault(trial.group, []).append(index)
+        count = self._count_workers(len(due))
+        shares = [
+            {index: due[index] for index in share.tolist()}
+            for indices in groups.values()
+            for share in np.array_split(indices, min(count, len(indices)))
+        ]
+        if count == 1:
+            for index, outcome in chain.from_iterable(map(_run_share, shares)):
+                yield index, partial(dict, outcome)
+            return
+        jobs = [partial(_collect_share, share) for share in shares]
+        with closing(self._results(jobs, parts, workers)) as results:
+            for _, result in results:
+                for index, outcome in result().items():
+                    yield index, partial(dict, outcome)
+
     def _results(
         self, jobs: Sequence[Job], parts: Mapping[str, Any], workers: WorkerPool
     ) -> Results:
@@ -185,6 +233,21 @@ class Execution:
             yield from Dispatcher(jobs, parts).run_on_workers(workers, count)
         else:
             yield from enumerate(jobs)  # each runs here, when its result is asked for
+
+
+def _run_share(share: Mapping[int, _Placed]) -> Iterator[tuple[int, Outcome]]:
+    """Run trials of one group, and store each at once, so that an interrupt does not lose it."""
+    number, (first, _) = next(iter(share.items()))
+    assert first.group is not None
+    jobs = {index: trial.job for index, (trial, _) in share.items()}
+    for index, outcome in first.group.run(jobs) if len(jobs) > 1 else [(number, first.job(None))]:
+        if (place := share[index][1]) is not None:
+            save(place, outcome)
+        yield index, outcome
+
+
+def _collect_share(share: Mapping[int, _Placed]) -> dict[int, Outcome]:
+    return dict(_run_share(share))
 
 
 def _start(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:

@@ -48,7 +48,7 @@ class Families:
         self._trials = trials
         self._names = [
             (replace(run, network="", compute="").key, run.seed, detail)
-            for run, _, detail, _ in trials
+            for run, _, detail, *_ in trials
         ]
         self._finished: defaultdict[object, list[tuple[Outcome, str]]] = defaultdict(list)
         self._keys: dict[object, str] = {}

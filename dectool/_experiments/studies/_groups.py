@@ -1,0 +1,237 @@
+"""Makes the runs of a comparison with as few solves as give the same results.
+
+The first run of a group is an ordinary solve, the *reference*. It shows whether the user's code
+has side effects and whether it draws random numbers, and a joint run must reproduce its records.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import hashlib
+import json
+import math
+import time
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, final
+
+import numpy as np
+
+from dectool._experiments.studies._effects import watch_effects
+from dectool._experiments.studies._execution import Outcome
+from dectool._experiments.studies._joint_run import JointRun, Member
+from dectool._experiments.studies._solves import record_warnings, summarize
+from dectool._utils._batched import NotVectorized
+from dectool._utils._origin import is_builtin, is_vectorized
+from dectool.metrics import _takes_state
+from dectool.topology import Topology, as_schedule
+
+_Outcomes = Iterator[tuple[int, Outcome]]
+
+_ELEMENTS = 1 << 16
+"""Elements of the iterates of a joint run, beyond which larger arrays gain nothing."""
+_DATA = 1 << 23
+"""Weights, or per-sample values, of all its members."""
+_FEWEST = 3
+"""Number of members from which a joint run is faster."""
+_SHARED = {
+    "steps", "stop", "batch_size", "record_every", "faults", "detection", "missing", "backend",
+    "ranks_per_node", "check", "topology", "network", "compute", "seed", "x0", "sampler",
+    "metrics", "among", "optimum", "channel", "duration", "record_interval",
+}  # fmt: skip
+"""The options of a solve that leaves nothing but its records."""
+
+
+def name_group(algorithm: Any, problem: Any, options: Mapping[str, Any]) -> Hashable:
+    """Return what the solves of a group have in common; ``None`` for one that must run alone."""
+    if options.keys() - _SHARED or options["backend"] not in ("stacked", "sim"):
+        return None
+    scheduled = algorithm._schedules()
+    fields = [field.name for field in dataclasses.fields(algorithm) if field.name not in scheduled]
+    values = {name: getattr(algorithm, name, None) for name in fields}
+    fixed = [(name, id(value)) for name, value in values.items() if type(value) is not float]
+    graph = options["topology"]
+    place: Hashable = id(graph)
+    if type(graph) is Topology:  # a function of n creates an equal graph for each seed
+        arrays = (graph.W.data, graph.W.indices, graph.W.indptr)
+        place = (graph.name, *(hashlib.sha256(array.tobytes()).digest() for array in arrays))
+    models = (problem, options["network"], options["compute"])
+    return id(type(algorithm)), *fixed, place, *map(id, models)
+
+
+def solve_group(jobs: Mapping[int, Any]) -> _Outcomes:
+    """Yield the numbers and outcomes of a group's solves, from their jobs by number."""
+    return _Group(jobs).solve()
+
+
+@final
+class _Group:
+    """The solves of a group that are left, and what the reference has shown."""
+
+    def __init__(self, jobs: Mapping[int, Any]) -> None:
+        self._jobs = jobs
+        self._left = {number: Member(number, *job.args[1:]) for number, job in jobs.items()}
+        self._first = next(iter(self._left.values()))
+        self._reference: Outcome = {}
+        self._pace = 0.0
+        self._shares_seeds = False
+        self._is_checked = False
+        self._can_join = _can_join(self._first)
+
+    def solve(self) -> _Outcomes:
+        first = self._first
+        with watch_effects([first]) as effects:
+            started = time.thread_time()
+            self._reference = self._jobs[first.number](None)
+            seconds = time.thread_time() - started
+        yield from self._finish(first, self._reference)
+        records = self._reference.get("records")
+        twins = self._list_twins(first)
+        if records and twins and effects.is_repeatable:
+            outcome = self._jobs[twins[0].number](None)
+            self._shares_seeds = _are_equal(records, outcome.get("records", {}))
+            yield from self._finish(twins[0], outcome, is_repeatable=True)
+        if records and effects.is_pure and not json.loads(self._reference["warned"]):
+            self._pace = seconds / max(1, records["step"][-1])
+            if self._shares_seeds:
+                yield from self._join([same[0] for same in _split(self._left.values(), _name_twin)])
+            else:
+                yield from self._join(list(self._left.values()))
+        while self._left:
+            yield from self._solve_alone(next(iter(self._left.values())))
+
+    def _solve_alone(self, member: Member) -> _Outcomes:
+        if not self._shares_seeds:
+            return self._finish(member, self._jobs[member.number](None))
+        with watch_effects([member]) as effects:
+            outcome = self._jobs[member.number](None)
+        return self._finish(member, outcome, is_repeatable=effects.is_repeatable)
+
+    def _list_twins(self, member: Member) -> list[Member]:
+        """Return the remaining members that differ from this one only in the seed."""
+        name = _name_twin(member)
+        return [other for other in self._left.values() if _name_twin(other) == name]
+
+    def _finish(
+        self, member: Member, outcome: Outcome, *, is_repeatable: bool = False
+    ) -> _Outcomes:
+        for served in (
+            self._list_twins(member) if is_repeatable and self._shares_seeds else [member]
+        ):
+            del self._left[served.number]
+            yield served.number, outcome if served is member else copy.deepcopy(outcome)
+
+    def _join(self, members: Sequence[Member]) -> _Outcomes:
+        """Make joint runs of as many members as possible."""
+        if not self._can_join or not members:
+            return
+        members = sorted(members, key=lambda member: (member.seed != self._first.seed, member.seed))
+        size = _count_members(self._first)
+        variants = len(_split([self._first, *members], lambda member: id(member.algorithm)))
+        if size > variants:  # whole seeds share their minibatches best
+            size -= size % variants
+        for start in range(-1, len(members), size):  # the reference joins the first part
+            part = members[max(start, 0) : start + size]
+            yield from self._try_together(part)
+            # A step may branch on a shared draw, or on a swept value.
+            yield from self._try_subsets(part, lambda member: member.seed)
+            yield from self._try_subsets(part, lambda member: id(member.algorithm))
+            if all(member.number in self._left for member in part):
+                return
+
+    def _try_subsets(self, members: Sequence[Member], key: Callable[[Member], int]) -> _Outcomes:
+        """Join the remaining members that have the same key, until that fails."""
+        subsets = _split([member for member in members if member.number in self._left], key)
+        subsets.sort(key=lambda subset: key(subset[0]) != key(self._first))
+        for subset in subsets if len(subsets) > 1 else ():
+            yield from self._try_together(subset)
+            if len(subset) >= _FEWEST and all(member.number in self._left for member in subset):
+                return
+
+    def _try_together(self, members: Sequence[Member]) -> _Outcomes:
+        """Run members together, and again without those that have ended or overflow."""
+        while self._can_join and members:
+            joined = members if self._is_checked else [self._first, *members]
+            if len(joined) < _FEWEST:
+                return
+            # In the last rows, the reference also reveals values that leak from the first member.
+            run = JointRun(joined[::-1], self._pace)
+            quiet = np.errstate(over="ignore", invalid="ignore")
+            with watch_effects(joined) as effects, record_warnings() as warned, quiet:
+                try:
+                    with suppress(NotVectorized):
+                        run.run()
+                    self._check(run)
+                    ended = [
+                        (own.member, own.create_history()) for own in run.records if own.status
+                    ]
+                except Exception:  # a separate run raises it again, if it is the user's
+                    return
+            self._can_join &= not run.is_slow
+            if warned or not effects.is_pure or not self._is_checked:
+                return
+            for member, history in reversed(ended):
+                if member is not self._first:
+                    history.records = {name: history[name] for name in self._reference["records"]}
+                    outcome = summarize(history, member.tolerance, [])
+                    yield from self._finish(member, outcome, is_repeatable=effects.is_repeatable)
+            going = [own.member for own in run.records if not (own.status or own.is_huge)]
+            if len(going) == len(joined):
+                return
+            members = [member for member in going[::-1] if member is not self._first]
+
+    def _check(self, run: JointRun) -> None:
+        """Compare the first member with the reference, as far as it has come."""
+        for records in run.records:
+            if records.member is self._first and records.last_step:
+                columns = records.complete()
+                count = len(columns["step"])
+                expected = {name: a[:count] for name, a in self._reference["records"].items()}
+                has_status = records.status in ("", self._reference["status"])
+                self._is_checked = has_status and _are_equal(expected, columns)
+                self._can_join = self._is_checked
+
+
+def _can_join(member: Member) -> bool:
+    algorithm = member.algorithm
+    options = member.options
+    network = options["network"]
+    return (
+        options["backend"] == "stacked"
+        and not options.keys() & {"channel", "duration"}
+        and not callable(options["stop"])
+        and not any(map(_takes_state, options.get("metrics", {}).values()))
+        and (network is None or network.node_sizes is None)
+        and (is_builtin(type(algorithm)) or not is_vectorized(algorithm))
+        and not member.problem._is_costly
+    )
+
+
+def _count_members(member: Member) -> int:
+    """Return the largest number of members of a joint run, which bounds its memory."""
+    problem = member.problem
+    shards = problem.smooth._shard_sizes
+    samples = 0 if shards is None else problem.size * int(shards.max())
+    width = problem.dim if member.algorithm.oracle == "samples" else math.prod(problem.shape[1:])
+    weights = as_schedule(member.options["topology"]).at(0).W.nnz
+    data = max(samples * width, weights * max(problem.dim, 8))
+    return max(1, min(_ELEMENTS // (problem.size * problem.dim), _DATA // data))
+
+
+def _name_twin(member: Member) -> Hashable:
+    return id(member.algorithm), id(member.options.get("x0"))
+
+
+def _split(members: Iterable[Member], key: Callable[[Member], Hashable]) -> list[list[Member]]:
+    parts: dict[Hashable, list[Member]] = {}
+    for member in members:
+        parts.setdefault(key(member), []).append(member)
+    return list(parts.values())
+
+
+def _are_equal(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    return first.keys() == second.keys() and all(
+        column.dtype == second[name].dtype and np.array_equal(column, second[name], equal_nan=True)
+        for name, column in first.items()
+    )

@@ -1,0 +1,182 @@
+"""The backend "stacked" for several runs, the *members*: rank i of member m is row m n + i.
+
+The members are copies of one network between which no message passes. So the operations and clocks
+of "stacked" give each row the sums, times and bytes that it has in a run of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property, partial
+from typing import Any, NoReturn, final
+
+import numpy as np
+import scipy.sparse as sp
+
+from dectool._utils._batched import RUNNING_RANK, NotVectorized
+from dectool.communicator import Communicator, Settings
+from dectool.communicator.arrays._packing import Buffer, Layout, pack
+from dectool.communicator.operations._rounds import Rounds
+from dectool.sim import AlphaBeta, ComputeModel, NetworkModel
+from dectool.sim._random import StackedGenerator
+from dectool.sim.compute import ComputeTimes
+from dectool.sim.stacked._by_rows import ByRows
+from dectool.sim.stacked._clock import RowsClock
+from dectool.sim.stacked._clocks import Clocks
+from dectool.sim.stacked._plan import StackedPlan
+from dectool.sim.stacked._rounds import RoundTraffic
+from dectool.topology import Schedule, Topology
+
+_NO_SEED = -1
+"""The seed of members that have different ones; creating a generator from it raises."""
+_KEPT_WEIGHTS = 1 << 21
+"""Number of weights in all cached plans."""
+
+
+def create_communicator(
+    schedule: Schedule, seeds: Sequence[int], options: Mapping[str, Any]
+) -> Communicator:
+    """Return the communicator of members with these seeds, for the options of ``solve``."""
+    n = schedule.size
+    network = options["network"] or AlphaBeta()
+    copies: Any = _JointNetwork(network, n)
+    clock = _JointClock(Clocks(n * len(seeds), copies), options["compute"], seeds)
+    operations = _JointRows(n, clock, local_size=options["ranks_per_node"] or 1)
+    return Communicator(
+        operations, Settings(n, schedule.at(0), schedule, missing=options["missing"])
+    )
+
+
+def _join_draws(draw: Callable[[int], Any], seeds: Sequence[int]) -> Any:
+    """Return the rows of all members, from one draw per seed."""
+    drawn = {seed: draw(seed) for seed in dict.fromkeys(seeds)}
+    return np.concatenate([drawn[seed] for seed in seeds])
+
+
+@final
+class _JointNetwork:
+    """A network model that takes rows in place of ranks."""
+
+    def __init__(self, network: NetworkModel, n: int) -> None:
+        self._network = network
+        self._n = n
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._network, name)
+
+    def transfer(self, sources: Any, targets: Any, nbytes: Any, start: Any) -> Any:
+        """See :meth:`dectool.sim.NetworkModel.transfer`."""
+        return self._network.transfer(sources % self._n, targets % self._n, nbytes, start)
+
+
+@final
+class _JointGenerator:
+    """One stream of all rows. Members of a seed share each draw, unless single rows draw."""
+
+    def __init__(self, create: Callable[[int], StackedGenerator], seeds: Sequence[int]) -> None:
+        self._create = create
+        self._seeds = seeds
+        self._by_seed: dict[int, StackedGenerator] = {}
+
+    @cached_property
+    def _generators(self) -> list[np.random.Generator]:
+        if self._by_seed:
+            raise NotVectorized("draws for single ranks from a stream that members share", "")
+        return [rng for seed in self._seeds for rng in self._create(seed)._generators]
+
+    def of(self, row: int) -> np.random.Generator:
+        """Return the generator of one row."""
+        return self._generators[row]
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return partial(self._draw, name)
+
+    def _draw(self, name: str, /, *args: Any, **options: Any) -> Any:
+        if "_generators" in vars(self):
+            return np.stack([getattr(rng, name)(*args, **options) for rng in self._generators])
+        self._by_seed = self._by_seed or {seed: self._create(seed) for seed in set(self._seeds)}
+        return _join_draws(
+            lambda seed: getattr(self._by_seed[seed], name)(*args, **options), self._seeds
+        )
+
+
+@final
+class _JointClock(RowsClock):
+    """Gives each member the compute times and the generators of its seed."""
+
+    def __init__(self, clocks: Clocks, compute: ComputeModel | None, seeds: Sequence[int]) -> None:
+        self.seeds = seeds
+        self._n = len(clocks.time) // len(seeds)
+        self._times = {seed: ComputeTimes(compute, self._n, seed) for seed in seeds}
+        common = seeds[0] if len(self._times) == 1 else _NO_SEED
+        super().__init__(clocks, self._times[seeds[0]], seed=common)
+
+    def draw(self, flops: float | None) -> Any:
+        if self._computes.model is None:
+            return 0.0
+        number = self._computations
+        self._computations += 1
+        return _join_draws(lambda seed: self._times[seed].all_ranks(number, flops), self.seeds)
+
+    def rng(self, purpose: str, number: int | None = None) -> Any:
+        create = partial(StackedGenerator, size=self._n, purpose=purpose, number=number)
+        rng: Any = _JointGenerator(create, self.seeds)
+        row = RUNNING_RANK.get()
+        if number is None:
+            rng = self._generators.setdefault(purpose, rng)
+        elif row is not None:
+            raise NotVectorized("creates a numbered generator for each rank", "")
+        return rng if row is None else rng.of(row)
+
+
+@final
+class _JointRows(ByRows):
+    """Repeats the messages of each operation for every member."""
+
+    def __init__(self, size: int, clock: _JointClock, *, local_size: int) -> None:
+        super().__init__(size, clock, local_size=local_size)
+        self._members = len(clock.seeds)
+        self._ranks = np.tile(self._ranks, self._members)
+        self.lead = (size * self._members,)
+
+    def pack(self, x: Any, rows: int = 0) -> tuple[tuple[Buffer, ...], Layout]:
+        return pack(x, 1 + rows)
+
+    def check_rows(self, buffers: Sequence[Buffer], rows: int, meaning: str) -> None:
+        super().check_rows(buffers, self.lead[0] if meaning == "ranks" else rows, meaning)
+
+    def plan(self, topology: Topology) -> StackedPlan:
+        if id(topology) not in self._plans:
+            W = topology.W
+            weights = np.tile(W.data, self._members)
+            starts = np.append(self._shift(W.indptr[:-1], W.nnz), len(weights))
+            blocks = (weights, self._shift(W.indices, self.size), starts)
+            if len(self._plans) * len(weights) > _KEPT_WEIGHTS:
+                self._plans.clear()
+            shape = (self.lead[0], self.lead[0])
+            self._plans[id(topology)] = topology, StackedPlan(sp.csr_array(blocks, shape=shape))
+        return self._plans[id(topology)][1]
+
+    def _list_traffic(self, rounds: Rounds, buffers: Sequence[Buffer], cuts: Any) -> Any:
+        tile = partial(np.tile, reps=self._members)
+        for senders, receivers, nbytes, parts in super()._list_traffic(rounds, buffers, cuts):
+            yield RoundTraffic(
+                self._shift(senders, self.size),
+                self._shift(receivers, self.size),
+                tile(nbytes),
+                tuple(part._replace(low=tile(part.low), high=tile(part.high)) for part in parts),
+            )
+
+    def _shift(self, indices: Any, stride: int) -> Any:
+        """Return some indices of the first member, followed by the same of each other one."""
+        return (stride * np.arange(self._members)[:, None] + indices).ravel()
+
+    def _refuse(self, *args: Any, **options: Any) -> NoReturn:
+        raise NotVectorized("uses a collective that would mix the members", "")
+
+    allgather = _refuse
+    coded_broadcast = _refuse
+    compressed_allreduce = _refuse
+    hierarchical = _refuse

@@ -1,0 +1,279 @@
+"""Several solves as one run, which calls the algorithm's ``step`` once for all of them."""
+
+from __future__ import annotations
+
+import math
+import operator
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, final
+
+import numpy as np
+
+from dectool._experiments.solving._among import Judged, judged_by
+from dectool._experiments.solving._divergence import find_far_away, find_growth
+from dectool._experiments.solving._meter import Columns, Meter, join_columns
+from dectool._experiments.solving._oracle import check_oracle
+from dectool._experiments.solving._solve import starting_points
+from dectool._experiments.solving._vectorize import (
+    VectorizedCommunicator,
+    VectorizedOracle,
+    check_batchable,
+    run_vectorized,
+)
+from dectool._experiments.studies._joint_backend import create_communicator
+from dectool._experiments.studies._joint_oracle import JointOracle
+from dectool._experiments.studies._swept import merge
+from dectool._runtime._seeded_schedule import seed_schedule
+from dectool._utils._batched import Batched, NotVectorized, stacked
+from dectool.algorithms import Algorithm, check_needs
+from dectool.communicator._used_graphs import UsedGraphs, describe_split
+from dectool.history import History
+from dectool.metrics import measure_own
+from dectool.problems import Problem
+from dectool.topology import as_schedule
+
+_Array = np.ndarray[Any, Any]
+
+_BLOCK = 1 << 20
+"""Elements of the iterates that wait to be measured."""
+_RECORDS = 128
+"""Largest number of records in a block."""
+_GRACE = 0.2
+"""CPU time [s] that a joint run may lose against separate runs."""
+_HUGE = 1e15
+"""Norm of the iterates from which a member may be the cause of an error."""
+
+
+class Member(NamedTuple):
+    """The arguments of one solve, and its number in the study."""
+
+    number: int
+    algorithm: Algorithm
+    problem: Problem
+    tolerance: Mapping[str, float]
+    options: Mapping[str, Any]
+
+    @property
+    def seed(self) -> int:
+        """The seed of the solve."""
+        return int(self.options["seed"])
+
+
+@final
+class MemberRecords:
+    """The records of a member.
+
+    Attributes:
+        status: That of its history; empty until it has ended.
+        last_step: The last step that was measured.
+    """
+
+    def __init__(self, member: Member, judged: Judged) -> None:
+        self.member = member
+        self.status = ""
+        self.last_step = 0
+        self.start = starting_points(member.problem, member.options.get("x0"))
+        self._judged = judged
+        self._optimum = member.options.get("optimum", member.problem.has_optimum)
+        self._meter = Meter(judged, self._optimum, operator.call)
+        self._blocks: list[Columns] = []
+        self._count = 0
+        self._early = self._measure_norm(self.start)
+        self._norm = 0.0
+
+    @property
+    def is_huge(self) -> bool:
+        """Whether the last iterates are about to overflow, or have."""
+        return not self._norm < _HUGE
+
+    def extend(self, X: _Array, costs: Columns) -> None:
+        """Add the iterates (records, n, dim) and their costs, up to the end of the run."""
+        options = self.member.options
+        mask = self._judged.mask
+        is_finite = np.isfinite(X if mask is None else X[:, mask]).all(axis=(1, 2))
+        finite = len(X) if is_finite.all() else int(is_finite.argmin())
+        X = X[: finite + 1]
+        block = {name: column[: len(X)] for name, column in costs.items()}
+        if metrics := options.get("metrics"):
+            own = [measure_own(metrics, x.reshape(self.start.shape), mask) for x in X[:finite]]
+            own += [dict.fromkeys(metrics, math.nan)] * (len(X) - finite)
+            block |= {name: np.array([record[name] for record in own]) for name in metrics}
+        self._meter.extend(X)
+        self._blocks.append(block)
+        self.last_step = int(block["step"][-1])
+        first = self._count
+        self._count += len(X)
+        self._norm = self._measure_norm(X[-1])
+        if not self._optimum:
+            early = X[2 * block["step"] <= options["steps"]]
+            self._early = max([self._early, *map(self._measure_norm, early)])
+        if stop := options["stop"]:
+            block |= self._meter.complete()
+            self._meter.truncate(0, X[-1].copy())
+            is_met = np.all([block[name][:finite] <= stop[name] for name in stop], axis=0)
+            if is_met.any():
+                self._count = first + int(is_met.argmax()) + 1
+                self.status = "stopped"
+                return
+        if finite < len(X):
+            self.status = "diverged"
+        elif block["step"][-1] == options["steps"]:
+            self.status = "diverged" if self._find_divergence() else "completed"
+
+    def complete(self) -> Columns:
+        """Return the records so far."""
+        columns = self._meter.complete() | join_columns(self._blocks)
+        return {name: column[: self._count] for name, column in columns.items()}
+
+    def create_history(self) -> History:
+        """Return a history with the records and the status, but without the final state."""
+        return History(self.complete(), {"x": self.start}, self.start, self.status, {})
+
+    def _measure_norm(self, x: _Array) -> float:
+        rows = np.asarray(self._judged.rows(x), np.float64)
+        return math.sqrt(np.vdot(rows, rows))
+
+    def _find_divergence(self) -> str | None:
+        if self._optimum:
+            variance = self.member.problem.smooth._variance
+            return find_far_away(self.complete(), self._judged.problem, variance)
+        return find_growth(self.complete(), self._measure_norm(self.start), self._early, self._norm)
+
+
+@final
+class JointRun:
+    """Members that differ only in the seed, the start and numbers of the algorithm.
+
+    Args:
+        members: The solves, with equal seeds next to each other.
+        pace: CPU time [s] per step of a separate run.
+
+    Attributes:
+        records: Those of each member.
+        is_slow: Whether it has ended because separate runs are faster.
+    """
+
+    def __init__(self, members: Sequence[Member], pace: float) -> None:
+        self._members = members
+        self._pace = pace
+        self.is_slow = False
+        self._problem = members[0].problem
+        self._options = members[0].options
+        judged = judged_by(self._problem, self._options.get("among"))
+        self.records = [MemberRecords(member, judged) for member in self._members]
+        shape = (self._problem.size, self._problem.dim)
+        self._block = max(1, min(_RECORDS, _BLOCK // (len(members) * math.prod(shape))))
+        self._iterates = np.empty((len(members), self._block, *shape))
+        self._costs: list[dict[str, Any]] = []
+
+    def run(self) -> None:
+        """Take steps until all members have ended, or the others would better start over.
+
+        Raises:
+            NotVectorized: The members cannot go on together; those that have ended are valid.
+        """
+        try:
+            self._take_steps()
+        except NotVectorized:
+            self._measure()
+            raise
+
+    def _take_steps(self) -> None:
+        problem = self._problem
+        options = self._options
+        seeds = [member.seed for member in self._members]
+        given = as_schedule(options["topology"])
+        schedule = seed_schedule(given, seeds[0])
+        if schedule is not given and len(set(seeds)) > 1:
+            raise NotVectorized("has a schedule that may depend on the seed", "")
+        if len({records.start.dtype for records in self.records}) > 1:
+            raise NotVectorized("has starting points of different dtypes", "")
+        algorithms = {id(member.algorithm): member.algorithm for member in self._members}
+        for algorithm in algorithms.values():
+            check_batchable(algorithm)
+            check_oracle(algorithm, problem, options["batch_size"], options["check"])
+            if options["check"]:
+                check_needs(algorithm.name, algorithm.needs, schedule)
+        places = [[*algorithms].index(id(member.algorithm)) for member in self._members]
+        variants = np.repeat(places, problem.size)
+        rows = len(variants)
+        comm = create_communicator(schedule, seeds, options)
+        grad = JointOracle(comm, problem, seeds, options["batch_size"], options.get("sampler"))
+        seen_comm = VectorizedCommunicator(comm)
+        seen_grad = VectorizedOracle(grad)
+        vars(seen_grad)["prox_regularizer"] = grad.prox_regularizer
+        graphs = UsedGraphs()
+        current: list[Algorithm] = []
+        state: Any = Batched(np.array([own.start for own in self.records]).reshape(rows, -1))
+        started = time.thread_time()
+        measured = 0
+        for done in range(options["steps"] + 1):
+            k = max(done - 1, 0)
+            before = current
+            current = [algorithm.at(k) for algorithm in algorithms.values()]
+            if not before or any(map(operator.is_not, before, current)):
+                merged = merge(current, variants)
+            if done:
+                comm.topology = schedule.at(k)
+                grad.step = k
+                comm._exchanges.begin_step(graphs)
+            method = merged.step if done else merged.init
+            state = run_vectorized(method, rows, seen_comm, state, seen_grad)
+            if time.thread_time() - started > _GRACE + self._pace * len(seeds) * done:
+                self.is_slow = True
+                raise NotVectorized("is faster in separate runs", "")
+            is_last = done == options["steps"]
+            if done % options["record_every"] and not is_last:
+                continue
+            may_warn = options["check"] and not graphs.is_settled
+            if may_warn and describe_split([graphs], "", schedule, problem.size):
+                raise NotVectorized("has used disconnected graphs", "")
+            self._note(done, run_vectorized(stacked, rows, state["x"]), comm, grad)
+            is_due = options["stop"] and done >= 1.25 * measured + _RECORDS
+            if is_last or is_due or len(self._costs) == self._block:
+                self._measure()
+                measured = done
+                if self._is_wasteful(done):
+                    return
+
+    def _note(self, step: int, x: _Array, comm: Any, grad: JointOracle) -> None:
+        """Keep a record for the next block."""
+        count = len(self._members)
+        n = self._problem.size
+        if x.dtype != self._iterates.dtype:
+            self._measure()
+            self._iterates = np.empty_like(self._iterates, x.dtype)
+        clocks = comm._clock.clocks
+        gradients = grad.evaluations
+        self._iterates[:, len(self._costs)] = x.reshape(count, n, self._problem.dim)
+        self._costs.append(
+            {
+                "step": step,
+                "time": clocks.time.reshape(count, n).max(axis=1),
+                "bytes": clocks.sent.by_rank.reshape(count, n).sum(axis=1),
+                "messages": clocks.messages // count,
+                "gradients": gradients[:n].sum() if np.ndim(gradients) else gradients * n,
+                "communication_rounds": float(comm._exchanges.rounds),
+            }
+        )
+
+    def _measure(self) -> None:
+        """Pass the waiting records to the members that have not ended."""
+        if not self._costs:
+            return
+        X = self._iterates[:, : len(self._costs)]
+        costs = {name: np.array([row[name] for row in self._costs]) for name in self._costs[0]}
+        self._costs = []
+        for m, records in enumerate(self.records):
+            if not records.status:
+                own = {name: a if a.ndim == 1 else a[:, m] for name, a in costs.items()}
+                records.extend(X[m], own)
+
+    def _is_wasteful(self, done: int) -> bool:
+        """Return whether members that have ended cost more than repeating the others' steps."""
+        ends = [records.last_step for records in self.records if records.status]
+        repeated = (len(self.records) - len(ends)) * done
+        wasted = sum(done - end for end in ends)
+        ahead = len(ends) * (self._options["steps"] - done)
+        return bool(ends) and min(wasted, ahead) >= 3 * repeated
