@@ -20,7 +20,7 @@ import numpy as np
 from dectool._runtime._reach import find_reachable
 from dectool.sim._code import assigned_in, globals_in, is_dectool, is_user_module, names_in
 
-_LIBRARIES = frozenset({"dectool", "math", "numpy", "scipy"})
+_LIBRARIES = frozenset({"dataclasses", "dectool", "itertools", "math", "numpy", "scipy"})
 _DATA = (np.ndarray, dict, list, set)
 _CONSTANTS = (
     type(None), Number, np.generic, np.dtype, np.ufunc, str, bytes, tuple, frozenset, range, slice,
