@@ -244,8 +244,9 @@ def pickler_class() -> Any:
             # SciPy's ufuncs name no module, and pickle may find one in the script that imports it.
             if isinstance(value, np.ufunc):
                 special = sys.modules.get("scipy.special")
-                if getattr(special, value.__name__, None) is value:
-                    return getattr, (special, value.__name__)
+                name = value.__name__
+                if getattr(special, name, None) is value:
+                    return getattr, (special, name)
             return super().reducer_override(value)
 
     return Pickler

@@ -58,7 +58,7 @@ def global_states(libraries: Iterable[str] = LIBRARIES) -> dict[str, Any]:
 
 def _read_numpy_state() -> tuple[Any, ...]:
     """Return the state of NumPy's global generator, which is slow unless it is the known one."""
-    bits = np.random.get_bit_generator()
+    bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
     memory = b""
     if type(bits) is np.random.MT19937:
         memory = ctypes.string_at(bits.ctypes.state_address, _MT19937_BYTES)

@@ -39,7 +39,7 @@ def create_streams(
     seed: int, size: int, purpose: str, number: int | None = None
 ) -> Iterator[np.random.Generator]:
     """Yield the :func:`generator` of each of ``size`` ranks."""
-    is_usual = isinstance(purpose, str) and _fits(seed, POOL) and _fits(number, 1)
+    is_usual = issubclass(type(purpose), str) and _fits(seed, POOL) and _fits(number, 1)
     if number is None or size < FEWEST or not is_usual:
         return (generator(seed, rank, purpose, number) for rank in range(size))
     note_seed_use()

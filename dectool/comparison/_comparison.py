@@ -254,7 +254,7 @@ class Comparison:
         return ranking
 
     def _fill_defaults(
-        self, metric: str | None, target: float | None, maximize: bool | None
+        self, metric: str | None, target: Any, maximize: bool | None
     ) -> tuple[str, float | None, bool | None]:
         """Return the metric, target and direction, with those of ``compare`` or :meth:`best`."""
         if not (target is None or (isinstance(target, Real) and not math.isnan(target))):

@@ -65,7 +65,8 @@ class Target(NamedTuple):
             return None
         values = self.sign * np.array([records[name] for name in self.limits], float).T
         logged = np.flatnonzero(~np.isnan(values).any(axis=1))
-        hits = (values[logged] <= self.sign * np.array([*self.limits.values()])).all(axis=1)
+        bounds = self.sign * np.array([*self.limits.values()])
+        hits = np.asarray((values[logged] <= bounds).all(axis=1))
         if len(hits) > 1:  # ranks that start at one point agree without having done anything
             hits[0] &= hits[1]
         if not hits[-1:].any():

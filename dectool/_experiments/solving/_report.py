@@ -106,7 +106,7 @@ class Reporter:
         self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
         self._held: tuple[int, int] | None = None
         self._records = 0
-        self._clock: Any = self.comm._clock
+        self._clock = cast(Any, self.comm._clock)
         is_timed = self.program.duration or self.program.common_duration
         self._recorder: HistoryRecorder | None = None
         if self.comm.backend == "stacked" and not (is_timed or self.program.reports_state):

@@ -105,7 +105,7 @@ def compare_algorithms(
         planned.append((run, (algorithm, problems[n, seed]), own))
     sampler = sampler or _resumed_sampler(planned, derived)
     stop = dict(options["stop"]) if isinstance(options["stop"], Mapping) else None
-    revision = {"revision": 1} if "duration" in options else {}
+    revision: dict[str, Any] = {"revision": 1} if "duration" in options else {}
     trials = []
     for run, solved, own in planned:
         final = with_files(run, solved, _with_sampler(solved, own, sampler), derived)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any, NoReturn, final
+from typing import Any, NoReturn, cast, final
 
 import numpy as np
 import scipy.sparse as sp
@@ -138,7 +138,7 @@ class _JointRows(ByRows):
     def __init__(self, size: int, clock: _JointClock, *, local_size: int) -> None:
         super().__init__(size, clock, local_size=local_size)
         self._members = len(clock.seeds)
-        self._ranks = np.tile(self._ranks, self._members)
+        self._ranks = cast(Any, np.tile(self._ranks, self._members))
         self.lead = (size * self._members,)
 
     def pack(self, x: Any, rows: int = 0) -> tuple[tuple[Buffer, ...], Layout]:

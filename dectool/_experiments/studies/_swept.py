@@ -40,7 +40,7 @@ class _SweptRows:
         return len(self._variants)
 
     def __getitem__(self, row: int) -> float:
-        return self._values[self._variants.item(row)]
+        return self._values[int(self._variants[row])]
 
     def apply(self, function: Callable[..., Any], args: Sequence[Any]) -> Any:
         """Return a function of these rows without a call per row, or ``None`` if it needs them."""

@@ -63,8 +63,8 @@ class DataProblem(FiniteSum):
         DataError: There are too few classes.
     """
 
-    _loss_of_scores: ClassVar[_tiles.Loss | None] = None
-    """The loss, if it is a function of one score per sample."""
+    _loss_of_scores: ClassVar[Any] = None
+    """The loss as a ``_tiles.Loss``, if it is a function of one score per sample."""
 
     def __init__(
         self,
