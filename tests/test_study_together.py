@@ -238,3 +238,10 @@ def test_shipped_algorithms_equal_solve(name, solves):
     )
     assert {run.status for run in runs} == {"completed"}
     assert (len(solves) > 1) == (name in SEPARATE)
+
+
+def test_an_identity_test_of_a_swept_condition():
+    def update(self, comm, x, grad):
+        return x - (2 if (self.lr > RATES[0]) is True else 1) * self.lr * grad(x)
+
+    check(define(update))

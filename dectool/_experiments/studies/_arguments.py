@@ -79,7 +79,10 @@ def check_sweep(sweep: Any) -> Sweep:
             value.item() if isinstance(value, np.generic) else value for value in values
         ]
         if not 0 < len(checked[name]) == len(set(map(format_swept, checked[name]))):
-            raise ArgumentError(f"sweep[{name!r}] is {values!r}; list one or more distinct values")
+            fix = ", and define functions with distinct names" * any(map(callable, checked[name]))
+            raise ArgumentError(
+                f"sweep[{name!r}] is {values!r}; list one or more distinct values{fix}"
+            )
     return checked
 
 

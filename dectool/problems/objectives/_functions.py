@@ -59,6 +59,9 @@ def from_functions(
     NumPy functions without side effects are called once for all ranks, if the shards or minibatches
     are small and have equal shapes. The results are bitwise those of one call per rank.
 
+    A problem keeps its optimum once that is computed, so create a new one after you change the data
+    or a variable that the functions read.
+
     Args:
         loss: Function ``loss(x, shard)``. It may instead take the items of a tuple as separate
             arguments, as in ``loss(x, A, y)``.
