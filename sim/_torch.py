@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from dectool._utils._seed_use import is_watched, note_seed_use
 from dectool.communicator import process_seed
 from dectool.errors import BackendError
 from dectool.sim._global_rng import RNGState
@@ -60,6 +61,7 @@ class TorchModes:
         self._device = _torch_compat.default_device_state()
         self._generator = torch.default_generator
         self._caller = self._generator.get_state()
+        self._seeded: list[tuple[RNGState, Any]] = []
         self._drawing: RNGState | None = None
         self._settings = [(read(), write) for read, write in self._process_wide()]
 
@@ -185,12 +187,18 @@ class TorchModes:
             before.torch = self._generator.get_state()
         if rng_state.torch is None:
             self._generator.manual_seed(process_seed(rng_state.seed, rng_state.rank, "torch"))
+            if is_watched():
+                self._seeded.append((rng_state, self._generator.get_state()))
         else:
             self._generator.set_state(rng_state.torch)
         self._drawing = rng_state
 
     def end(self) -> None:
         """Restore the caller's settings and generator."""
+        for rng_state, first in self._seeded:
+            last = self._generator.get_state() if rng_state is self._drawing else rng_state.torch
+            if not first.equal(last):
+                note_seed_use()
         self._generator.set_state(self._caller)
         for (before, write), (read, _) in zip(self._settings, self._process_wide(), strict=True):
             if read() != before:

@@ -10,6 +10,7 @@ from dectool import algorithms, problems, sim, topology
 from dectool.errors import ArgumentError, ArgumentTypeError, LivelockError, UnsupportedOperation
 
 N, RING = 8, topology.ring(8)
+PAIR = {"problem": problems.Quadratic.random(2, 2), "topology": topology.ring(2)}
 PROBLEM = problems.Quadratic(h=np.arange(1.0, 9.0)[:, None], b=np.arange(8.0)[:, None])
 
 
@@ -32,7 +33,7 @@ class Unstated(Alone):
 def solve(algorithm=None, **options):
     options = {"duration": 20.0, "backend": "sim", "compute": sim.Constant(1.0), **options}
     algorithm = algorithms.NewestModelAverage(lr=0.02) if algorithm is None else algorithm
-    return dectool.solve(algorithm, PROBLEM, topology=RING, **options)
+    return dectool.solve(algorithm, **{"problem": PROBLEM, "topology": RING, **options})
 
 
 def test_records_are_of_equal_times():
@@ -145,7 +146,7 @@ def test_dead_ranks_do_not_hold_up_the_others():
         ({"duration": None, "steps": 5, "record_interval": 1.0}, ArgumentError, "record_every="),
         ({"algorithm": algorithms.DGD(lr=0.1), "compute": None}, LivelockError, "never elapses"),
         ({"algorithm": Unstated()}, ArgumentError, "Set waits = False"),
-        ({"algorithm": Alone(), "compute": None}, LivelockError, "never elapses"),
+        ({"algorithm": Alone(), "compute": None, **PAIR}, LivelockError, "never elapses"),
         ({"backend": "stacked", "compute": None}, UnsupportedOperation, "use backend='sim'"),
         ({"compute": None}, LivelockError, "steps take no time, and duration= never elapses"),
     ],

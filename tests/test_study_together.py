@@ -245,3 +245,15 @@ def test_an_identity_test_of_a_swept_condition():
         return x - (2 if (self.lr > RATES[0]) is True else 1) * self.lr * grad(x)
 
     check(define(update))
+
+
+@pytest.mark.filterwarnings("ignore:Own:RuntimeWarning")
+@pytest.mark.parametrize("backend", ["sim", "stacked"])
+def test_a_draw_from_pytorch_in_one_setting_keeps_its_seeds_apart(backend):
+    torch = pytest.importorskip("torch")
+
+    def update(self, comm, x, grad):
+        return x - self.lr * grad(x) + (torch.rand(1).item() if self.lr == RATES[-1] else 0.0)
+
+    *_, first, second = check(define(update), steps=2, backend=backend)
+    assert first.records["distance"][-1] != second.records["distance"][-1]

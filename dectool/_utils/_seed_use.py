@@ -39,6 +39,11 @@ def _read_state(rng: Any) -> Any:
     return rng.bit_generator.state, rng.bit_generator.seed_seq.n_children_spawned
 
 
+def is_watched() -> bool:
+    """Return whether uses of seeds are being collected."""
+    return bool(_watchers)
+
+
 def note_seed_use(offered: np.random.Generator | None = None) -> None:
     """Report a use of a seed; a new generator that is ``offered`` counts once it is drawn from."""
     for watcher in _watchers:

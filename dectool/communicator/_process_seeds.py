@@ -23,7 +23,8 @@ from dectool._utils._seed_use import note_seed_use
 
 def process_seed(seed: int, rank: int, library: str) -> int:
     """Return the 32-bit seed of a library's global generator on a rank."""
-    note_seed_use()
+    if library != "torch":  # the simulator seeds it for every rank, and reports the draws itself
+        note_seed_use()
     digest = hashlib.sha256(f"{library} {seed} {rank}".encode()).digest()
     return int.from_bytes(digest[:4], "little")
 

@@ -130,7 +130,9 @@ class Reader:
             return "dectool 0.3 or 0.4 had other code, arguments, defaults or another Python"
         return None
 
-    def load(self, place: Path, trial: Trial, *, is_earlier: bool = False) -> Outcome | str:
+    def load(
+        self, place: Path, trial: Trial | None = None, *, is_earlier: bool = False
+    ) -> Outcome | str:
         """Return the outcome in a directory, or the reason why it cannot be used."""
         with suppress(OSError, ValueError, KeyError, TypeError):
             content = json.loads((place / "result.json").read_bytes())
@@ -145,7 +147,7 @@ class Reader:
                     return f"{os.path.relpath(path)} has changed"
             if not is_earlier and content["results"] != RESULTS:
                 return "this version of dectool computes other results; see its changelog"
-            if not content.get("is_verified"):
+            if trial and not content.get("is_verified"):
                 for name in find_used(trial.job).changes:
                     return f"workers of dectool 0.5 and earlier ignored your {'.'.join(name)}"
             if content["format"] == _FORMAT:
