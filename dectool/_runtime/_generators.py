@@ -15,6 +15,8 @@ import random
 import sys
 from collections.abc import Hashable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import pairwise
+from types import CodeType
 from typing import Any, final
 
 import numpy as np
@@ -206,7 +208,10 @@ def _draws_seeds(value: Any) -> bool:
     """Return whether a value is a compressor, or its class, whose ``_encode`` uses ``draw``."""
     if Compressor not in (value if isinstance(value, type) else type(value)).__mro__:
         return False
-    if any("seeds" in list_names(part) for part in find_reachable(value)):
+    parts = find_reachable(value)
+    if any(_omits_seed(part.__code__) for part in parts if _CREATING & list_names(part)):
+        return False
+    if any("seeds" in list_names(part) for part in parts):
         return True
     code = getattr(value._encode, "__code__", None)
     if code is None or code.co_argcount < 4 or is_dectool(value._encode.__module__):
@@ -214,6 +219,17 @@ def _draws_seeds(value: Any) -> bool:
     draw = code.co_varnames[3]
     loads = (step for step in dis.get_instructions(code) if "LOAD_FAST" in step.opname)
     return draw in code.co_cellvars or any(draw in step.argrepr.split(", ") for step in loads)
+
+
+def _omits_seed(code: CodeType) -> bool:
+    """Return whether code creates a generator without arguments, which seeds it from entropy."""
+    steps = (
+        step for step in dis.get_instructions(code) if step.opname not in ("PRECALL", "PUSH_NULL")
+    )
+    for name, call in pairwise(steps):
+        if call.opname == "CALL" and call.arg == 0 and name.argval in _CREATING:
+            return True
+    return any(_omits_seed(inner) for inner in code.co_consts if isinstance(inner, CodeType))
 
 
 def _name_creator(reached: list[Any], setup: Any) -> str:

@@ -20,6 +20,9 @@ NOISES = {
     "binomial": lambda draw, x: draw.binomial(1, x % 1),
     "generators": lambda draw, x: [rng.permutation(x.shape[1]) for rng in draw.generators()],
     "seeds": lambda draw, x: [np.random.default_rng(s).random(x.shape[1]) for s in draw.seeds()],
+    "drawn seeds": lambda draw, x: [
+        np.random.default_rng(s).random(x.shape[1]) for s in draw.integers(2**31, size=len(x))
+    ],
 }
 
 

@@ -243,7 +243,7 @@ class VectorizedOracle:
     @property
     def step(self) -> int:
         """See :attr:`Oracle.step`."""
-        return self._oracle._step
+        return self._oracle.step
 
     def __call__(self, x: Any, batch: Any = None) -> Any:
         if batch is None:
