@@ -6,8 +6,10 @@ import dataclasses
 import math
 import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
+from itertools import islice
 from typing import Any, final
 
 import numpy as np
@@ -18,14 +20,24 @@ from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats, check_algorithm, check_fields, check_problem
 from dectool.theory._iteration import iteration
+from dectool.theory._linearize import as_quadratic, is_quadratic
 from dectool.theory._search import find_edge, minimize, scale_by
-from dectool.theory.proofs._certify import Analysis, ProblemClass, define_class, prove
+from dectool.theory._trial import remove_noise, run_trial
+from dectool.theory.proofs._block_analysis import BlockAnalysis
+from dectool.theory.proofs._certify import (
+    Analysis,
+    ProblemClass,
+    define_class,
+    list_analyses,
+    prove,
+)
 from dectool.theory.proofs._proof import Proof
 from dectool.theory.proofs._symbols import Refusal
-from dectool.topology import Schedule, Topology
+from dectool.topology import Schedule, Topology, as_schedule
 
 Values = dict[str, Any]
 _LARGEST_INT = 32
+_MOST_TRIALS = 12
 
 
 @final
@@ -41,6 +53,7 @@ class Tuning:
             or for a class is proved to be,
             with the other fields at their best values. An end is 0 if a thousandth of the best
             value is stable, and infinite if the largest value that was tried is.
+            For a problem that is not quadratic, it holds only near the optimum.
         proof: For a class, the proof of ``rate``; otherwise ``None``.
     """
 
@@ -49,13 +62,14 @@ class Tuning:
     rate: float
     stable: Mapping[str, tuple[float, float]]
     proof: Proof | None
+    _remarks: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         lines = [
             f"{name} = {self.values[name]:.4g}, stable from {low:.4g} to {high:.4g}"
             for name, (low, high) in self.stable.items()
         ]
-        return "\n".join([self._headline(), *lines])
+        return "\n".join([self._headline(), *lines, *self._remarks])
 
     def _headline(self) -> str:
         kind = "predicted" if self.proof is None else "proved"
@@ -66,7 +80,8 @@ class Tuning:
         """Return the notebook view: a row for each field."""
         rows = [(name, self.values[name], *ends) for name, ends in self.stable.items()]
         names = ("field", "best", "stable from", "to")
-        return panel(self._headline(), table_of(names, len(rows), rows.__getitem__))
+        headline = " ".join([*self._remarks, self._headline()])
+        return panel(headline, table_of(names, len(rows), rows.__getitem__))
 
 
 def tune(
@@ -85,6 +100,12 @@ def tune(
     starts from the algorithm's values, or from scaled ones if those are not stable. It stays among
     the values that the constructor accepts, and tries integers up to 32 or their given value. It
     does not weigh the cost of a step, or the bias of a method that is not exact.
+
+    A step with a compressor or a draw has no predicted rate, so with ``problem`` it is tuned for
+    the rate that is proved for the problem's class.
+
+    A short run checks the result. If the values that are best near a problem's optimum do not
+    converge from its starting point, they are moved toward ones that do.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.
@@ -121,14 +142,23 @@ def tune(
         )
     else:
         check_problem(problem)
-        rates = _ProblemRates(problem, topology)
+        rates = _choose_rates(algorithm, problem, topology)
     search = _Search(algorithm, rates)
     values = search.find_best(search.find_stable(start))
+    remarks = []
+    if isinstance(rates, _ProblemRates):
+        if not rates.is_quadratic():
+            remarks.append("The rate and the stable ranges hold near the optimum.")
+        if not rates.passes_trial(dataclasses.replace(algorithm, **values)):
+            values = search.back_off(values, start, rates.passes_trial)
+            remarks.append("The values with the best rate do not converge from the starting point.")
     best = dataclasses.replace(algorithm, **values)
     stable = {name: search.find_range(values, name) for name in values}
     if isinstance(rates, _ProblemRates):
-        return Tuning(best, values, rates.compute(best), stable, None)
+        return Tuning(best, values, rates.compute(best), stable, None, tuple(remarks))
     proof = prove(best, rates.setting)
+    if not proof:
+        raise ArgumentError(f"{best!r} has no proof; {proof.reason}")
     return Tuning(best, values, proof.rate, stable, proof)
 
 
@@ -172,6 +202,32 @@ class _ProblemRates:
         """Return whether the rate is below 1."""
         return self.compute(algorithm) < 1.0
 
+    def is_quadratic(self) -> bool:
+        """Return whether the problem is quadratic, so that its curvature is the same everywhere."""
+        problem = self._problem
+        origin = np.zeros((problem.size, problem.dim))
+        return problem.regularizer is None and is_quadratic(problem, as_quadratic(problem), origin)
+
+    def passes_trial(self, algorithm: Algorithm) -> bool:
+        """Return whether it is stable, and a run from the start neither explodes nor oscillates."""
+        linear = iteration(algorithm, self._problem, self._topology)
+        if linear.rate >= 1.0:
+            return False
+        problem = remove_noise(self._problem)
+        steps = 300 + int(20 / (1.0 - linear.rate))
+        trial = run_trial(algorithm, problem, as_schedule(self._topology), linear.period, steps)
+        if trial is None or trial.overflows:
+            return trial is None
+        first, second, _, last = np.array_split(trial.motions, 4)
+        if last.max() <= trial.rounding:
+            return True
+        if last.max() > 1e3 * first.max():
+            return False
+        # A run that crosses a flat region does not slow down either, but it keeps its direction.
+        progress = np.abs(trial.iterates[-1] - trial.iterates[-1 - len(last)]).max()
+        slows = last.max() < max(0.5, 10 * linear.rate ** (trial.steps / 2)) * second.max()
+        return bool(slows or progress > 0.1 * last.sum() or problem._variance)
+
 
 @final
 class _ClassRates:
@@ -181,38 +237,55 @@ class _ClassRates:
 
     def __init__(self, setting: ProblemClass) -> None:
         self.setting = setting
-        self._first: Analysis | None = None
+        self._first: Analysis | BlockAnalysis | None = None
 
-    def _analyze(self, algorithm: Algorithm) -> Analysis:
+    def _analyze(self, algorithm: Algorithm) -> Iterator[Analysis | BlockAnalysis]:
+        analyses = list_analyses(algorithm, self.setting, quick=True)
         try:
-            analysis = Analysis(algorithm, self.setting, quick=True)
+            analysis = next(analyses)
         except Refusal as refusal:
             raise ArgumentError(
                 f"{algorithm.name} has no proof; {refusal.obstacle}: {refusal.detail}"
             ) from None
         first = self._first = self._first or analysis
-        if _count_conserved(analysis) > _count_conserved(first) or (
+        if analysis.count_conserved() > first.count_conserved() or (
             first.limit.exact and not analysis.limit.exact
         ):
             raise ArgumentError(f"{algorithm!r} has another limit than the given algorithm")
-        return analysis
+        yield analysis
+        with suppress(Refusal):
+            yield from analyses
 
     def estimate(self, algorithm: Algorithm) -> float:
         """Return the rate of the slowest problem found: a lower bound that needs no solver."""
-        return self._analyze(algorithm).slowest.rate
+        return next(self._analyze(algorithm)).slowest.rate
 
     def compute(self, algorithm: Algorithm) -> float:
         """Return the proved rate; without a proof, a number above 1 that leads toward one."""
-        analysis = self._analyze(algorithm)
-        return min(analysis.prove_roughly(self.tolerance), 1.0 + analysis.slowest.rate)
+        for analysis in self._analyze(algorithm):
+            if (rate := analysis.prove_roughly(self.tolerance)) < 1.0:
+                return rate
+        return 1.0 + analysis.slowest.rate
 
     def converges(self, algorithm: Algorithm) -> bool:
         """Return whether a rate below 1 can be proved."""
-        return self._analyze(algorithm).converges()
+        return any(analysis.converges() for analysis in self._analyze(algorithm))
 
 
-def _count_conserved(analysis: Analysis) -> int:
-    return len(analysis.limit.conserved_mean[0]) + len(analysis.limit.conserved_disagreement[0])
+def _choose_rates(
+    algorithm: Algorithm, problem: Problem, topology: Topology | Schedule
+) -> _ProblemRates | _ClassRates:
+    """Return the predicted rates, or those of the problem's class if only a proof gives any."""
+    try:
+        iteration(algorithm, problem, topology)
+    except (ValueError, ArithmeticError):
+        with suppress(Refusal, ValueError):
+            setting = define_class(topology, None, None, None, problem)
+            system = next(list_analyses(algorithm, setting, quick=True)).system
+            is_random = as_schedule(topology).period is None
+            if is_random or any(operator.kind != "weight" for operator in system.operators):
+                return _ClassRates(setting)
+    return _ProblemRates(problem, topology)
 
 
 @final
@@ -298,6 +371,29 @@ class _Search:
             if cost(*other.values()) > cost(*best.values()) - 1e-3:
                 return best
             best = other
+
+    def back_off(self, best: Values, start: Values, passes: Callable[[Algorithm], bool]) -> Values:
+        """Return values that pass a trial, between the best ones and safe ones near the start."""
+
+        def is_safe(values: Values) -> bool:
+            return self._is_stable(values) and self._evaluate(passes, values, False)
+
+        stable = filter(self._is_stable, _scale_values(start))
+        safe = next(filter(is_safe, islice(stable, _MOST_TRIALS)), None)
+        if safe is None:
+            raise ArgumentError(
+                f"{self._algorithm.name} is stable near the optimum with {best}, but a run from "
+                f"the starting point converges neither with these values nor near {start}; start "
+                "from values that converge"
+            )
+        for share in (1 / 2, 1 / 4, 1 / 8, 1 / 16):
+            between = {
+                name: type(value)(value + share * (best[name] - value))
+                for name, value in safe.items()
+            }
+            if is_safe(between):
+                return between
+        return safe
 
     def find_range(self, best: Values, name: str) -> tuple[float, float]:
         """Return the stable interval of a field around its best value."""

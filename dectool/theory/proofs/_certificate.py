@@ -161,12 +161,12 @@ def _build_window(
         unused = unused[len(step.mixings) :]
         for call, mixing in enumerate(step.mixings):
             rows = step.inputs[call] @ signals, step.outputs[call] @ signals
-            if mixing is None:
+            if not isinstance(mixing, Mixing):
                 # Two gradients can be compared only if they have the same limit.
                 kind = 0 if limit.exact else phases[position] + len(system.period) * call
                 gradients.append((kind, *rows))
             else:
-                matrix = (mixing, position if mixing is ansatz.changing else 0)
+                matrix = (mixing, position if (mixing.base or mixing) is ansatz.changing else 0)
                 averages.setdefault(matrix, []).append(rows)
         states.append(step.next @ signals)
     channels = [Channel(key[0], *np.swapaxes(rows, 0, 1)) for key, rows in averages.items()]
@@ -175,6 +175,8 @@ def _build_window(
     scalar = [channel for channel in channels if channel.mixing.is_scalar]
     apart = [limit.conserved_disagreement[phases[0]] @ states[0]]
     apart += [received - mixing.low * sent for mixing, sent, received in scalar]
+    if limit.single_rank:
+        apart = [basis]
     varying = tuple(channel for channel in channels if not channel.mixing.is_scalar)
     bands = [tuple(channel._replace(mixing=band) for channel in varying) for band in ansatz.bands]
     slopes, shifts, values = _interpolate(gradients, mu, len(basis))

@@ -4,23 +4,36 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import final
+
+import numpy as np
 
 from dectool._utils._checks import check_real
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import check_algorithm, check_problem
+from dectool.theory._linearize import local_gradients
+from dectool.theory.proofs._block_analysis import BlockAnalysis, Floor, Restless
 from dectool.theory.proofs._certificate import Ansatz, Certificate
+from dectool.theory.proofs._confirm import (
+    check_constants,
+    choose_example,
+    confirm_floor,
+    confirm_rate,
+)
 from dectool.theory.proofs._limit import find_limit
 from dectool.theory.proofs._mixing import Mixing, enclose
 from dectool.theory.proofs._proof import Proof
+from dectool.theory.proofs._rounds import merge_rounds
 from dectool.theory.proofs._slowest import SlowestProblem, find_slowest
 from dectool.theory.proofs._solver import Prover
 from dectool.theory.proofs._symbols import Refusal
 from dectool.theory.proofs._system import LinearSystem
+from dectool.theory.proofs._tracer import Features
 from dectool.theory.proofs._tracing import extract_system
 from dectool.topology import Schedule, Topology, as_schedule
 
@@ -48,16 +61,19 @@ def certify(
     .. math:: \|X^k - X^\infty\| \le C\, r^k
 
     The step must be linear in its state, its gradients and its averages. It may have any number of
-    each, special first steps, and a period. See :doc:`/proofs`.
+    each, special first steps, and a period. On a given topology, it may also have compressors,
+    proximal steps, coins, delays and push-sum weights. See :doc:`/proofs`.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.
-        topology: A doubly stochastic topology, or a periodic schedule.
+        topology: A topology, a periodic schedule, or a random one with few graphs.
         rho: Instead of a topology: every symmetric W with :math:`\|W - J\|_2 \le \rho`, on any
             number of ranks.
         mu: Strong convexity constant of each local function.
         L: Smoothness constant of each local function.
         problem: Instead of ``mu`` and ``L``: a problem whose ``mu_min`` and ``L_max`` are used.
+            It also gives the number of variables for compressors, the regularizer, and the noise
+            and heterogeneity for ``proof.floor``.
 
     Returns:
         The proof, verified without the solver. If there is none, the result is false, its ``rate``
@@ -93,6 +109,18 @@ class ProblemClass:
     mu: float
     L: float
     problem: Problem | None
+
+    @property
+    def features(self) -> Features:
+        """What the trace for a rate must know of the problem."""
+        if self.problem is None:
+            return Features()
+        return Features(self.problem.dim, self.problem.regularizer is not None)
+
+    @property
+    def variance(self) -> float:
+        """The expected squared norm of the gradients' noise, as a mean over the ranks."""
+        return 0.0 if self.problem is None else self.problem.smooth._variance
 
     @cached_property
     def mixing(self) -> Mixing:
@@ -140,78 +168,184 @@ def define_class(
 
 def prove(algorithm: Algorithm, setting: ProblemClass) -> Proof:
     """Return the best proof for a class, or the reason that there is none."""
+    result = partial(Proof, algorithm, setting.mu, setting.L, setting.graphs)
+    find_floor = partial(_prove_floor, algorithm, setting)
     slowest = None
     try:
-        analysis = Analysis(algorithm, setting)
-        slowest = analysis.slowest
-        analysis.check_provable()
-        changing = None
-        if analysis.allows_changes:
-            changing = analysis.improve(None, changing=True)
-        best = changing if setting.mixing.changes else analysis.improve(changing, changing=False)
-        if best is None:
-            raise Refusal("no proof found", _explain_failure(analysis.system))
+        for analysis in list_analyses(algorithm, setting):
+            slowest = analysis.slowest
+            try:
+                best, changing_rate = analysis.find_best()
+                break
+            except Refusal as refusal:
+                failure = refusal
+        else:
+            raise failure
+        confirm_rate(
+            algorithm,
+            *choose_example(setting.graphs, setting.mu, setting.L, setting.problem),
+            best.rate,
+            period=analysis.period,
+            first_step=analysis.system.first_step,
+            common_start=analysis.limit.common_start,
+        )
     except Refusal as refusal:
         reason = f"{refusal.obstacle}: {refusal.detail}"
-        return Proof(algorithm, setting.mu, setting.L, setting.graphs, reason, slowest)
+        has_floor = isinstance(refusal, Restless) and analysis.system.uses_gradient
+        return result(reason, slowest, _find_floor=find_floor if has_floor else None)
     # Eigenvalues of defective matrices are inaccurate, and the proof is not.
-    slowest.rate = min(slowest.rate, best.rate)
-    return Proof(
-        algorithm,
-        setting.mu,
-        setting.L,
-        setting.graphs,
+    analysis.slowest.rate = min(analysis.slowest.rate, best.rate)
+    return result(
         slowest=slowest,
         certificate=best,
-        changing_graph_rate=math.inf if changing is None else changing.rate,
+        changing_graph_rate=changing_rate,
         _limit=analysis.limit,
+        _find_floor=find_floor if analysis.system.uses_gradient else None,
+        _is_noisy=setting.variance > 0.0 and analysis.system.uses_gradient,
     )
 
 
-def _explain_failure(system: LinearSystem) -> str:
-    if any(max(-mixing.low, mixing.high) >= 1.0 - 1e-12 for mixing in system.mixings):
-        return "a mixing matrix has rho = 1, and a proof needs every single matrix to contract"
-    return (
-        "all quadratics that were tried converge, but no Lyapunov function of the searched form "
-        "decreases; that is common with large step sizes, large momentum or a tiny spectral gap"
-    )
+def _prove_floor(algorithm: Algorithm, setting: ProblemClass) -> Floor | str:
+    """Return the floor on the problem of a class, or the reason that there is none."""
+    problem = setting.problem
+    if problem is None or not isinstance(setting.graphs, Schedule):
+        return "a floor needs problem= and topology="
+    try:
+        optimum = np.tile(np.ravel(problem.optimum), (problem.size, 1))
+    except ArgumentError as error:
+        return str(error)
+    heterogeneity = float(local_gradients(problem.smooth, optimum).var(axis=0).sum())
+    features = setting.features._replace(noisy=setting.variance > 0.0)
+    try:
+        system = extract_system(algorithm, setting.mixing, setting.mu, setting.L, features)
+        analysis = BlockAnalysis(system, setting.graphs, setting.mu, setting.L, quick=True)
+        floor = analysis.prove_floor(setting.variance, heterogeneity)
+        confirm_floor(
+            algorithm,
+            problem,
+            setting.graphs,
+            floor.value,
+            rate=analysis.slowest.rate,
+            first_step=system.first_step,
+        )
+    except Refusal as refusal:
+        return refusal.detail
+    return floor
 
 
-@final
-class Analysis:
-    """The stages of a proof, for one algorithm and class.
+def list_analyses(
+    algorithm: Algorithm, setting: ProblemClass, *, quick: bool = False
+) -> Iterator[Analysis | BlockAnalysis]:
+    """Yield the ways to a proof: for a class of matrices, and then for the given graphs.
 
     With ``quick``, the slowest problem is searched only among ranks with equal curvatures.
 
     Raises:
         Refusal: No linear system describes the algorithm, or the class has no linear rate.
     """
+    _check_functions(algorithm, setting)
+    mixing = setting.mixing
+    system = extract_system(algorithm, mixing, setting.mu, setting.L, setting.features)
+    never_mixes = mixing.changes and mixing.high > 1.0 - 1e-12 and system.mixings == [mixing]
+    if system.is_enclosed and mixing.is_enclosed and not never_mixes:
+        analysis = Analysis(system, setting, quick=quick)
+        yield analysis
+        if mixing.graphs is None or analysis.slowest.rate >= 1.0:
+            return
+        is_plain = len(system.mixings) <= 1 and all(used.symmetric for used in system.mixings)
+        if is_plain and not mixing.changes:
+            # An interval loses little here, unless a conserved quantity depends on W.
+            with suppress(Refusal):
+                blocks = BlockAnalysis(system, mixing.graphs, setting.mu, setting.L, quick=quick)
+                if blocks.count_conserved() > analysis.count_conserved():
+                    yield blocks
+            return
+    if mixing.graphs is None:
+        raise Refusal(
+            "no proof found",
+            "a compressor, a draw or a regularizer needs topology= instead of rho=",
+        )
+    yield BlockAnalysis(system, mixing.graphs, setting.mu, setting.L, quick=quick)
 
-    def __init__(self, algorithm: Algorithm, setting: ProblemClass, *, quick: bool = False) -> None:
-        problem = setting.problem
-        if problem is not None and problem.regularizer is not None:
-            raise Refusal(
-                "not linear",
-                f"the regularizer of {problem.name} needs a proximal step; use problem.smooth",
-            )
-        if not setting.mu > 1e-12 * setting.L:
-            raise Refusal(
-                "no proof found",
-                f"a local function is not strongly convex (mu_min = {setting.mu:.3g}); add an l2 "
-                "penalty",
-            )
+
+def _check_functions(algorithm: Algorithm, setting: ProblemClass) -> None:
+    if setting.features.regularized and not (algorithm.composite and algorithm.uses_gradient):
+        raise Refusal(
+            "not linear",
+            f"the regularizer needs a proximal step, and {algorithm.name} has composite = False; "
+            "set composite = True if its step calls grad.prox_regularizer, or else use "
+            "problem.smooth",
+        )
+    if not setting.mu > 1e-12 * setting.L:
+        raise Refusal(
+            "no proof found",
+            f"a local function is not strongly convex (mu_min = {setting.mu:.3g}); add an l2 "
+            "penalty",
+        )
+    if setting.problem is not None:
+        check_constants(setting.problem.smooth, setting.mu, setting.L)
+
+
+def _explain_failure(system: LinearSystem) -> str:
+    if any(max(-mixing.low, mixing.high) >= 1.0 - 1e-12 for mixing in system.mixings):
+        return "a mixing matrix has rho = 1, and a proof needs every single matrix to contract"
+    if _recomputes_gradient(system):
+        return (
+            "the step evaluates a gradient of the previous step again, and the search takes the "
+            "two for different ones; keep that gradient in the state"
+        )
+    return (
+        "all quadratics that were tried converge, but no Lyapunov function of the searched form "
+        "decreases; that is common with large step sizes, large momentum or a tiny spectral gap"
+    )
+
+
+def _recomputes_gradient(system: LinearSystem) -> bool:
+    """Return whether a step evaluates a gradient at a point at which the previous step has."""
+    before, step = system.period[-1], system.period[0]
+    count = len(step.fields)
+    return any(
+        np.allclose(point[:count] @ before.next, earlier)
+        for point in step.inputs[step.gradient_calls]
+        for earlier in before.inputs[before.gradient_calls]
+        if not point[count:].any()
+    )
+
+
+@final
+class Analysis:
+    """The stages of a proof for a class of mixing matrices."""
+
+    def __init__(self, system: LinearSystem, setting: ProblemClass, *, quick: bool = False) -> None:
         self._setting = setting
         self._quick = quick
         self._mixing = setting.mixing
-        dim = 3 if problem is None else problem.dim
-        self.system = extract_system(algorithm, self._mixing, setting.mu, setting.L, dim)
-        self.limit = find_limit(self.system, self._mixing)
+        self.system = system
+        self.limit = find_limit(system, self._mixing)
+        self.period = len(system.period)
+
+    def count_conserved(self) -> int:
+        """Return the number of conserved quantities."""
+        return len(self.limit.conserved_mean[0]) + len(self.limit.conserved_disagreement[0])
+
+    def find_best(self) -> tuple[Certificate, float]:
+        """Return the best certificate and the rate for a changing W, or raise a ``Refusal``."""
+        self.check_provable()
+        changing = self.improve(None, changing=True) if self.allows_changes else None
+        best = changing if self._mixing.changes else self.improve(changing, changing=False)
+        if best is None:
+            raise Refusal("no proof found", _explain_failure(self.system))
+        return best, math.inf if changing is None else changing.rate
 
     @cached_property
     def slowest(self) -> SlowestProblem:
         """The slowest quadratic problem that a search finds."""
         mu, L = self._setting.mu, self._setting.L
         return find_slowest(self.system, self.limit, self._mixing, mu, L, unequal=not self._quick)
+
+    @cached_property
+    def _merged(self) -> LinearSystem:
+        return merge_rounds(self.system)
 
     @property
     def allows_changes(self) -> bool:
@@ -240,7 +374,7 @@ class Analysis:
             enough = 0.02 if ansatz.bands or ansatz.memory > 1 else 2 * _TOLERANCE
             if upper - lower <= enough * (1.0 - lower):
                 break
-            prover = Prover(self.system, self.limit, self._setting.mu, ansatz)
+            prover = Prover(self._merged, self.limit, self._setting.mu, ansatz)
             best = prover.minimize(lower, upper, _TOLERANCE) or best
         return best
 
@@ -264,11 +398,11 @@ class Analysis:
         forms = self._list_forms(self._mixing.changes)
         # A form with memory includes the one without.
         for ansatz in forms[1:] or forms:
-            yield Prover(self.system, self.limit, self._setting.mu, ansatz)
+            yield Prover(self._merged, self.limit, self._setting.mu, ansatz)
 
     def _list_forms(self, changing: bool) -> list[Ansatz]:
         """Return the forms of Lyapunov functions that are small enough, the simplest first."""
-        period = self.system.period
+        period = self._merged.period
         fields = max(len(step.fields) for step in period)
         calls = max(len(step.mixings) for step in period)
         if fields + calls > _MOST_SIGNALS:
@@ -277,7 +411,7 @@ class Analysis:
         longer = [1, max(2, len(period))]
         memories = [0, *(m for m in longer if fields + (m + 1) * calls <= _MOST_WITH_MEMORY)]
         forms = [Ansatz(memory, self._mixing if changing else None) for memory in memories]
-        varying = [mixing for mixing in self.system.mixings if not mixing.is_scalar]
+        varying = [mixing for mixing in self._merged.mixings if not mixing.is_scalar]
         if changing or len(varying) != 1 or len(memories) == 1:
             return forms
         if not varying[0].symmetric or varying[0].high > 1.0 - 1e-12:

@@ -16,7 +16,7 @@ import scipy.linalg
 
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
-from dectool.theory.proofs._system import LinearStep, LinearSystem
+from dectool.theory.proofs._system import LinearStep, LinearSystem, check_hidden_growth
 
 _ROUNDING = 1e-12
 """Relative size of a coefficient that counts as rounding error, as in b + (1 - b) - 1."""
@@ -36,6 +36,7 @@ class Limit:
             gradients, whether the iterates tend to the mean of the starting points.
         common_start: Whether it is exact only if all ranks start at the same point.
         independent_of_graph: Whether it is exact, with the same final state for every W.
+        single_rank: Whether there is one rank, and hence no disagreement.
     """
 
     conserved_mean: tuple[Floats, ...]
@@ -43,13 +44,17 @@ class Limit:
     exact: bool = False
     common_start: bool = False
     independent_of_graph: bool = False
+    single_rank: bool = False
 
 
 def find_limit(system: LinearSystem, mixing: Mixing) -> Limit:
     """Return the conserved quantities and the kind of limit; ``mixing`` is the run's class."""
     limit = Limit(_find_conserved(system, mean=True), _find_conserved(system, mean=False))
+    limit = replace(limit, single_rank=mixing.graphs is not None and mixing.graphs.size == 1)
     if not _mean_is_optimal(system, limit.conserved_mean[0]):
         return limit
+    if limit.single_rank:
+        return replace(limit, exact=True, independent_of_graph=True)
     varying = [other for other in system.mixings if not other.is_scalar]
     has_one_matrix = len(varying) == 1 and not (mixing.changes and mixing in varying)
     for common_start in (False, True):
@@ -82,6 +87,7 @@ def remove_drift(system: LinearSystem) -> LinearSystem:
     motion = hidden[0] @ _compose(system.period, mean=True)[:, : len(hidden[0].T)] @ hidden[0].T
     if np.abs(np.linalg.eigvals(motion)).max(initial=0.0) < 1.0 - 1e-9:
         return system
+    check_hidden_growth(motion, len(system.period), "the mean of the state over the ranks")
     period = map(_subtract_mean, system.period, [*hidden[1:], hidden[0]])
     warm_up = (*system.warm_up[:-1], _subtract_mean(system.warm_up[-1], hidden[0]))
     return replace(system, warm_up=warm_up, period=tuple(period), centered=tuple(hidden))
@@ -113,7 +119,7 @@ def _solve_averages(step: LinearStep, *, mean: bool) -> Floats:
     signals = np.eye(len(step.x))
     is_free = np.ones(len(step.x), bool)
     for call, mixing in enumerate(step.mixings):
-        if mixing is not None and (mean or mixing.is_scalar):
+        if isinstance(mixing, Mixing) and (mean or mixing.is_scalar):
             eigenvalue = 1.0 if mean else mixing.low
             signals[count + call] = eigenvalue * step.inputs[call] @ signals
             is_free[count + call] = False
@@ -131,13 +137,27 @@ def _compose(steps: Sequence[LinearStep], *, mean: bool) -> Floats:
 
 def _find_conserved(system: LinearSystem, *, mean: bool) -> tuple[Floats, ...]:
     after = _compose(system.period, mean=mean)
-    left, values, _ = np.linalg.svd(after - np.eye(*after.shape))
-    conserved = left[:, values <= _ROUNDING].T
+    change = after - np.eye(*after.shape)
+    conserved = _find_annihilators(change)
+    # A quantity may be conserved only because another one is 0 after every start.
+    while len(conserved):
+        zeros = _find_annihilators(_conserved_values(system, conserved, mean=mean)) @ conserved
+        zeros = zeros @ np.eye(*after.shape)
+        more = _find_annihilators(change - change @ zeros.T @ zeros)
+        if len(more) <= len(conserved):
+            break
+        conserved = more
     by_step = []
     for step in reversed(system.period):
         conserved = (conserved @ _transition(step, mean=mean))[:, : len(step.fields)]
         by_step.append(conserved)
     return tuple(reversed(by_step))
+
+
+def _find_annihilators(matrix: Floats) -> Floats:
+    """Return orthonormal combinations of the rows that are zero."""
+    left, values, _ = np.linalg.svd(matrix)
+    return np.asarray(left[:, np.count_nonzero(values > _ROUNDING) :].T, np.float64)
 
 
 def _conserved_values(system: LinearSystem, conserved: Floats, *, mean: bool) -> Floats:
@@ -176,7 +196,7 @@ def _ranks_agree(
 
     def mixes(step: LinearStep, call: int) -> list[Floats]:
         mixing = step.mixings[call]
-        assert mixing is not None
+        assert isinstance(mixing, Mixing)
         if share is None and not mixing.is_scalar:
             return [step.inputs[call], step.outputs[call]]
         eigenvalue = mixing.low + (share or 0.0) * (mixing.high - mixing.low)

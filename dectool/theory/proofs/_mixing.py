@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import final
+from typing import Any, final
 
 import numpy as np
 
+from dectool.errors import TopologyError
+from dectool.theory._arguments import Floats
 from dectool.theory.proofs._symbols import Refusal
 from dectool.topology import Schedule, Topology, as_schedule
 
 _ROUNDING = 1e-14
 _BAND_RATIO = 2.0
+_MOST_GRAPHS = 64
+_SAMPLES = 8
+MOST_DENSE = 256
+"""Ranks of graphs that enter a proof as matrices."""
 
 
 @final
@@ -33,12 +40,21 @@ class Mixing:
         high: Upper end of the interval.
         symmetric: Whether W is symmetric.
         graphs: The topology or schedule that the interval was taken from, if any.
+        base: For several rounds of averages, the class of the matrix of one round.
+        polynomial: With ``base``, the polynomial of that matrix that the rounds compute.
+        is_enclosed: Whether the interval holds the ``graphs``. Random graphs and those that are not
+            doubly stochastic have no class, and stand only for themselves.
+        keeps_constants: Whether the rows of every W sum to 1.
     """
 
     low: float
     high: float
     symmetric: bool = True
     graphs: Schedule | None = None
+    base: Mixing | None = None
+    polynomial: Any = None
+    is_enclosed: bool = True
+    keeps_constants: bool = True
 
     @property
     def is_scalar(self) -> bool:
@@ -73,24 +89,48 @@ def enclose(topology: Topology | Schedule) -> Mixing:
     """Return the smallest class that holds a topology, or every step of a schedule.
 
     Raises:
-        Refusal: The schedule is random, or a matrix is not doubly stochastic.
+        Refusal: The graphs cannot be listed.
     """
     schedule = as_schedule(topology)
-    if schedule.period is None:
-        raise Refusal(
-            "random",
-            f"{schedule.name} has no period, so its graphs cannot be listed; pass rho=, a bound "
-            "for each of them, and read changing_graph_rate",
-        )
-    graphs = [schedule.at(k) for k in range(schedule.period)]
-    for graph in graphs:
-        if not graph.is_doubly_stochastic:
-            raise Refusal("no proof found", f"the W of {graph.name} is not doubly stochastic")
+    graphs = [schedule.at(k) for k in range(schedule.period or 0)]
+    if not (graphs and all(graph.is_doubly_stochastic for graph in graphs)):
+        matrices: list[Any] = [graph.W for graph in graphs]
+        matrices = matrices or [W for _, W in list_random_graphs(schedule)]
+        keeps = all(np.abs(W.sum(axis=1) - 1.0).max() < _ROUNDING for W in matrices)
+        return Mixing(-1.0, 1.0, False, schedule, is_enclosed=False, keeps_constants=keeps)
     if schedule.size == 1 or max(graph.rho for graph in graphs) < _ROUNDING:
         return Mixing(0.0, 0.0, graphs=schedule)
     if not all(graph.is_symmetric for graph in graphs):
         rho = max(graph.rho for graph in graphs)
         return Mixing(-rho, rho, symmetric=False, graphs=schedule)
-    low = min(graph.lambda_min for graph in graphs)
+    low = min(map(_bound_below, graphs))
     high = max(graph.lambda_2 for graph in graphs)
     return Mixing(high if high - low < _ROUNDING else low, high, graphs=schedule)
+
+
+def _bound_below(graph: Topology) -> float:
+    """Return the smallest eigenvalue, or Gershgorin's bound where it takes minutes to find."""
+    if graph.size <= 20_000 or graph.rho < 1.0 - 1e-6:
+        return graph.lambda_min
+    W: Any = graph.W
+    radii = np.ravel(abs(W).sum(axis=1)) - np.abs(W.diagonal())
+    return max(-graph.rho, float((W.diagonal() - radii).min()))
+
+
+def list_random_graphs(schedule: Schedule) -> list[tuple[float, Floats]]:
+    """Return the probability and the matrix of each graph that a random schedule draws."""
+    graphs = []
+    if schedule.size <= MOST_DENSE:
+        with suppress(TopologyError):
+            graphs = schedule.law._list_matrices(_MOST_GRAPHS)
+    samples = (schedule.at(k).to_dense() for k in range(_SAMPLES))
+    if not graphs or not all(
+        any(np.abs(W - sample).max() < 1e-14 for _, W in graphs) for sample in samples
+    ):
+        raise Refusal(
+            "random",
+            f"{schedule.name} has no period, and no law that lists its graphs, at most "
+            f"{_MOST_GRAPHS} on {MOST_DENSE} ranks; use topology.random_choice, or pass rho= and "
+            "read changing_graph_rate",
+        )
+    return graphs

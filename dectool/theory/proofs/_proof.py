@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import math
+import os
+from collections.abc import Callable
 from dataclasses import dataclass
+from decimal import ROUND_CEILING, Context
 from functools import cached_property
+from pathlib import Path
 from typing import final
 
 import numpy as np
@@ -14,10 +18,15 @@ from dectool.algorithms import Algorithm
 from dectool.problems import Quadratic
 from dectool.theory._bound import Bound
 from dectool.theory._bounds import bounds
+from dectool.theory.proofs._block_analysis import Floor
+from dectool.theory.proofs._block_certificate import BlockCertificate, Program
 from dectool.theory.proofs._certificate import Certificate
+from dectool.theory.proofs._compressors import describe_compressor
+from dectool.theory.proofs._export import Script
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._mixing import Mixing, enclose
 from dectool.theory.proofs._slowest import SlowestProblem, represent
+from dectool.theory.proofs._system import LinearSystem
 from dectool.topology import Schedule
 
 
@@ -47,19 +56,52 @@ class Proof:
     _graphs: Schedule | float
     reason: str = ""
     slowest: SlowestProblem | None = None
-    certificate: Certificate | None = None
+    certificate: Certificate | BlockCertificate | None = None
     changing_graph_rate: float = math.inf
     _limit: Limit | None = None
+    _find_floor: Callable[[], Floor | str] | None = None
+    _is_noisy: bool = False
 
     @property
     def rate(self) -> float:
-        """No problem of the class contracts more slowly per step; infinite without a proof."""
+        """No problem of the class contracts more slowly per step; infinite without a proof.
+
+        It holds without gradient noise, and for the root mean square if there are random draws.
+        """
         return math.inf if self.certificate is None else self.certificate.rate
 
     @property
     def exact(self) -> bool:
         """Whether the limit is proved to be the optimum, or for gossip the mean of the starts."""
         return self._limit is not None and self._limit.exact
+
+    @property
+    def floor(self) -> float:
+        r"""A bound on the long-run mean squared distance from the optimum, or infinity.
+
+        .. math:: \limsup_{K \to \infty} \frac1{K n} \sum_{k < K} \sum_i E \|x_i^k - x^\star\|^2
+
+        It covers the noise of ``problem.with_noise``, and the bias from the problem's
+        heterogeneity. It is computed at the first use, and verified without the solver. A method
+        that never rests, such as QSGD, can have a floor and no rate. Minibatches are not covered.
+        If a method never averages its iterates, all ranks must start at the same point.
+        """
+        if self._find_floor is not None and self.exact and not self._is_noisy:
+            return 0.0
+        return self._floor.value if isinstance(self._floor, Floor) else math.inf
+
+    @cached_property
+    def _floor(self) -> Floor | str:
+        return "" if self._find_floor is None else self._find_floor()
+
+    @property
+    def _missing(self) -> str:
+        return "proof" if self._find_floor is None else "rate"
+
+    @property
+    def _program(self) -> Program | None:
+        """The program of a rate that holds for the given graphs only."""
+        return self.certificate.program if isinstance(self.certificate, BlockCertificate) else None
 
     @cached_property
     def bounds(self) -> tuple[Bound, ...]:
@@ -75,6 +117,27 @@ class Proof:
         # The size of a neighborhood depends on the heterogeneity, which the class leaves open.
         return tuple(bound for bound in published if bound.kind != "neighborhood")
 
+    def save(self, path: str | os.PathLike[str]) -> Path:
+        """Write a Python script that checks the proof in exact arithmetic, and return its path.
+
+        The script has the rate and the floor that ``print(proof)`` states, the recursion, and
+        integer Lyapunov matrices. It needs no packages. The write is atomic. See :doc:`/proofs`.
+
+        Raises:
+            UnsupportedOperation: There is no proof, or it is too large, or it fails the exact
+                check. Nothing is written.
+        """
+        script = Script(self.algorithm, self.mu, self.L)
+        if self.certificate is not None:
+            assert self._limit is not None
+            changes = self.changing_graph_rate == self.rate
+            script.add_rate(self.certificate, self._limit, _round_up(self.rate), changes=changes)
+        if self._state_floor() and isinstance(self._floor, Floor):
+            script.add_floor(self._floor)
+        elif not self:
+            script.refuse(f"there is none ({self.reason})")
+        return script.write(path)
+
     def __bool__(self) -> bool:
         """Whether a rate was proved."""
         return self.certificate is not None
@@ -87,54 +150,141 @@ class Proof:
     def __str__(self) -> str:
         """Return the statement, or the reason that there is none."""
         if not self:
-            return f"No proof for {self.algorithm!r}.\n{self.reason}"
+            return "\n".join(
+                [f"No {self._missing} for {self.algorithm!r}.", self.reason, *self._state_floor()]
+            )
         claim = f"{self._claim(repr(self.algorithm))} with rate {_round_up(self.rate)} or faster"
-        return "\n".join([claim, *(f"- {line}" for line in self._assumptions()), *self._remarks()])
+        return "\n".join(
+            [
+                claim,
+                *(f"- {line}" for line in self._assumptions()),
+                *self._remarks(),
+                *self._state_floor(),
+            ]
+        )
+
+    @property
+    def _cycle(self) -> int:
+        """The number of steps after which the limit repeats."""
+        assert self.certificate is not None
+        steps = self._program.phases if self._program else self.certificate.system
+        return 1 if self.exact else len(steps.period)
 
     def _claim(self, name: str) -> str:
         assert self.certificate is not None
         limit = "the optimum"
         if not self.certificate.system.uses_gradient:
             limit = "the mean of the starting points"
-        return f"{name} converges to {limit if self.exact else f'a limit that may not be {limit}'}"
+        if self._is_noisy:
+            name = f"Without noise, {name}"
+        sense = " in root mean square" if self._program and self._program.phases.is_random else ""
+        if self._program and self._program.phases.weight_rate is not None:
+            sense += ", asymptotically"
+        if self._cycle > 1:
+            cycle = f"a cycle of {self._cycle} steps that may not contain {limit}"
+            return f"{name} approaches {cycle}{sense}"
+        if not self.exact:
+            limit = f"a limit that may not be {limit}"
+        return f"{name} converges to {limit}{sense}"
+
+    def _state_floor(self) -> list[str]:
+        """Return the lines on the floor, if there is noise or no rate."""
+        if self._find_floor is None or (self and not self._is_noisy):
+            return []
+        floor = self._floor
+        if isinstance(floor, str):
+            return [f"No floor is proved: {floor}."]
+        program = floor.certificate.program
+        stated = self._assumptions() if self else []
+        lines = self._describe_program(program)
+        if floor.variance:
+            lines.append(
+                "with independent noise added to the gradients, of mean 0 and mean square "
+                f"{floor.variance:.6g}"
+            )
+        if program.orbit.heterogeneous:
+            lines.append(
+                f"if the local gradients at the optimum have variance {floor.heterogeneity:.6g}"
+            )
+        value = float(Context(4, ROUND_CEILING).create_decimal(floor.value))
+        return [
+            f"The long-run average of E‖xᵢ - x*‖² over steps and ranks is at most {value:g}"
+            + (", as above and" if self else ""),
+            *(f"- {line}" for line in lines if line not in stated),
+        ]
+
+    def _describe_functions(self, system: LinearSystem) -> list[str]:
+        if not system.uses_gradient:
+            return []
+        regularizer = " and no regularizer" if system.has_prox else ""
+        if system.regularized:
+            regularizer = " and any convex regularizer"
+        return [
+            f"for all {self.L:.6g}-smooth, {self.mu:.6g}-strongly convex local functions, with "
+            f"full gradients{regularizer}"
+        ]
+
+    def _describe_program(self, program: Program) -> list[str]:
+        phases = program.phases
+        lines = self._describe_functions(phases.system)
+        drawn = "" if phases.schedule.period else ", drawn independently in each step"
+        lines.append(f"on {phases.schedule.name}{drawn}")
+        for operator in phases.system.operators:
+            if operator.compressor is not None:
+                name = operator.compressor.name
+                bound = describe_compressor(operator)
+                lines.append(f"as long as {name} satisfies {bound} (no underflow or overflow)")
+            elif operator.kind == "branch":
+                lines.append("with coins that all ranks share, drawn independently in each step")
+            elif operator.kind == "delay":
+                lines.append("for every sequence of the delays that the ranks draw")
+        if phases.weight_rate is not None:
+            lines.append(f"with push-sum weights that converge with rate {phases.weight_rate:.6g}")
+        return [*dict.fromkeys(lines), _describe_start(program.orbit.common_start)]
 
     def _assumptions(self) -> list[str]:
         assert self.certificate is not None
         assert self._limit is not None
+        if self._program:
+            return self._describe_program(self._program)
         system = self.certificate.system
-        lines = []
-        if system.uses_gradient:
-            lines.append(
-                f"for all {self.L:.6g}-smooth, {self.mu:.6g}-strongly convex local functions, with "
-                f"full gradients{' and no regularizer' if system.has_prox else ''}"
-            )
+        lines = self._describe_functions(system)
         if not isinstance(self._graphs, Schedule):
             lines.append(f"on every {Mixing(0.0 - self._graphs, self._graphs).describe()}")
+        elif self._limit.single_rank:
+            lines.append("on a single rank")
         elif system.reads_graph:
             lines.append(f"on {self._graphs.name}, whose properties the step reads")
         else:
             lines.append(f"on {self._graphs.name}, and every {enclose(self._graphs).describe()}")
-        if self._limit.common_start:
-            return [*lines, "from any starting point that all ranks share"]
-        return [*lines, "from any starting points"]
+        return [*lines, _describe_start(self._limit.common_start)]
 
     def _remarks(self) -> list[str]:
         assert self.slowest is not None
+        found = f"The slowest problem found has rate {self.slowest.rate:.6g}"
+        if self._program:
+            if any(operator.spread for operator in self._program.phases.system.operators):
+                found += ", with the slowest operators found in their classes"
+            return [f"{found}."]
         if self.changing_graph_rate == self.rate:
-            changes = "The proof also holds if W changes in every step."
+            changes = "The proof also holds if W changes within this class in every step."
         elif self.changing_graph_rate < 1.0:
             changes = (
-                f"If W changes in every step, rate {_round_up(self.changing_graph_rate)} is proved."
+                "If W changes within this class in every step, rate "
+                f"{_round_up(self.changing_graph_rate)} is proved."
             )
         else:
             changes = "Nothing is proved for a W that changes."
-        return [changes, f"The slowest problem found has rate {self.slowest.rate:.6g}."]
+        return [changes, f"{found}."]
 
     @display
     def _repr_markdown_(self) -> str:
         """Return the notebook view: the theorem, and the published bounds."""
         if not self:
-            parts = [f"**No proof** for `{self.algorithm!r}`.", f"```text\n{self.reason}\n```"]
+            parts = [
+                f"**No {self._missing}** for `{self.algorithm!r}`.",
+                f"```text\n{self.reason}\n```",
+            ]
         else:
             parts = [
                 f"**Theorem.** {self._claim(f'`{self.algorithm!r}`')}, with",
@@ -142,6 +292,8 @@ class Proof:
                 "\n".join(f"- {line}" for line in self._assumptions()),
                 " ".join(self._remarks()),
             ]
+        if floor := self._state_floor():
+            parts.append("\n".join([floor[0], "", *floor[1:]]))
         if self.bounds:
             rows = [
                 f"| {bound.kind} | {_describe_value(bound)} | {bound.source} |"
@@ -154,13 +306,23 @@ class Proof:
 
     def _formula(self) -> str:
         assert self.certificate is not None
-        limit = r"x_i^\infty"
+        limit = r"x_i^\infty" if self._cycle == 1 else rf"c_i^{{k \bmod {self._cycle}}}"
         if self.exact:
             limit = r"x^\star" if self.certificate.system.uses_gradient else r"\bar x^0"
-        return (
-            rf"$$\|x_i^k - {limit}\| \le C\,r^k, \qquad V_{{k+1}} \le r^2\,V_k, \qquad "
-            rf"r = {_round_up(self.rate)}$$"
-        )
+        claim = rf"\|x_i^k - {limit}\| \le C\,r^k"
+        decrease = r"V_{k+1} \le r^2\,V_k"
+        if self._program and self._program.phases.is_random:
+            claim = rf"E\,\|x_i^k - {limit}\|^2 \le C\,r^{{2k}}"
+            decrease = r"E\,V_{k+1} \le r^2\,E\,V_k"
+        if self._program and self._program.phases.weight_rate is not None:
+            decrease += r" \text{ at the limit of the weights}"
+        return rf"$${claim}, \qquad {decrease}, \qquad r = {_round_up(self.rate)}$$"
+
+
+def _describe_start(is_common: bool) -> str:
+    return (
+        "from any starting point that all ranks share" if is_common else "from any starting points"
+    )
 
 
 def _describe_value(bound: Bound) -> str:

@@ -15,6 +15,7 @@ from dectool.theory._arguments import Floats
 from dectool.theory._iteration import Iteration
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
+from dectool.theory.proofs._symbols import Refusal
 from dectool.theory.proofs._system import Average, LinearSystem
 from dectool.topology import Schedule, Topology, as_schedule, from_matrix
 
@@ -22,6 +23,8 @@ _WORK = 3e7
 """Budget for problems with unequal curvatures, in cubes of the size of their matrices."""
 _MOST_PROBLEMS = 40
 _CURVATURES = 5
+_MOST_DENSE = 1600
+"""Vectors in the states of all ranks, if the eigenvectors of W do not decouple them."""
 
 
 @final
@@ -32,6 +35,8 @@ class SlowestProblem(Problem):
         h: The curvatures, shape (n,).
         topology: The topology on which it is slowest.
         rate: The asymptotic contraction factor per step, as from :func:`dectool.theory.rate`.
+            With random draws, it is that of the root mean square. Compressors, proximal steps and
+            delays are the slowest linear ones of their class, so a real run can be faster.
     """
 
     def __init__(
@@ -118,7 +123,9 @@ class _Search:
         self._steps = math.lcm(len(system.period), schedule.period or 1)
         self._fields = len(system.period[0].fields)
         steps = (*system.warm_up, *system.period)
-        self._mixings = {mixing for step in steps for mixing in step.mixings if mixing is not None}
+        self._mixings = {
+            mixing for step in steps for mixing in step.mixings if isinstance(mixing, Mixing)
+        }
         self.h = np.zeros(0)
         self.rate = -1.0
 
@@ -142,6 +149,8 @@ class _Search:
         """Try patterns of mu and L, and then single changes to the slowest."""
         size = self._schedule.size
         budget = min(_MOST_PROBLEMS, int(_WORK / (size * self._fields) ** 3))
+        calls = max(len(step.mixings) for step in self._system.period)
+        budget = min(budget, int(3 * _WORK / (size * max(calls, 1)) ** 2))
         for _, is_steep in zip(range(budget), self._list_patterns(L), strict=False):
             self._try(np.where(is_steep, L, mu))
 
@@ -169,6 +178,12 @@ class _Search:
                 return np.full((len(h), len(h)), 1.0 / len(h))
             return (mixing.graphs or self._schedule).at(k).to_dense()
 
+        if len(h) * self._fields > _MOST_DENSE:
+            raise Refusal(
+                "no proof found",
+                f"the ranks of {self._schedule.name} hold more than {_MOST_DENSE} vectors, which "
+                "needs one fixed symmetric W; use fewer ranks",
+            )
         steps = range(self._schedule.period or 1)
         self._keep(
             h, self._compute_rate(h, [{m: to_dense(m, k) for m in self._mixings} for k in steps])
@@ -191,19 +206,27 @@ class _Search:
         x0, b = np.split(np.eye(2 * len(h)), 2)
         run = self._system.run(x0, h[:, None], h[:, None] * b, average_at)
         state = np.eye(size).reshape(self._fields, len(h), size)
+        pushed = np.zeros((self._fields, len(h), len(h)))
         scaled = h[:, None] / self._system.gradient_unit
         with np.errstate(all="ignore"):
             for k in range(self._steps):
                 step = self._system.period[k % len(self._system.period)]
                 signals = step.compute_signals(state, scaled, 0.0, average_at(first + k))
                 state = np.tensordot(step.next, signals, 1)
+                if first:
+                    shift = scaled * np.eye(len(h))
+                    signals = step.compute_signals(pushed, scaled, shift, average_at(first + k))
+                    pushed = np.tensordot(step.next, signals, 1)
             ends = islice(run, first + 1, first + 2 + self._steps, self._steps)
             before, after = (signals[: self._fields].reshape(size, -1) for _, signals in ends)
             matrix = state.reshape(size, size)
             if not np.isfinite([matrix.sum(), after.sum()]).all():
                 return math.inf
         # A mode that init leaves at rest, such as the disagreement after an all-reduce, is no rate.
-        basis = _find_excited(matrix, after - before)
+        # A warm-up may converge, so the gradients are perturbed after it, or else the state.
+        basis = _find_excited(matrix, np.hstack([after - before, pushed.reshape(size, -1)]))
+        if first and not basis.size:
+            basis = _find_excited(matrix, matrix - np.eye(size))
         if not basis.size:
             return 0.0
         return Iteration(basis.T @ matrix @ basis, np.zeros(len(basis.T)), {}, self._steps).rate

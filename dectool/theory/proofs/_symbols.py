@@ -167,16 +167,31 @@ class Counter:
     A step that asks only ``k % 4`` and ``k == 0`` repeats although k grows.
     """
 
-    __slots__ = ("_divisor", "uses", "value")
+    __slots__ = ("_divisor", "is_scaled", "uses", "value")
 
-    def __init__(self, value: int, uses: CounterUses, divisor: int = 1) -> None:
+    def __init__(
+        self, value: int, uses: CounterUses, divisor: int = 1, *, is_scaled: bool = False
+    ) -> None:
         self.value = value
         self.uses = uses
         self._divisor = divisor  # of a counter such as k // 5
+        self.is_scaled = is_scaled  # such as 2 * k
+
+    @property
+    def is_affine(self) -> bool:
+        """Whether it is a multiple of a count, plus a constant."""
+        return self._divisor == 1
+
+    def __mul__(self, other: Any) -> Any:
+        if isinstance(other, Integral) and int(other) > 0:
+            return Counter(self.value * int(other), self.uses, self._divisor, is_scaled=True)
+        return int(self) * other
 
     def __add__(self, other: Any) -> Any:
         if isinstance(other, Integral):
-            return Counter(self.value + int(other), self.uses, self._divisor)
+            return Counter(
+                self.value + int(other), self.uses, self._divisor, is_scaled=self.is_scaled
+            )
         return int(self) + other
 
     def __sub__(self, other: Any) -> Any:
@@ -192,7 +207,12 @@ class Counter:
         if not (isinstance(other, Integral) and int(other) > 0):
             return int(self) // other
         self.uses.modulus = int(np.lcm(self.uses.modulus, int(other) * self._divisor))
-        return Counter(self.value // int(other), self.uses, self._divisor * int(other))
+        return Counter(
+            self.value // int(other),
+            self.uses,
+            self._divisor * int(other),
+            is_scaled=self.is_scaled,
+        )
 
     def __and__(self, mask: int) -> Any:
         return self % (1 << mask.bit_length()) & mask if mask >= 0 else int(self) & mask
@@ -213,9 +233,10 @@ class Counter:
     __int__ = __index__ = _on_value(int)
     __float__ = _on_value(float)
     __hash__ = _on_value(hash)
+    __repr__ = _on_value(repr)
     __format__ = _on_value(format)
     __neg__ = _on_value(operator.neg)
-    __mul__ = __rmul__ = _on_value(operator.mul)
+    __rmul__ = __mul__
     __truediv__ = _on_value(operator.truediv)
     __pow__ = _on_value(operator.pow)
     __rsub__ = _on_value(operator.sub, reflected=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain, cycle, islice
 from typing import Any, final
 
@@ -11,9 +11,11 @@ import numpy as np
 
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._mixing import Mixing
+from dectool.theory.proofs._operators import Call, Operator, Outcome, Stream
+from dectool.theory.proofs._symbols import Refusal
 
-Average = Callable[[Mixing, Floats], Floats]
-"""Returns what the ranks receive when they send some values with a matrix of a class."""
+Average = Callable[[Any, Floats], Floats]
+"""Returns what the ranks receive when they pass some values to an average or an operator."""
 
 
 @final
@@ -26,21 +28,31 @@ class LinearStep:
 
     Attributes:
         fields: Names of the vectors of the state.
-        mixings: For each call, the class of its matrix if it is an average, or ``None``.
+        mixings: For each call, the class of its matrix if it is an average, its operator, or
+            ``None`` for a gradient.
         inputs: For each call, the vector that is sent or the point of the gradient; shape (q, N).
         outputs: For each call, the average or the gradient; shape (q, N).
         next: The state after the step, shape (p', N).
         x: The iterate after the step, shape (N,).
         units: The signals are the algorithm's values divided by these numbers; shape (N,).
+        outcomes: The results of the step's coins or delays; empty if it draws none.
+        weight: The averages that give push-sum's next weight, if the state keeps one.
     """
 
     fields: tuple[str, ...]
-    mixings: tuple[Mixing | None, ...]
+    mixings: tuple[Call, ...]
     inputs: Floats
     outputs: Floats
     next: Floats
     x: Floats
     units: Floats
+    outcomes: tuple[Outcome, ...] = ()
+    weight: tuple[Mixing, ...] | None = None
+
+    @property
+    def has_coin(self) -> bool:
+        """Whether the step has outcomes that all ranks share."""
+        return bool(self.outcomes) and self.outcomes[0].tosses[0].source.stream.shared
 
     @property
     def gradient_calls(self) -> list[int]:
@@ -76,6 +88,8 @@ class LinearSystem:
         has_prox: Whether the step calls ``grad.prox_regularizer``.
         centered: For each step of the period, orthonormal combinations (c, p) of the state whose
             mean over the ranks is subtracted, because it affects no iterate; usually empty.
+        regularized: Whether the problem has a regularizer.
+        strides: By how much the ``number=`` of each random stream grows in a period.
     """
 
     warm_up: tuple[LinearStep, ...]
@@ -84,6 +98,24 @@ class LinearSystem:
     reads_graph: bool = False
     has_prox: bool = False
     centered: tuple[Floats, ...] = ()
+    regularized: bool = False
+    strides: dict[Stream, int] = field(default_factory=dict)
+
+    @property
+    def operators(self) -> list[Operator]:
+        """The operators of the period."""
+        return [call for step in self.period for call in step.mixings if isinstance(call, Operator)]
+
+    @property
+    def is_enclosed(self) -> bool:
+        """Whether it has only gradients, their noise, and averages with matrices of a class."""
+        steps = self.warm_up + self.period
+        if self.regularized or any(step.outcomes for step in steps):
+            return False
+        calls = (call for step in steps for call in step.mixings if call is not None)
+        return all(
+            call.is_enclosed if isinstance(call, Mixing) else call.kind == "noise" for call in calls
+        )
 
     @property
     def first_step(self) -> int:
@@ -94,7 +126,7 @@ class LinearSystem:
     def mixings(self) -> list[Mixing]:
         """The classes of the matrices that the period averages with."""
         used = (mixing for step in self.period for mixing in step.mixings)
-        return [mixing for mixing in dict.fromkeys(used) if mixing is not None]
+        return [mixing for mixing in dict.fromkeys(used) if isinstance(mixing, Mixing)]
 
     @property
     def uses_gradient(self) -> bool:
@@ -125,6 +157,14 @@ def drop_unused_fields(system: LinearSystem) -> LinearSystem:
         for step, mask, after in reversed([*zip(steps, used, successors, strict=True)]):
             read = step.next[used[after][: len(step.next)]]
             mask |= np.vstack([step.inputs, step.outputs, step.x, read]).any(axis=0)
+    first = len(system.warm_up)
+    unused = [
+        np.flatnonzero(~mask[: len(step.fields)]) for step, mask in zip(steps, used, strict=True)
+    ]
+    motion = np.eye(len(unused[first]))
+    for k in range(first, len(steps)):
+        motion = steps[k].next[np.ix_(unused[successors[k]], unused[k])] @ motion
+    check_hidden_growth(motion, len(system.period), "a field of the state")
     kept = [
         replace(
             step,
@@ -140,6 +180,19 @@ def drop_unused_fields(system: LinearSystem) -> LinearSystem:
     return _with_steps(system, kept)
 
 
+def check_hidden_growth(motion: Floats, steps: int, what: str) -> None:
+    """Refuse values without effect on the iterates, if their map over some steps expands."""
+    is_finite = np.isfinite(motion).all()
+    growth = np.abs(np.linalg.eigvals(motion)).max(initial=0.0) if is_finite else np.inf
+    # The computed eigenvalues of a sum of sums differ from 1 by the root of the rounding error.
+    if growth > 1.0 + 1e-6:
+        raise Refusal(
+            "diverges",
+            f"{what} grows by a factor of {growth ** (1 / steps):.7g} per step; it has no effect "
+            "in exact arithmetic, but its rounding errors grow with it, and it overflows",
+        )
+
+
 def normalize(system: LinearSystem, mu: float, L: float) -> LinearSystem:
     """Return the system in units in which L is 1 and every signal has about the size of x.
 
@@ -147,6 +200,10 @@ def normalize(system: LinearSystem, mu: float, L: float) -> LinearSystem:
     """
     steps = [*system.warm_up, *system.period]
     units = _measure_signals(system, mu, L)
+    for step, sizes in zip(steps, units, strict=True):
+        for signal, call in enumerate(step.mixings, start=len(step.fields)):
+            if isinstance(call, Operator) and call.kind == "noise":
+                sizes[signal] = L
     scaled = []
     for k, step in enumerate(steps):
         after = units[k + 1 if k + 1 < len(steps) else len(system.warm_up)]
@@ -173,7 +230,13 @@ def _measure_signals(system: LinearSystem, mu: float, L: float) -> list[Floats]:
     weights = rng.uniform(0.5, 1.0, 32)
     steps = [*system.warm_up, *system.period]
     sizes = {step: np.zeros(len(step.x)) for step in steps}
-    run = system.run(x0, h, L * center, lambda k: lambda mixing, sent: weights * sent)
+
+    def answer(call: Mixing | Operator, sent: Floats) -> Floats:
+        if isinstance(call, Operator) and call.kind == "branch":
+            return call.gain * sent
+        return weights * sent
+
+    run = system.run(x0, h, L * center, lambda k: answer)
     with np.errstate(all="ignore"):
         for step, signals in islice(run, len(steps) + len(system.period) + 2):
             relative = np.linalg.norm(signals, axis=1) / np.linalg.norm([step.x @ signals, x0])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 from numbers import Real
 from typing import Any, NamedTuple, NoReturn, final
 
@@ -11,15 +13,21 @@ import numpy as np
 
 from dectool.algorithms._states import map_leaves
 from dectool.communicator import Communicator
-from dectool.compression import Identity
+from dectool.compression import Compressor, Identity
 from dectool.theory._arguments import Floats
+from dectool.theory.proofs._compressors import classify
+from dectool.theory.proofs._draws import Draws, TracingGenerator
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing, enclose
-from dectool.theory.proofs._symbols import Counter, LinearForm, Refusal
+from dectool.theory.proofs._operators import Call, Operator, Stream
+from dectool.theory.proofs._symbols import Counter, CounterUses, LinearForm, Refusal
 from dectool.theory.proofs._system import LinearStep
-from dectool.topology import Topology
+from dectool.theory.proofs._weights import Weight
+from dectool.topology import Schedule, Topology
 
 DIM = 2
 """Coordinates of a traced vector: enough to see that the step treats them alike and apart."""
+
+_MOST_CALLS = 400
 
 Vector = tuple[LinearForm | float, ...]
 """The ``DIM`` coordinates of a vector."""
@@ -38,15 +46,28 @@ _BY_RANK = (
 )
 
 
+class Features(NamedTuple):
+    """What a trace must know of the problem; ``dim`` is ``None`` for any number of variables."""
+
+    dim: int | None = None
+    regularized: bool = False
+    noisy: bool = False
+
+
 @final
 class Recording:
-    """The signals and calls of one step."""
+    """The signals and calls of one step, for the outcome of its draws that a script selects."""
 
-    def __init__(self, number: int) -> None:
+    def __init__(self, number: int, script: tuple[int, ...] = ()) -> None:
         self._number = number
         self._count = 0
         self.fields: list[str] = []
-        self._calls: list[tuple[Mixing | None, Vector, Vector]] = []
+        self._calls: list[tuple[Call, Vector, Vector]] = []
+        self._scaled: dict[Any, Any] = {}
+        self._gradients: dict[Any, Any] = {}
+        self.draws = Draws(script)
+        self.batches = 0
+        self.has_weight = False
 
     def new_signal(self) -> Any:
         """Return a vector that is independent of all others."""
@@ -54,9 +75,51 @@ class Recording:
         self._count += 1
         return np.array([LinearForm({signal: 1.0}, j) for j in range(DIM)], object)
 
-    def record(self, mixing: Mixing | None, given: Any, result: Any) -> None:
+    def record(self, mixing: Call, given: Any, result: Any) -> None:
         """Record an average, or with ``None`` a point and its gradient."""
+        if len(self._calls) == _MOST_CALLS:
+            raise Refusal(
+                "no proof found", f"a step has more than {_MOST_CALLS} gradients and averages"
+            )
         self._calls.append((mixing, tuple(given), tuple(result)))
+
+    def apply(self, call: Call, given: Any) -> Any:
+        """Record a call, and return its result as a new signal."""
+        result = self.new_signal()
+        self.record(call, given, result)
+        return result
+
+    def differentiate(self, point: Any) -> Any:
+        """Return the gradient at a point; calls at the same point share one signal."""
+        # After a draw, the points could coincide in only some of its outcomes.
+        if self.draws.tosses or not all(type(form) is LinearForm for form in point):
+            return self.apply(None, point)
+        key = tuple((form.coordinate, frozenset(form.terms.items())) for form in point)
+        if key not in self._gradients:
+            self._gradients[key] = self.apply(None, point)
+        return self._gradients[key].copy()
+
+    def scale(self, operator: Operator, form: LinearForm) -> Any:
+        """Return one coordinate of a vector times a weight; all coordinates share one call."""
+        key = (operator, *form.terms.items())
+        if key not in self._scaled:
+            vector = [LinearForm(form.terms, j) for j in range(DIM)]
+            self._scaled[key] = self.apply(operator, vector)
+        return self._scaled[key][form.coordinate]
+
+    def average_number(self, mixing: Mixing, value: Any) -> Any:
+        """Return the average of an entry that is no vector."""
+        if type(value) is LinearForm:
+            return value
+        if type(value) is Weight:
+            return value.average(mixing)
+        self.draws.constants.append((self._count, value))
+        # Constants are the same on all ranks, and a row-stochastic matrix keeps them.
+        if mixing.keeps_constants or value == 0:
+            return value
+        if self.has_weight:
+            raise Refusal("no proof found", "the step has more than one push-sum weight")
+        return Weight(self.scale, float(value), (mixing,))
 
     def finish(self, state: Iterable[Vector], x: Any) -> LinearStep:
         """Return the step that has led to these vectors of the state, and to this iterate."""
@@ -127,12 +190,15 @@ class _Request(NamedTuple):
 
 
 class _Payload(NamedTuple):
-    """A vector that was compressed by the identity."""
+    """A compressed vector, as its receivers decompress it."""
 
     vector: Any
 
     def decompress_by(self, compressor: Any, reference: Any) -> Any:
-        return self.vector
+        return self.unpacked()
+
+    def unpacked(self) -> Any:
+        return map_leaves(np.copy, self.vector)
 
 
 @final
@@ -141,17 +207,22 @@ class TracingCommunicator:
 
     Args:
         mixing: The class of the run's mixing matrix.
+        dim: The number of variables, if it is known.
 
     Attributes:
         recording: The current step.
+        clock: Its number.
         reads_graph: Whether the algorithm has asked for the topology or its size.
     """
 
     missing = "error"
     gone = ()
 
-    def __init__(self, mixing: Mixing) -> None:
+    def __init__(self, mixing: Mixing, dim: int | None) -> None:
         self._mixing = mixing
+        self._dim = dim
+        self._classes: list[tuple[Operator, bool]] = []
+        self.clock = Counter(0, CounterUses())
         self._others: dict[Topology, Mixing] = {}
         self.recording = Recording(-1)
         self.reads_graph = False
@@ -159,8 +230,6 @@ class TracingCommunicator:
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_") or not hasattr(Communicator, name):
             raise AttributeError(name)
-        if name == "rng":
-            raise Refusal("random", "the step draws from comm.rng")
         if any(part in name for part in _BY_RANK):
             raise Refusal("depends on the rank", f"the step uses comm.{name}")
         raise Refusal(
@@ -171,24 +240,30 @@ class TracingCommunicator:
     @property
     def topology(self) -> Topology:
         """The run's topology, to which the proof is then restricted."""
-        if self._mixing.changes:
-            raise Refusal("changes from step to step", "the step reads a topology that changes")
-        return self._read_graph("comm.topology")
+        graphs = self._read_graphs("comm.topology")
+        if graphs.period is None:
+            raise Refusal("random", "the step reads a random topology")
+        return graphs.at(self.clock % graphs.period)
 
     @property
     def size(self) -> int:
         """The number of ranks, to which the proof is then restricted."""
-        return self._read_graph("comm.size").size
+        return self._read_graphs("comm.size").size
 
-    def _read_graph(self, what: str) -> Topology:
+    def _read_graphs(self, what: str) -> Schedule:
         if self._mixing.graphs is None:
             raise Refusal("no proof found", f"the step uses {what}; pass topology= instead of rho=")
         self.reads_graph = True
-        return self._mixing.graphs.at(0)
+        return self._mixing.graphs
+
+    def rng(self, purpose: str, number: Any = None, *, shared: bool = False) -> TracingGenerator:
+        """Return a generator of coins and delays."""
+        draws = self.recording.draws
+        return TracingGenerator(draws, draws.request(Stream(purpose, bool(shared)), number))
 
     def per_rank(self, function: Callable[[int], Any]) -> Any:
         """Return the value of a function that is the same for all ranks."""
-        first, *others = map(function, range(self._read_graph("comm.per_rank").size))
+        first, *others = map(function, range(self._read_graphs("comm.per_rank").size))
         if not all(np.array_equal(first, other) for other in others):
             raise Refusal("depends on the rank", "comm.per_rank gives the ranks different values")
         return first
@@ -200,12 +275,22 @@ class TracingCommunicator:
         for name, value in options.items():
             if value is not None and name != "missing":
                 raise Refusal("depends on the rank", f"the step passes its own {name}")
-        _check_lossless(compressor)
-        if topology is None or topology is self._read_graph("a topology of its own"):
-            return self._average(x, self._mixing)
+        mixing = self._find_mixing(topology)
+        if compressor is None or type(compressor) is Identity:
+            return self._average(x, mixing)
+        sent = self.compress(x, compressor).vector
+        # A rank's own term is not compressed.
+        own = partial(self.recording.apply, Operator("self weight", averages=(mixing,)))
+        return self._average(sent, mixing) + map_vectors(own, x - sent)
+
+    def _find_mixing(self, topology: Topology | None) -> Mixing:
+        if topology is None:
+            return self._mixing
+        if self._read_graphs("a topology of its own").period == 1 and topology is self.topology:
+            return self._mixing
         if topology not in self._others:
             self._others[topology] = enclose(topology)
-        return self._average(x, self._others[topology])
+        return self._others[topology]
 
     def allreduce(
         self,
@@ -219,7 +304,12 @@ class TracingCommunicator:
         """Return new signals for the means or sums of the vectors in x."""
         if op not in ("mean", "sum"):
             raise Refusal("not linear", f"the step reduces with op={op!r}")
-        _check_lossless(compressor)
+        if compressor is not None and type(compressor) is not Identity:
+            raise Refusal(
+                "random" if compressor.uses_rng else "not linear",
+                f"allreduce compresses blocks of a vector twice with {compressor.name}; average "
+                "compressor.decompress(comm.compress(v, compressor)) instead",
+            )
         mean = self._average(x, EXACT_MEAN)
         return mean if op == "mean" else map_leaves(lambda leaf: self.size * leaf, mean)
 
@@ -231,10 +321,32 @@ class TracingCommunicator:
         """Like :meth:`allreduce`."""
         return _Request(self.allreduce(*args, **options))
 
-    def compress(self, x: Any, compressor: Any, *args: Any, **options: Any) -> _Payload:
-        """Return x as a payload, if the compressor leaves it unchanged."""
-        _check_lossless(compressor)
-        return _Payload(x.copy())
+    def compress(
+        self, x: Any, compressor: Compressor, purpose: str = "compression", number: Any = None
+    ) -> _Payload:
+        """Return a new signal for a compressed vector."""
+        if type(compressor) is Identity:
+            return _Payload(map_leaves(np.copy, x))
+        operator, is_random = self._classify(compressor)
+        if not isinstance(x, np.ndarray) or x.shape != (DIM,):
+            raise Refusal(
+                "not linear",
+                f"the step compresses something other than one vector with {compressor.name}; "
+                "compress each vector in a call of its own",
+            )
+        if is_random:
+            source = self.recording.draws.request(Stream(purpose, False), number)
+            operator = replace(operator, source=source)
+        elif not operator.spread:
+            return _Payload(x.copy())
+        return _Payload(self.recording.apply(operator, x))
+
+    def _classify(self, compressor: Compressor) -> tuple[Operator, bool]:
+        for operator, is_random in self._classes:
+            if operator.compressor is compressor or operator.compressor == compressor:
+                return operator, is_random
+        self._classes.append(classify(compressor, self._dim))
+        return self._classes[-1]
 
     def barrier(self) -> None:
         """Do nothing: time does not enter a proof."""
@@ -247,25 +359,26 @@ class TracingCommunicator:
         return nullcontext()
 
     def _average(self, x: Any, mixing: Mixing) -> Any:
-        def receive(sent: Vector) -> Any:
-            received = self.recording.new_signal()
-            self.recording.record(mixing, sent, received)
-            return received
+        def receive(leaf: Any) -> Any:
+            numbers = np.frompyfunc(partial(self.recording.average_number, mixing), 1, 1)(leaf)
+            has_weight = any(type(number) is Weight for number in np.ravel(numbers))
+            return map_vectors(
+                partial(self.recording.apply, mixing), numbers if has_weight else leaf
+            )
 
-        # Constants are the same on all ranks, and a stochastic matrix keeps them.
-        given = x.vector if type(x) is _Payload else x
-        return map_leaves(lambda leaf: map_vectors(receive, leaf), given)
+        return map_leaves(receive, x.vector if type(x) is _Payload else x)
 
 
-def _check_lossless(compressor: Any) -> None:
-    if compressor is not None and type(compressor) is not Identity:
-        obstacle: Any = "random" if compressor.uses_rng else "not linear"
-        raise Refusal(obstacle, f"the step compresses with {compressor.name}")
+@final
+class _Batch:
+    """All samples, with the noise that their gradients share."""
+
+    noise: Any = None
 
 
 @final
 class TracingOracle:
-    """The full gradient of a smooth local function, and the operators that it defines.
+    """The gradient of a smooth local function, and the operators that it defines.
 
     Attributes:
         step: The step number.
@@ -274,29 +387,36 @@ class TracingOracle:
 
     batch_size = None
 
-    def __init__(self, comm: TracingCommunicator, step: Counter) -> None:
+    def __init__(self, comm: TracingCommunicator, features: Features) -> None:
         self._comm = comm
-        self.step = step
+        self._features = features
+        self.step = comm.clock
         self.has_prox = False
 
     def __call__(self, x: Any, batch: Any = None) -> Any:
-        if batch is not None:
+        if batch is not None and type(batch) is not _Batch:
             self.per_sample()
-        gradients = [*self._evaluate(np.reshape(x, (-1, DIM)))]
-        return np.reshape(gradients, np.shape(x))
-
-    def _evaluate(self, points: Any) -> Iterator[Any]:
-        for point in points:
-            gradient = self._comm.recording.new_signal()
-            self._comm.recording.record(None, point, gradient)
-            yield gradient
+        gradients = self.full(x)
+        if not self._features.noisy:
+            return gradients
+        batch = batch or _Batch()
+        if batch.noise is None:
+            recording = self._comm.recording
+            noise = Operator("noise", 0.0, 1.0, recording.batches)
+            batch.noise = recording.apply(noise, np.zeros(DIM))
+            recording.batches += 1
+        return gradients + batch.noise
 
     def full(self, x: Any) -> Any:
-        """Return the gradient."""
-        return self(x)
+        """Return the exact gradient."""
+        gradients = [
+            self._comm.recording.differentiate(point) for point in np.reshape(x, (-1, DIM))
+        ]
+        return np.reshape(gradients, np.shape(x))
 
     def conjugate(self, y: Any, start: Any = None) -> Any:
         """Return the point whose gradient is y."""
+        self._check_smooth()
         point = self._comm.recording.new_signal()
         self._comm.recording.record(None, point, y)
         return point
@@ -305,19 +425,29 @@ class TracingOracle:
         """Return the point x whose gradient is weight (v - x)."""
         if not all(isinstance(value, Real) and float(value) > 0 for value in np.ravel(weight)):
             raise Refusal("not linear", "the weight of grad.prox is no positive number")
+        self._check_smooth()
         point = self._comm.recording.new_signal()
         self._comm.recording.record(None, point, weight * (v - point))
         return point
 
     def prox_regularizer(self, v: Any, step: Any) -> Any:
-        """Return v, as for every problem without a regularizer."""
+        """Return a new signal, or v if the problem has no regularizer."""
         self.has_prox = True
-        return v
+        if not self._features.regularized:
+            return v
+        if not (isinstance(step, Real) and float(step) > 0):
+            raise Refusal("not linear", "the step of grad.prox_regularizer is no positive number")
+        return self._comm.recording.apply(Operator("prox", 0.5, 0.5, step=float(step)), v)
 
-    def sample(self, size: int | None = None) -> None:
+    def sample(self, size: int | None = None) -> _Batch | None:
         """Return the batch of all samples."""
         if size is not None:
             self.per_sample()
+        return _Batch() if self._features.noisy else None
+
+    def _check_smooth(self) -> None:
+        if self._features.regularized:
+            raise Refusal("not linear", "the step inverts a gradient, and there is a regularizer")
 
     def per_sample(self, *args: Any, **options: Any) -> NoReturn:
         """Refuse: the class says nothing about single samples."""

@@ -10,8 +10,8 @@ from __future__ import annotations
 import itertools
 import traceback
 import warnings
-from collections.abc import Hashable, Iterator, Mapping, Sized
-from dataclasses import dataclass
+from collections.abc import Collection, Hashable, Mapping
+from dataclasses import dataclass, field, replace
 from numbers import Number
 from typing import Any, final
 
@@ -19,36 +19,44 @@ import numpy as np
 
 from dectool._experiments.solving._solve import solve
 from dectool._runtime._generators import OwnGenerators, global_states, set_global_states
-from dectool._runtime._reach import find_reachable
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _like, _parts
-from dectool.problems import Quadratic
+from dectool.problems import L1, Composite, Quadratic
 from dectool.sim._code import is_user_module
 from dectool.theory._arguments import Floats
+from dectool.theory.proofs._draws import check_outcomes, find_strides
 from dectool.theory.proofs._limit import remove_drift
-from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
+from dectool.theory.proofs._mixing import Mixing
+from dectool.theory.proofs._operators import Source
+from dectool.theory.proofs._outcomes import join_outcomes
+from dectool.theory.proofs._outside import read_outside
+from dectool.theory.proofs._replay import Replay
 from dectool.theory.proofs._symbols import REFUSALS, Counter, CounterUses, LinearForm, Refusal
 from dectool.theory.proofs._system import (
-    Average,
     LinearStep,
     LinearSystem,
     drop_unused_fields,
     normalize,
 )
 from dectool.theory.proofs._tracer import (
+    DIM,
+    Features,
     Recording,
     TracingCommunicator,
     TracingOracle,
     Vector,
     map_vectors,
 )
+from dectool.theory.proofs._weights import Weight
 from dectool.topology import Schedule, as_schedule, from_matrix
 
 _MOST_STEPS = 600
+_STEPS_WITH_DRAWS = 16
+_MOST_CALLS = 10_000
 
 
 def extract_system(
-    algorithm: Algorithm, mixing: Mixing, mu: float, L: float, dim: int = 3
+    algorithm: Algorithm, mixing: Mixing, mu: float, L: float, features: Features | None = None
 ) -> LinearSystem:
     """Return the normalized linear system of an algorithm, checked against a real run.
 
@@ -57,7 +65,7 @@ def extract_system(
         mixing: The class of the run's mixing matrix.
         mu: Smallest curvature.
         L: Largest curvature.
-        dim: Number of variables of the real run.
+        features: What is known of the problem.
 
     Raises:
         Refusal: No linear system describes the algorithm.
@@ -68,9 +76,10 @@ def extract_system(
         raise Refusal(
             "changes from step to step", f"{', '.join(schedules)} is a schedule; pass a constant"
         )
-    run = _RealRun(algorithm, mixing, mu, L, dim)
+    features = features or Features()
+    run = _RealRun(algorithm, mixing, mu, L, features)
     try:
-        system = _trace_deterministic(algorithm, mixing)
+        system = _trace_deterministic(algorithm, mixing, features)
     except Exception as error:
         run.solve(2 * algorithm.period + 1)  # a mistake in the step raises its own error
         raise Refusal(
@@ -81,12 +90,14 @@ def extract_system(
     system = drop_unused_fields(system)
     if not all(step.fields for step in system.period):
         raise Refusal("no proof found", "the step does not depend on its state")
-    system = remove_drift(normalize(system, mu, L))
+    system = normalize(system, mu, L)
+    if system.is_enclosed:
+        system = remove_drift(system)
     run.check(system)
     return system
 
 
-def _trace_deterministic(algorithm: Algorithm, mixing: Mixing) -> LinearSystem:
+def _trace_deterministic(algorithm: Algorithm, mixing: Mixing, features: Features) -> LinearSystem:
     """Trace an algorithm. A random draw is reported before anything that it may have caused."""
     own = OwnGenerators(algorithm, 0)
     if own.unseeded:
@@ -96,14 +107,14 @@ def _trace_deterministic(algorithm: Algorithm, mixing: Mixing) -> LinearSystem:
     refusals: list[Refusal] = []
     token = REFUSALS.set(refusals)
     try:
-        system = _trace(algorithm, mixing)
+        system = _Trace(algorithm, mixing, features).find_period()
     except Refusal:
         pass
     finally:
         REFUSALS.reset(token)
     if global_states() != before or own.read() != own_before:
         set_global_states(before)
-        raise Refusal("random", "the step draws random numbers")
+        raise Refusal("random", "the step draws random numbers, and not from comm.rng")
     if refusals:
         raise Refusal(refusals[0].obstacle, refusals[0].detail + _locate(refusals[0]))
     return system
@@ -124,101 +135,218 @@ class _Skeleton:
     Attributes:
         constants: Structure and constants, by name.
         counters: The integers by name, with the step number.
+        vectors: The vectors that were taken out.
+        weights: The averages that have led to each push-sum weight.
     """
 
-    constants: dict[str, Hashable]
-    counters: dict[str, Counter]
+    constants: dict[str, Hashable] = field(default_factory=dict)
+    counters: dict[str, Counter] = field(default_factory=dict)
+    vectors: list[Vector] = field(default_factory=list)
+    weights: set[tuple[Mixing, ...]] = field(default_factory=set)
 
 
-def _trace(algorithm: Algorithm, mixing: Mixing) -> LinearSystem:
-    comm: Any = TracingCommunicator(mixing)
-    clock = CounterUses()
-    grad: Any = TracingOracle(comm, Counter(0, clock))
-    comm.recording.fields.append("x0")
-    state: Any = algorithm.at(0).init(comm, comm.recording.new_signal(), grad)
-    steps: list[LinearStep] = []
-    skeletons: list[_Skeleton] = []
-    seen: dict[Hashable, list[int]] = {}
-    for k in range(_MOST_STEPS):
+@final
+class _Trace:
+    """The steps of an algorithm so far, beginning with ``init``, and the skeleton after each."""
+
+    def __init__(self, algorithm: Algorithm, mixing: Mixing, features: Features) -> None:
+        self._algorithm = algorithm
+        self._features = features
+        self._comm: Any = TracingCommunicator(mixing, features.dim)
+        self._grad: Any = TracingOracle(self._comm, features)
+        self._declared = {*vars(self._comm), *vars(self._grad)}
+        self._state: Any = None
+        self._steps: list[LinearStep] = []
+        self._skeletons: list[_Skeleton] = []
+        self._sources: list[set[Source]] = []
+        self._calls = 0
+
+    def find_period(self) -> LinearSystem:
+        """Take steps until they repeat."""
+        seen: dict[Hashable, list[int]] = {}
+        for k in range(_MOST_STEPS):
+            self._advance()
+            alike = seen.setdefault(tuple(self._skeletons[k].constants.items()), [])
+            for first in reversed(alike):
+                if _repeats(self._skeletons[first], self._skeletons[k], first):
+                    return self._finish(first + 1)
+            alike.append(k)
+            if self._calls > _MOST_CALLS:
+                raise Refusal(
+                    "changes from step to step",
+                    f"the step does not repeat within {_MOST_CALLS} gradients and averages",
+                )
+        raise Refusal("changes from step to step", _explain_changes(*self._skeletons[-2:]))
+
+    def _finish(self, first: int) -> LinearSystem:
+        period = tuple(self._steps[first:])
+        for _ in range(2 * len(period) if any(self._sources) else 0):
+            self._advance()
+        return LinearSystem(
+            tuple(self._steps[:first]),
+            period,
+            reads_graph=self._comm.reads_graph,
+            has_prox=self._grad.has_prox,
+            regularized=self._features.regularized,
+            strides=find_strides(self._sources, first, len(period)),
+        )
+
+    def _advance(self) -> None:
+        """Trace the next step, once for each outcome of its draws."""
+        k = len(self._steps) - 1
+        recordings: list[Recording] = []
+        results = []
+        outside = []
+        scripts: list[tuple[int, ...]] = [()]
+        while scripts:
+            recordings.append(Recording(k, scripts.pop(0)))
+            results.append(self._run(k, recordings[-1]))
+            outside.append(self._read_outside())
+            scripts = sorted(scripts + recordings[-1].draws.untried)
+            check_outcomes(len(recordings) + len(scripts))
+        skeletons = self._take_apart(results)
+        steps = [
+            replace(recording.finish(skeleton.vectors, result["x"]), weight=_get_weight(skeleton))
+            for recording, skeleton, result in zip(recordings, skeletons, results, strict=True)
+        ]
+        draws = [recording.draws for recording in recordings]
+        self._calls += sum(len(step.mixings) for step in steps)
+        self._steps.append(join_outcomes(steps, draws))
+        self._sources.append({source for drawn in draws for source in drawn.sources})
+        name = "a value outside its State"
+        earlier = [skeleton.constants[name] for skeleton in self._skeletons[-1:]]
+        if len(outside) > 1 and len({*outside, *earlier}) > 1:
+            raise Refusal("random", f"a step with draws changes {name}")
+        self._comm.clock = Counter(k + 1, self._comm.clock.uses)
+        self._grad.step = self._comm.clock
+        skeletons[0].constants[name] = outside[0]
+        skeletons[0].counters = {"grad.step": self._comm.clock, **skeletons[0].counters}
+        self._skeletons.append(skeletons[0])
+
+    def _run(self, k: int, recording: Recording) -> Any:
+        self._comm.recording = recording
+        state: Any
+        if k < 0:
+            recording.fields.append("x0")
+            state = self._algorithm.at(0).init(self._comm, recording.new_signal(), self._grad)
+        else:
+            for counter in self._skeletons[-1].counters.values():
+                counter.uses.step = k
+            given = _renew(self._state, "", recording, _Skeleton(), ())
+            state = self._algorithm.at(self._grad.step).step(self._comm, given, self._grad)
         if not isinstance(state, Mapping) or "x" not in state:
             raise TypeError("init and step must return State(x=...)")
-        grad.step = Counter(k, clock)
-        skeleton = _Skeleton(_read_outside(algorithm), {"grad.step": grad.step})
-        finished = comm.recording
-        comm.recording = Recording(k)
-        vectors: list[Vector] = []
-        renewed = _renew(state, "", comm.recording, skeleton, vectors)
-        steps.append(finished.finish(vectors, state["x"]))
-        skeletons.append(skeleton)
-        alike = seen.setdefault(tuple(skeleton.constants.items()), [])
-        for first in reversed(alike):
-            if _repeats(skeletons[first], skeleton, first):
-                warm_up, period = steps[: first + 1], steps[first + 1 :]
-                return LinearSystem(
-                    tuple(warm_up), tuple(period), 1.0, comm.reads_graph, grad.has_prox
-                )
-        alike.append(k)
-        for counter in skeleton.counters.values():
-            counter.uses.step = k
-        state = algorithm.at(grad.step).step(comm, renewed, grad)
-    raise Refusal("changes from step to step", _explain_changes(*skeletons[-2:]))
+        return state
+
+    def _read_outside(self) -> Hashable:
+        attributes = [*vars(self._comm).items(), *vars(self._grad).items()]
+        added = [item for item in attributes if item[0] not in self._declared]
+        return read_outside(self._algorithm, added)
+
+    def _take_apart(self, results: list[Any]) -> list[_Skeleton]:
+        """Return the skeleton of each outcome's state, and keep the state that they share."""
+        known = {
+            counter.uses for last in self._skeletons[-1:] for counter in last.counters.values()
+        }
+        if len(results) > 1:  # the order of the fields may differ
+            results = [{**dict.fromkeys(results[0]), **result} for result in results]
+        differing: list[str] = []
+        for _ in range(2):  # zeros in one outcome may be a vector in another
+            skeletons = [_Skeleton() for _ in results]
+            states = [
+                _renew(result, "", Recording(-2), skeleton, differing)
+                for result, skeleton in zip(results, skeletons, strict=True)
+            ]
+            first, *others = (_summarize(skeleton, known) for skeleton in skeletons)
+            differing = sorted({name for other in others for name, _ in first ^ other})
+            if not differing:
+                self._state = states[0]
+                return skeletons
+        raise Refusal(
+            "random",
+            f"a draw decides the state's {differing[-1] or 'fields'}; only vectors may depend on "
+            "draws, and grad.step can number them",
+        )
+
+
+def _summarize(skeleton: _Skeleton, known: set[CounterUses]) -> set[tuple[str, Hashable]]:
+    """Return the constants and counts; a continued count differs from a new one."""
+    counts = [
+        (name, (counter.value, counter.uses if counter.uses in known else None))
+        for name, counter in skeleton.counters.items()
+    ]
+    return {*skeleton.constants.items(), *counts}
+
+
+def _get_weight(skeleton: _Skeleton) -> tuple[Mixing, ...] | None:
+    if len(skeleton.weights) > 1:
+        raise Refusal(
+            "no proof found", "the state has more than one push-sum weight; keep only the latest"
+        )
+    return next(iter(skeleton.weights), None)
 
 
 def _renew(
-    value: Any, name: str, recording: Recording, skeleton: _Skeleton, vectors: list[Vector]
+    value: Any, name: str, recording: Recording, skeleton: _Skeleton, zeros: Collection[str]
 ) -> Any:
-    """Return a state with new signals; collect its old vectors and its skeleton."""
+    """Return a state with new signals, and fill its skeleton; the named zeros become vectors."""
     if isinstance(value, Mapping) and not name and not isinstance(value, State):
         value = State(**value)
     if (parts := _parts(value)) is not None:
         skeleton.constants[name] = (type(value), *map(repr, parts[0]))
         items = [
-            _renew(item, f"{name}[{key!r}]" if name else key, recording, skeleton, vectors)
+            _renew(item, f"{name}[{key!r}]" if name else key, recording, skeleton, zeros)
             for key, item in zip(*parts, strict=True)
         ]
         return _like(value, items)
+    if type(value) is Counter and value.is_scaled:
+        value = int(value)
     if isinstance(value, int | np.integer) and not isinstance(value, bool):
         value = Counter(int(value), CounterUses())
     if type(value) is Counter:
         skeleton.counters[name] = value
         skeleton.constants[name] = Counter
         return value
-    if not isinstance(value, np.ndarray | LinearForm | Number | np.generic | str | None):
+    if not isinstance(value, np.ndarray | LinearForm | Weight | Number | np.generic | str | None):
         raise Refusal(
             "no proof found",
             f"the state's {name} is a {type(value).__name__}; keep arrays and numbers, in lists, "
             "tuples, deques or dicts",
         )
-    first = len(vectors)
+    first = len(skeleton.vectors)
 
     def renew_vector(vector: Vector) -> Any:
-        vectors.append(vector)
+        skeleton.vectors.append(vector)
         return recording.new_signal()
 
-    renewed = map_vectors(renew_vector, value)
-    count = len(vectors) - first
+    def renew_weight(entry: Any) -> Any:
+        if type(entry) is not Weight:
+            return entry
+        skeleton.weights.add(entry.averages)
+        recording.has_weight = True
+        return replace(entry, scale=recording.scale, averages=())
+
+    renewed: Any
+    if name in zeros and isinstance(value, np.ndarray) and value.shape[-1:] == (DIM,):
+        rows = [renew_vector(tuple(row)) for row in value.reshape(-1, DIM)]
+        renewed = np.reshape(rows, value.shape)
+    else:
+        renewed = map_vectors(renew_vector, value)
+    if any(type(entry) is Weight for entry in np.ravel(renewed)):
+        renewed = np.frompyfunc(renew_weight, 1, 1)(renewed)
+    count = len(skeleton.vectors) - first
     recording.fields += [name] if count == 1 else [f"{name}[{row}]" for row in range(count)]
-    entries = [
-        (entry.coordinate,) if type(entry) is LinearForm else entry
-        for entry in np.ravel(renewed).tolist()
-    ]
+    entries = map(_describe_entry, np.ravel(renewed).tolist())
     skeleton.constants[name] = (np.shape(renewed), *entries)
     # Zeros that a step updates in place must be able to hold symbols.
     is_zeros = isinstance(value, np.ndarray) and value.dtype.kind == "f" and not value.all()
     return renewed.astype(object) if is_zeros else renewed
 
 
-def _read_outside(algorithm: Algorithm) -> dict[str, Hashable]:
-    """Return the values that the algorithm's code can reach, and might change as a second state."""
-
-    def summarize(value: Any) -> Hashable:
-        if isinstance(value, np.ndarray):
-            return hash(value.tobytes())
-        if isinstance(value, Number | str | itertools.count):
-            return repr(value)
-        return len(value) if isinstance(value, Sized) and not isinstance(value, type) else None
-
-    return {"a value outside its State": tuple(map(summarize, find_reachable(algorithm)))}
+def _describe_entry(entry: Any) -> Any:
+    if type(entry) is Weight:
+        return (entry.factor, entry.power)
+    return (entry.coordinate,) if type(entry) is LinearForm else entry
 
 
 def _repeats(first: _Skeleton, last: _Skeleton, step: int) -> bool:
@@ -259,24 +387,27 @@ def _explain_changes(before: _Skeleton, after: _Skeleton) -> str:
 class _RealRun:
     """A run of ``solve`` on a random quadratic problem of the class, from random points."""
 
-    def __init__(self, algorithm: Algorithm, mixing: Mixing, mu: float, L: float, dim: int) -> None:
+    def __init__(
+        self, algorithm: Algorithm, mixing: Mixing, mu: float, L: float, features: Features
+    ) -> None:
         self._algorithm = algorithm
-        self._mixing = mixing
+        self._regularizer = L1(0.1 * L) if features.regularized else None
         weights = [[0.5, 0.3, 0.2], [0.3, 0.6, 0.1], [0.2, 0.1, 0.7]]
         self._schedule: Schedule = mixing.graphs or as_schedule(from_matrix(weights))
         rng = np.random.default_rng(0)
-        shape = (self._schedule.size, dim)
+        shape = (self._schedule.size, features.dim or 3)
         self._h = rng.uniform(mu, L, shape)
         self._b = L * rng.normal(size=shape)
         self._x0 = rng.normal(size=shape)
 
     def solve(self, steps: int) -> tuple[int, Floats]:
         """Return the number of steps that were taken, and the last iterates."""
+        smooth = Quadratic(h=self._h, b=self._b)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # of speed and divergence, on a problem nobody chose
             history = solve(
                 self._algorithm,
-                Quadratic(h=self._h, b=self._b),
+                smooth if self._regularizer is None else Composite(smooth, self._regularizer),
                 topology=self._schedule,
                 steps=steps,
                 x0=self._x0,
@@ -292,10 +423,13 @@ class _RealRun:
         Symbols cannot see a step that asks for the type or the length of its arrays.
         """
         longest = max(len(step.fields) for step in system.period)
+        if any(step.outcomes for step in system.period):
+            longest += _STEPS_WITH_DRAWS
         steps, x = self.solve(len(system.warm_up) + 2 * len(system.period) + longest + 2)
         with np.errstate(all="ignore"):
-            run = system.run(self._x0, self._h, self._b, self._average_at)
-            iterates = [*_list_iterates(itertools.islice(run, steps + 1))]
+            replay = Replay(system, self._schedule, self._regularizer)
+            run = replay.list_iterates(self._x0, self._h, self._b)
+            iterates = [*itertools.islice(run, steps + 1)]
             error = np.abs(iterates[-1] - x).max()
         if np.isfinite(iterates).all() and not error <= 1e-9 * np.abs(iterates).max():
             raise Refusal(
@@ -303,15 +437,3 @@ class _RealRun:
                 "a real run differs from the linear system of the step, which may depend on the "
                 "length or the type of its arrays, or change one array under two names",
             )
-
-    def _average_at(self, k: int) -> Average:
-        def average(mixing: Mixing, sent: Floats) -> Any:
-            if mixing is EXACT_MEAN:
-                return sent.mean(axis=0)
-            return (mixing.graphs or self._schedule).at(k).W @ sent
-
-        return average
-
-
-def _list_iterates(run: Iterator[tuple[LinearStep, Floats]]) -> Iterator[Floats]:
-    return (np.tensordot(step.x, signals, 1) for step, signals in run)

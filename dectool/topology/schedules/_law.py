@@ -187,6 +187,24 @@ class Law:
     def __repr__(self) -> str:
         return f"<Law of W, size {self.size}>"
 
+    def _list_matrices(self, most: int) -> list[tuple[float, Floats]]:
+        """Return each dense W with its probability, or nothing if they are unknown or too many."""
+        few = getattr(self._forward, "__self__", None)
+        if not isinstance(few, Few):
+            return []
+        if len(few.large) + sum(len(same.chances) for same in few.small) > most:
+            return []
+        identity = np.eye(self.size)
+        listed = [(chance, identity + change.toarray()) for chance, change in few.large]
+        for same in few.small:
+            for index, chance in enumerate(same.chances.tolist()):
+                W = identity.copy()
+                W[np.ix_(same.rows[index], same.columns[index])] += same.change[index]
+                listed.append((chance, W))
+        if (rest := 1.0 - sum(chance for chance, _ in listed)) > 1e-14:
+            listed.append((rest, identity))
+        return [(chance, W) for chance, W in listed if chance > 0.0]
+
     def forward(self, X: Floats) -> Floats:
         """Return E[W X Wᵀ], (n, n): the second moment after a step, given X before it."""
         return self._forward(X)

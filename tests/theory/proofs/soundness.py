@@ -200,7 +200,11 @@ def evaluate_signals(certificate, k, state, problem, schedule):
             signals[own] = given.mean(axis=0)
         elif mixing is not None:
             is_own = mixing.graphs is not None and mixing.graphs.name != schedule.name
-            signals[own] = (mixing.graphs if is_own else schedule).at(k).W @ given
+            W = (mixing.graphs if is_own else schedule).at(k).to_dense()
+            if mixing.base is not None:
+                powers = enumerate(mixing.polynomial.convert(kind=np.polynomial.Polynomial).coef)
+                W = sum(weight * np.linalg.matrix_power(W, power) for power, weight in powers)
+            signals[own] = W @ given
         elif in_point == 0:
             signals[own] = problem.grad(given, problem.ranks) / in_gradient
         elif in_gradient == 0:
@@ -259,6 +263,9 @@ def evaluate_lyapunov(proof, problem, schedule, x0):
         else schedule
     )
     values, vectors = np.linalg.eigh(graphs.at(0).to_dense() - 1 / problem.size)
+    for mixing in system.mixings:
+        if certificate.bands and mixing.base is not None:
+            values = mixing.polynomial(values)
     bands = np.searchsorted([high for _, high in certificate.bands[:-1]], values)
     V = []
     measured = []

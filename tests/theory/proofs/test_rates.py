@@ -122,7 +122,7 @@ def test_changing_graphs_need_a_limit_that_does_not_depend_on_w():
     graphs = [RING, RING.lazy()]
     schedule = topology.Schedule(lambda k: graphs[k % 2], size=5, period=2, name="two rings")
     assert certify(algorithms.DGD(lr=0.05)).changing_graph_rate == math.inf
-    assert "limit may move" in certify(algorithms.DGD(lr=0.05), schedule).reason
+    assert "a cycle of 2 steps" in str(certify(algorithms.DGD(lr=0.05), schedule))
     assert is_tight(certify(Tracking(lr=0.01), schedule), 0.99)
     extra = certify(algorithms.EXTRA(lr=0.1))
     assert is_tight(extra, 0.9)

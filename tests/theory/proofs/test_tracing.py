@@ -88,7 +88,7 @@ def test_schedules_regularizers_and_unknown_graphs_are_refused():
 
     assert "lr is a schedule" in reason(algorithms.DGD(lr=lambda k: 0.1), rho=0.5)
     assert "pass topology=" in reason(algorithms.ChebyshevGossip(), rho=0.5)
-    assert "no period" in reason(Tracking(), topology=topology.random_pair(topology.ring(4)))
+    assert "no period" in reason(Tracking(), topology=topology.random_pair(topology.complete(13)))
     lasso = problems.Composite(problems.Averaging([[1.0], [2.0]]), problems.L1(0.1))
     assert "regularizer" in theory.certify(algorithms.NIDS(lr=0.1), rho=0.5, problem=lasso).reason
 

@@ -1,0 +1,199 @@
+"""Proofs on given graphs, with compressors, draws and noise, against real runs."""
+
+import dataclasses
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+import dectool
+from dectool import algorithms, compression, problems, theory, topology
+from dectool.algorithms import Algorithm, State
+
+pytest.importorskip("cvxpy", reason="needs the extra opt")
+pytestmark = pytest.mark.slow
+
+MU, L = 0.5, 2.0
+RING = topology.ring(4)
+DIGRAPH = topology.random_digraph(4, 0.4, seed=1, weights="uniform_push")
+H = np.random.default_rng(0).choice([MU, MU, 1.0, L], (4, 4))
+PROBLEM = problems.Quadratic(h=H, b=np.random.default_rng(1).normal(size=(4, 4)))
+LASSO = problems.Composite(PROBLEM, problems.L1(0.2))
+QSGD = compression.QSGD(2)
+
+
+@dataclass(frozen=True)
+class Own(Algorithm):
+    move: object
+    composite = True
+
+    def init(self, comm, x, grad):
+        return State(x=x, last=x)
+
+    def step(self, comm, s, grad):
+        return State(x=self.move(comm, s, grad), last=s.x)
+
+
+def delay(comm, s, grad):
+    age = comm.rng("delay", grad.step).integers(2)
+    return comm.neighbor_allreduce(s.x - 0.1 * grad([s.x, s.last][age]))
+
+
+def shrink(step):
+    return Own(
+        lambda comm, s, grad: grad.prox_regularizer(comm.allreduce(s.x - 0.3 * grad(s.x)), step)
+    )
+
+
+def certify(algorithm, graphs=RING, problem=PROBLEM):
+    return theory.certify(algorithm, topology=graphs, problem=problem)
+
+
+def list_states(algorithm, graphs, problem, steps):
+    states = []
+    metrics = {"state": lambda X, state: states.append(state) or 0.0}
+    options = {"record_every": 1, "check": False, "x0": np.arange(4.0)}
+    dectool.solve(algorithm, problem, topology=graphs, steps=steps, metrics=metrics, **options)
+    return states
+
+
+def evaluate_lyapunov(certificate, states, k, age):
+    """Return V before step k; the last gradient was taken at the iterate of some age."""
+    program = certificate.program
+    period = len(program.phases.period)
+    t = (k - certificate.system.first_step) % period
+    limit = k + (len(states) - 1 - k) // period * period
+    step = program.phases.period[t].step
+    vectors = [
+        (states[k][name] - states[limit][name]) / unit
+        for name, unit in zip(step.fields, step.units, strict=False)
+    ]
+    V = 0.0
+    if certificate.memory:
+        z = states[k - age]["x"] - states[limit - age]["x"]
+        e = (2 * H - L - MU) / (L - MU) * z
+        vectors += [z, e]
+        V = np.sum(certificate.unknowns["weight", t] * (z**2 - e**2).sum(axis=1) / 2)
+    for b, block in enumerate(program.blocks):
+        for U in block.bases if program.bases[b][t].size else ():
+            s = program.bases[b][t].T @ np.vstack(U.T @ [*vectors, 0 * H])
+            V += np.sum(s * (certificate.unknowns["P", t, b] @ s))
+    return V
+
+
+KINDS = {
+    "one peer": (algorithms.DIGing(0.15), topology.one_peer_exponential(4), 0, True),
+    "cycle": (algorithms.ATC(0.2), topology.one_peer_exponential(4), 1, False),
+    "digraph": (algorithms.PushPull(0.1), DIGRAPH, 0, True),
+    "push-sum": (algorithms.SGP(0.1), DIGRAPH, 1, False),
+    "top-k": (algorithms.EF21(0.15, "topk:2"), RING, 0, True),
+    "contractive": (algorithms.CHOCO(0.2, 0.3, "minmax8"), RING, 1, False),
+    "unbiased": (algorithms.CEDAS(0.3, 0.5, 0.5, QSGD), topology.path(4), 1, True),
+    "coin": (algorithms.ProxSkip(0.3, 0.4, 0.8), RING, 1, True),
+    "random graph": (algorithms.DIGing(0.1), topology.random_pair(RING), 0, True),
+    "prox": (shrink(0.3), RING, 1, True),
+    "prox with another step": (shrink(0.2), RING, 1, False),
+    "delay": (Own(delay), RING, None, False),
+}
+
+
+@pytest.mark.sample(6)
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_lyapunov_function_falls_on_a_real_run(kind):
+    algorithm, graphs, age, exact = KINDS[kind]
+    problem = LASSO if "prox" in kind else PROBLEM
+    proof = certify(algorithm, graphs, problem)
+    assert 1 - proof.rate >= 0.9 * (1 - proof.slowest.rate)
+    assert not dataclasses.replace(proof.certificate, rate=proof.slowest.rate - 1e-4).verify()
+    states = list_states(algorithm, graphs, problem, int(-18 / math.log(proof.rate)))
+    assert proof.exact == exact == (np.abs(states[-1]["x"] - problem.optimum).max() < 1e-6)
+    first = 30 if kind == "push-sum" else proof.certificate.system.first_step + 1
+    V = np.array([evaluate_lyapunov(proof.certificate, states, first + k, age) for k in range(30)])
+    is_random = kind in ("unbiased", "coin", "random graph")
+    assert ("root mean square" in str(proof)) == is_random
+    assert ("asymptotically" in str(proof)) == (kind == "push-sum")
+    assert (np.mean if is_random else np.max)(V[1:] / V[:-1]) <= proof.rate**2
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "std"), [(algorithms.QSGD(0.2, QSGD), 0.0), (algorithms.ATC(0.3), 0.05)]
+)
+def test_the_floor_covers_heterogeneity(algorithm, std):
+    problem = PROBLEM.with_noise(std)
+    proof = certify(algorithm, RING, problem)
+    assert bool(proof) == (algorithm.name == "ATC")  # QSGD never rests
+    X = np.array([state["x"] for state in list_states(algorithm, RING, problem, 400)[100:]])
+    error = np.square(X - PROBLEM.optimum).sum(axis=2).mean()
+    assert error <= proof.floor <= 30 * error
+
+
+@pytest.mark.parametrize(("size", "batches"), [(2, 1), (8, 1), (8, 2)])
+def test_the_floor_falls_with_the_ranks_and_with_independent_batches(size, batches):
+    def move(comm, s, grad):
+        drawn = [grad.sample() for _ in range(batches)]
+        return comm.allreduce(s.x - 0.05 * (grad(s.x, drawn[0]) + grad(s.x, drawn[-1])))
+
+    h = np.tile([MU, L], (size, 1))
+    problem = problems.Quadratic(h=h, b=h).with_noise([3.0, 0.0])
+    attained = 0.1**2 * 9 / (size * batches) / (1 - (1 - 0.1 * MU) ** 2)
+    assert attained <= certify(Own(move), topology.ring(size), problem).floor <= 1.01 * attained
+
+
+@pytest.mark.parametrize(
+    ("numbers", "independent"),
+    [
+        (lambda k: [2 * k, 2 * k + 1], True),
+        (lambda k: [None, None], True),
+        (lambda k: [0], False),
+        (lambda k: [k, k], False),
+        (lambda k: [k, k + 1000], False),
+        (lambda k: [k % 2], False),
+    ],
+)
+def test_draws_must_be_independent(numbers, independent):
+    def move(comm, s, grad):
+        g = grad(s.x)
+        for number in numbers(grad.step):
+            g = QSGD.decompress(comm.compress(g, QSGD, number=number))
+        return comm.allreduce(s.x - 0.1 * g)
+
+    proof = certify(Own(move))
+    assert (proof.floor < math.inf) == independent == ("may repeat" not in proof.reason)
+
+
+def test_compressed_iterates_have_no_rate_and_no_floor():
+    def move(comm, s, grad):
+        return comm.neighbor_allreduce(s.x - 0.3 * grad(s.x), compressor=compression.QSGD(16))
+
+    proof = certify(Own(move), topology.path(4))
+    assert "may keep moving" in proof.reason
+    assert proof.floor == math.inf
+
+
+def test_a_conserved_quantity_may_depend_on_the_matrix():
+    assert certify(algorithms.CHOCO(0.2, 0.5, compression.Identity())).rate < 0.901
+
+
+def test_a_declared_contraction_is_tested():
+    class Boastful(compression.TopK):
+        word = None
+
+        def contraction(self, count):
+            return 0.9
+
+    assert "contradict" in certify(algorithms.EF21(0.1, Boastful(1))).reason
+
+
+def test_a_large_irregular_graph_is_refused():
+    graph = topology.random_digraph(30, 0.2, seed=1)
+    assert (
+        "too large" in theory.certify(algorithms.PushPull(0.01), topology=graph, mu=1, L=2).reason
+    )
+
+
+@pytest.mark.nightly
+def test_a_compressed_method_is_tuned_for_the_class_of_a_problem():
+    start = algorithms.EF21(0.05, "topk:3")
+    best = theory.tune(start, topology=RING, problem=PROBLEM)
+    assert best.rate == best.proof.rate < certify(start).rate - 0.05
