@@ -181,7 +181,8 @@ def _run_warm_up(steps: list[BlockStep], columns: Floats) -> Floats:
     for step in steps:
         carried = np.pad(columns[-1], (0, step.free))
         cases = [np.vstack([after, carried]) for after in step.next @ step.embed(columns[:-1])]
-        columns = np.linalg.qr(np.hstack(cases).T, mode="r").T / np.sqrt(len(cases))
+        triangle = np.asarray(np.linalg.qr(np.hstack(cases).T, mode="r"))
+        columns = triangle.T / np.sqrt(len(cases))
     return columns
 
 
@@ -191,7 +192,8 @@ def _remove_conserved(
     """Return ``states`` and ``motions``. A quantity may be conserved only since another is 0."""
 
     def remove(states: Floats, quantities: Floats) -> Floats:
-        return states @ np.linalg.qr(quantities, mode="complete").Q[:, quantities.shape[1] :]
+        basis: Floats = np.linalg.qr(quantities, mode="complete").Q
+        return states @ basis[:, quantities.shape[1] :]
 
     states = tuple(np.eye(step.x.shape[2] - step.free) for step in steps)
     while True:

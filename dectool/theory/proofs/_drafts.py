@@ -174,7 +174,7 @@ class GraphDrafter:
     def _name_matrix(self, W: Floats) -> str:
         if np.array_equal(W, np.eye(len(W))):
             return ""
-        if (1.0 / len(W) == W).all():
+        if np.equal(W, 1.0 / len(W)).all():
             return "mean"
         rows = [list(map(spell, row)) for row in _find_exact_matrix(W)]
         is_circulant = all(row[k:] + row[:k] == rows[0] for k, row in enumerate(rows))

@@ -26,7 +26,7 @@ from types import (
     MethodWrapperType,
     ModuleType,
 )
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -93,7 +93,7 @@ def _summarize(value: Any) -> Hashable:
             raise _refuse(f"the module {module}")
         return value.__name__
     if isinstance(value, _WRAPPERS) or _is_plain(kind) or hasattr(value, "__wrapped__"):
-        return kind
+        return cast("Hashable", kind)
     if isinstance(value, Iterator):
         raise _refuse(f"an iterator ({kind.__name__})")
     try:

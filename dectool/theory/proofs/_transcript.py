@@ -81,7 +81,7 @@ class Transcript:
         signals = [[{k: Fraction(1)} for k in range(len(fields))] for _ in cases]
         places: dict[Hashable, int] = {}
         keyed = {}
-        lines = []
+        lines: list[str] = []
         for call in range(count):
             own = len(fields) + call
             for (_, actions), values in zip(cases, signals, strict=True):
