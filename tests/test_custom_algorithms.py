@@ -82,11 +82,50 @@ def test_a_mistake_is_raised_as_on_a_single_rank():
         solve(descent(lambda g, comm, k: g + np.ones(7)))
 
 
-@pytest.mark.parametrize("backend", BACKENDS)
-def test_code_for_a_rank_axis_raises_until_it_is_declared(backend):
+SHORT = problems.Quadratic.random(N, N - 1, seed=0)
+FOR_A_RANK_AXIS = {
+    "dot": lambda g, comm, k: W.dot(g),
+    "einsum": lambda g, comm, k: np.einsum("ij,jd->id", W, g),
+    "axis": lambda g, comm, k: g / np.linalg.norm(g, axis=1, keepdims=True),
+    "late": lambda g, comm, k: g - g[:, :1] if k > 1 else g,
+    "column": lambda g, comm, k: W[:, :1] * g,
+    "norms": lambda g, comm, k: g / np.linalg.norm(g, axis=-1)[:, None],
+    "ranks": lambda g, comm, k: g / (1 + comm.rank[:, None]),
+    "shape": lambda g, comm, k: g / g.shape[1],
+    "reshape": lambda g, comm, k: (np.kron(W, np.eye(N - 1)) @ g.ravel()).reshape(N, -1),
+    "loop": lambda g, comm, k: np.array([g[i] / (1 + i) for i in range(N)]),
+    "shift": lambda g, comm, k: g[(np.arange(N) + 1) % N],
+}
+MISTAKES = {
+    "coordinate": lambda g, comm, k: g * g[N - 1],
+    "neighbors": lambda g, comm, k: sum(comm.neighbor_allgather(g)[j] for j in range(4)),
+    "trimmed": lambda g, comm, k: comm.neighbor_allgather(g)[1:-1].max(axis=0),
+    "misspelled": lambda g, comm, k: g.meen(),
+}
+
+
+@pytest.mark.parametrize("name", FOR_A_RANK_AXIS)
+def test_code_for_a_rank_axis_runs_with_a_warning_in_every_run(name):
+    method = descent(FOR_A_RANK_AXIS[name])
+    with warnings.catch_warnings(record=True, action="default") as caught:
+        runs = [dectool.solve(method, SHORT, topology=STAR, steps=4) for _ in range(2)]
+    assert sum("fails on a single rank" in str(warning.message) for warning in caught) == 2
+    type(method).vectorized = True
+    assert (runs[1].x == dectool.solve(method, SHORT, topology=STAR, steps=4).x).all()
+
+
+@pytest.mark.filterwarnings("ignore:.*cannot do for all ranks at once")
+@pytest.mark.parametrize("name", MISTAKES)
+def test_a_mistake_is_not_taken_for_code_for_a_rank_axis(name):
+    with pytest.raises((AttributeError, IndexError, ValueError)) as raised:
+        dectool.solve(descent(MISTAKES[name]), SHORT, topology=STAR, steps=4)
+    assert "vectorized = True" not in "".join(getattr(raised.value, "__notes__", ()))
+
+
+def test_code_for_a_rank_axis_raises_on_other_backends():
     method = descent(lambda g, comm, k: g / np.linalg.norm(g, axis=1)[:, None])
     with pytest.raises(np.exceptions.AxisError, match="set vectorized = True"):
-        solve(method, backend=backend)
+        solve(method, backend="sim")
     type(method).vectorized = True
     expected = by_hand(lambda g, comm, k: g / np.linalg.norm(g))
     np.testing.assert_allclose(solve(method).x, expected, atol=1e-14)

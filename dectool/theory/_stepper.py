@@ -7,13 +7,16 @@ arrays with a rank axis, by name. Arrays inside containers get names of their ow
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, final
 
 import numpy as np
 
+from dectool._experiments.solving._rank_axis import (
+    may_lack_rank_axis,
+    warn_of_rank_axis,
+)
 from dectool._experiments.solving._streams import save_streams
 from dectool._experiments.solving._vectorize import (
     VectorizedCommunicator,
@@ -21,8 +24,6 @@ from dectool._experiments.solving._vectorize import (
     batch_state,
     check_batchable,
     gather_state,
-    is_mixing_product,
-    note_rank_axis,
     run_vectorized,
 )
 from dectool._runtime._generators import OwnGenerators, changed_since, global_states
@@ -75,7 +76,7 @@ class Stepper:
         self._is_builtin = is_builtin(type(algorithm))
         self._run = self._run_stacked if is_vectorized(algorithm) else self._run_batched
         self._kind = State
-        self._is_checked = self._is_product = False
+        self._is_checked = False
         self._generators = OwnGenerators(algorithm, 0)
         self.draws = 0
 
@@ -97,9 +98,8 @@ class Stepper:
         generators, own = global_states(), self._generators.read()
         try:
             after = self._run(k, value)
-        except NotVectorized as stop:
+        except NotVectorized:
             self._run = self._run_each_rank
-            self._is_product = is_mixing_product(stop, self._comm.size)
             after = self._run(k, value)
         if changed_since(generators) or self._generators.read() != own:
             raise self._randomized()
@@ -155,21 +155,14 @@ class Stepper:
         try:
             values = run(program, size, backend="sim", topology=self._schedule, seed=seed).values
         except Exception as error:
-            if not (self._is_product and isinstance(error, ValueError)):
-                note_rank_axis(error)
+            if not may_lack_rank_axis(error, self._algorithm):
                 raise
             try:
                 after = self._run_stacked(k, value)
             except Exception:
                 raise error from error.__cause__
             self._run = self._run_stacked
-            warnings.warn(
-                f"{self._algorithm.name} fails on a single rank ({error!r}), so it ran with one "
-                "row per rank in every array, and nothing checked that it keeps the ranks apart. "
-                "Write it for x of shape (d,), or set vectorized = True in the class",
-                RuntimeWarning,
-                stacklevel=2,
-            )
+            warn_of_rank_axis(error, self._algorithm)
             return after
         states, draws = zip(*values, strict=True)
         self.draws = max(draws)

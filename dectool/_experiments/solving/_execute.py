@@ -16,13 +16,17 @@ from weakref import WeakKeyDictionary
 
 from dectool._experiments.solving._attributes import SharedVariables, watch_attributes
 from dectool._experiments.solving._by_rank import ArraysByRank
+from dectool._experiments.solving._rank_axis import (
+    may_lack_rank_axis,
+    note_rank_axis,
+    warn_of_rank_axis,
+)
 from dectool._experiments.solving._stateless import is_stateless, protect_arrays
 from dectool._experiments.solving._undo import prepare_undo
 from dectool._experiments.solving._vectorize import (
     check_batchable,
     explain,
     is_mixing_product,
-    note_rank_axis,
 )
 from dectool._runtime._generators import USE_RNG, global_states, set_global_states
 from dectool._utils._batched import PER_RANK, NotVectorized
@@ -48,7 +52,7 @@ PATHS = {
     "indexed": _Path("stacked", "stacked"),  # and so are the arrays that it indexes by rank
     "lockstep": _Path("stacked", "sim"),  # a greenlet per rank, and one operation for all
     "per rank": _Path("sim", "sim"),  # each rank runs the program by itself
-    "unchecked": _Path("stacked", "stacked"),  # as "vectorized", for a step that computes W @ x
+    "unchecked": _Path("stacked", "stacked"),  # as "vectorized", if it needs the rank axis
 }
 """The ways to run a step, by their names in ``about["execution"]``."""
 
@@ -165,8 +169,8 @@ class _Run:
                     undo()  # the ranks may keep their values in a list or a dict of their own
             if outcome is None:
                 outcome = self.attempt("per rank")
-        except ValueError as error:
-            if not is_product:
+        except Exception as error:
+            if not may_lack_rank_axis(error, algorithm):
                 raise
             program.instances.reset()
             self._reset_records()
@@ -174,11 +178,8 @@ class _Run:
                 outcome = self.attempt("unchecked")
             except Exception:
                 raise error from error.__cause__
-            reason = (
-                f"{algorithm.name} multiplies x by a matrix of all ranks, so it ran with one row "
-                "per rank in every array. Set vectorized = True in the class if it is meant for "
-                "'stacked' only, or use comm.neighbor_allreduce(x)"
-            )
+            warn_of_rank_axis(error, algorithm)
+            return outcome
         if reason:
             _warn_once(algorithm, reason)
         return outcome
@@ -215,7 +216,7 @@ class _Run:
             raise
         except Exception as error:
             if not is_vectorized(algorithm):
-                note_rank_axis(error)
+                note_rank_axis(error, algorithm)
             raise
         finally:
             program.generators.forget()

@@ -30,7 +30,6 @@ from dectool._utils._batched import (
 from dectool.algorithms._states import ByRank, gather, map_leaves
 from dectool.communicator import Communicator
 from dectool.compression import Payload
-from dectool.errors import DectoolError
 from dectool.problems._oracle import Batch, Oracle, check_vector
 from dectool.sim._code import globals_in, is_user_module
 from dectool.sim.stacked._shared_rng import DRAW_EQUALLY, UNEQUAL_DRAWS
@@ -51,7 +50,6 @@ OPERATIONS = {
 }
 _OPTIONS = {"topology", "op", "root", "compressor", "number", "algorithm"}
 _PROTOCOLS = {"__len__", "__iter__", "__getitem__", "__array__", "Iterable", "Sized", "Collection"}
-SHAPE_ERRORS = (AttributeError, IndexError, TypeError, ValueError)
 
 
 def run_vectorized(function: Callable[..., Any], size: int, *args: Any) -> Any:
@@ -319,15 +317,6 @@ def is_mixing_product(stop: NotVectorized, size: int) -> bool:
         if type(W) is not Batched and type(x) is Batched:
             return getattr(W, "shape", None) == (size, size)
     return False
-
-
-def note_rank_axis(error: Exception) -> None:
-    """Add to an error of one rank that its code may have been written for all ranks' arrays."""
-    if isinstance(error, SHAPE_ERRORS) and not isinstance(error, DectoolError):
-        error.add_note(
-            "init and step get the arrays of one rank, such as x of shape (d,). If they are "
-            "written for one row per rank, set vectorized = True in the class"
-        )
 
 
 def explain(name: str, stop: NotVectorized) -> str:
