@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import textwrap
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ import dectool
 from dectool._runtime._init import torchrun_variables
 from dectool.backends import _interfaces
 from dectool.backends.mpi.job._libfabric import uses_wheel
+from dectool.backends.mpi.job._torchrun import _choose_interface
 from tests.backends.listeners import TABLE, list_listeners, report
 from tests.integrations.launch import DECTOOL, ENV, call, written
 from tests.mpi.test_srun import srun  # noqa: F401
@@ -132,6 +134,24 @@ def test_ranks_from_variables(tmp_path):
     ]
     output = "".join(rank.communicate(timeout=120)[0] for rank in ranks)
     assert parse_reports(output) == look_up("launch store")
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_open"),
+    [
+        ({}, False),
+        ({"LOCAL_WORLD_SIZE": "4", "SLURM_STEP_NUM_NODES": "2"}, False),
+        ({"SLURM_NNODES": "2"}, False),
+        ({"LOCAL_WORLD_SIZE": "2"}, True),
+        ({"NNODES": "2"}, True),
+    ],
+)
+def test_localhost_is_widened_only_for_several_nodes(variables, is_open, monkeypatch):
+    monkeypatch.setattr(os, "environ", {"WORLD_SIZE": "4", **variables})
+    warns = pytest.warns(RuntimeWarning, match="port 29500 is open") if is_open else nullcontext()
+    with warns:
+        interface = _choose_interface("localhost", 29500)
+    assert interface == (_interfaces.EVERY_INTERFACE if is_open else "127.0.0.1")
 
 
 @linux

@@ -11,10 +11,11 @@ import signal
 import socket
 import subprocess
 import sys
+import warnings
 from datetime import timedelta
 from typing import Any, final
 
-from dectool.backends._interfaces import resolve_interface
+from dectool.backends._interfaces import EVERY_INTERFACE, is_loopback, resolve_interface
 from dectool.backends._jobs._meeting import meet_workers
 from dectool.backends._jobs._tcp_store import serve_tcp_store
 from dectool.backends.mpi.job import _pmi
@@ -70,12 +71,38 @@ def bootstrap(timeout: float, *, from_variables: bool = False) -> None:
     # Unless torchrun's agent hosts the store, rank 0 must; the global keeps it alive.
     if rank == 0 and env.get("TORCHELASTIC_USE_AGENT_STORE") != "True":
         try:
-            _server = serve_tcp_store(resolve_interface(address[0]), address[1])
+            _server = serve_tcp_store(_choose_interface(*address), address[1])
         except OSError:  # the script's init_process_group serves it already, or NAT is in the way
             _server = TCPStore(*address, is_master=True, wait_for_workers=False, multi_tenant=True)
     # These are the variables by which MPICH's own launcher describes the ranks of a node.
     if under_torchrun():
         env.update(MPI_LOCALNRANKS=env["LOCAL_WORLD_SIZE"], MPI_LOCALRANKID=env["LOCAL_RANK"])
+
+
+def _choose_interface(host: str, port: int) -> str:
+    """Return where rank 0's store listens; a loopback address stays private on a single node."""
+    if not (is_loopback(host) and _spans_nodes()):
+        return resolve_interface(host)
+    warnings.warn(
+        f"MASTER_ADDR={host}, but the job spans several nodes, so port {port} is open on all "
+        "interfaces, without authentication; set MASTER_ADDR to the address at which the other "
+        "nodes reach this one",
+        RuntimeWarning,
+        stacklevel=2,
+    )
+    return EVERY_INTERFACE
+
+
+def _spans_nodes() -> bool:
+    """Return whether the launcher's variables say that the job has ranks on another node."""
+    counts = {name: int(value) for name, value in os.environ.items() if value.isdecimal()}
+    if "LOCAL_WORLD_SIZE" in counts:
+        return counts["LOCAL_WORLD_SIZE"] < counts["WORLD_SIZE"]
+    # Slurm's count for the allocation is not among these: a job may use one node of it.
+    for name in ("GROUP_WORLD_SIZE", "NNODES", "SLURM_STEP_NUM_NODES"):
+        if name in counts:
+            return counts[name] > 1
+    return False
 
 
 def _library() -> str:
@@ -89,15 +116,17 @@ def _serve(
     connection: socket.socket, rank: int, size: int, address: tuple[str, int], timeout: float
 ) -> None:
     """Answer a rank's MPI through torchrun's store; end the rank if the others do not come."""
-    from torch.distributed import DistStoreError, TCPStore  # type: ignore[attr-defined]
+    from torch.distributed import DistError, TCPStore  # type: ignore[attr-defined]
 
-    store = TCPStore(*address, timeout=timedelta(seconds=timeout))
     try:
+        store = TCPStore(*address, timeout=timedelta(seconds=timeout))
         # Wait for all workers; they agree on the job's name and on the node of each rank.
         job, nodes = meet_workers(store, rank, size)
-    except (DistStoreError, TimeoutError):
+    except (DistError, TimeoutError):
         print(
-            f"[{rank}] not all {size} workers called dectool.init() within timeout={timeout:g} s",
+            f"[{rank}] not all {size} workers called dectool.init() within timeout={timeout:g} s"
+            f", at {address[0]}:{address[1]}. With several nodes, set MASTER_ADDR on rank 0 too to "
+            "an address that the others can reach, instead of localhost",
             file=sys.stderr,
             flush=True,
         )
