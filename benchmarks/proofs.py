@@ -124,8 +124,8 @@ def print_kinds() -> None:
         proof = theory.certify(algorithm, topology=graphs, problem=problem)
         seconds = time.process_time() - start
         proved = proof.reason or format_rate(proof.rate)
-        found = format_rate(proof.slowest.rate if proof.slowest else math.inf)
-        print(f"| {algorithm!r} | {graphs.name} | {proved} | {found} | {seconds:.1f} |")
+        slowest = format_rate(proof.slowest.rate if proof.slowest else math.inf)
+        print(f"| {algorithm!r} | {graphs.name} | {proved} | {slowest} | {seconds:.1f} |")
 
 
 def print_floors() -> None:
@@ -144,7 +144,7 @@ def print_algorithms() -> None:
     """Print the rates of the built-in algorithms, and the medians."""
     ring = topology.ring(5)
     problem = build_problem(5, 8, MU, L)
-    covered = 0
+    covered = []
     seconds = []
     shares = []
     refused = defaultdict(list)
@@ -163,7 +163,8 @@ def print_algorithms() -> None:
             refused[proof.reason.partition(":")[0]].append(name)
             continue
         has_floor = not proof and proof.floor < math.inf
-        covered += bool(proof) or has_floor
+        if proof or has_floor:
+            covered.append(label)
         failure = f"floor {proof.floor:.3g}" if has_floor else proof.reason.partition(":")[0]
         seconds.append(time.process_time() - start)
         if proof.slowest.rate < 1.0 and not has_floor:
@@ -182,8 +183,10 @@ def print_algorithms() -> None:
     print("\n| reason | algorithms |\n|---|---|")
     for reason, names in refused.items():
         print(f"| {reason} | {', '.join(names)} |")
+    as_suggested = sum(label in algorithms.ALGORITHMS for label in covered)
     print(
-        f"\n{covered} of {len(algorithms.ALGORITHMS)} have a rate or a floor"
+        f"\n{as_suggested} of {len(algorithms.ALGORITHMS)} have a rate or a floor, and "
+        f"{len(covered) - as_suggested} more with topk:0.75"
         f"\nCPU seconds per proof: median {median(seconds):.2f}, at most {max(seconds):.2f}\n"
         f"(1 - proved) / (1 - found): median {median(shares):.2%}, and at least 90% for "
         f"{sum(share >= 0.9 for share in shares)} of {len(shares)}"

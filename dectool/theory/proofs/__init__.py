@@ -20,6 +20,7 @@ such calls from ``_compressors.py``, ``_weights.py``, ``_draws.py`` and ``_outco
 ``_replay.py`` runs them. ``_solver.py`` passes these programs to ``_interior.py``.
 
 ``_mixing.py`` describes the classes of mixing matrices, and ``_proof.py`` is the result.
+``_export.py`` saves it as a script, whose checker is the source of the modules ``_exact_*.py``.
 """
 
 __all__: list[str] = []

@@ -302,7 +302,8 @@ def _explain_failure(system: LinearSystem) -> str:
 
 def _recomputes_gradient(system: LinearSystem) -> bool:
     """Return whether a step evaluates a gradient at a point at which the previous step has."""
-    before, step = system.period[-1], system.period[0]
+    before = system.period[-1]
+    step = system.period[0]
     count = len(step.fields)
     return any(
         np.allclose(point[:count] @ before.next, earlier)

@@ -16,6 +16,7 @@ from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._linearize import local_gradients
 from dectool.theory._trial import remove_noise, run_trial
+from dectool.theory.proofs._mixing import MOST_DENSE
 from dectool.theory.proofs._slowest import represent
 from dectool.theory.proofs._symbols import Refusal
 from dectool.topology import Schedule, as_schedule, from_matrix
@@ -28,7 +29,6 @@ _FLOOR_SLACK = 20
 """Factor by which the average of one short run may exceed its expectation."""
 _SECANTS = 12
 _ROUNDING = 1e-6
-_MOST_DENSE = 256
 
 
 def check_constants(problem: Problem, mu: float, L: float) -> None:
@@ -74,7 +74,7 @@ def choose_example(
 ) -> tuple[Problem, Schedule]:
     """Return a problem and a schedule of a class: the user's, where they are given."""
     if not isinstance(graphs, Schedule):
-        if problem is not None and problem.size <= _MOST_DENSE:
+        if problem is not None and problem.size <= MOST_DENSE:
             W = graphs * np.eye(problem.size) + (1.0 - graphs) / problem.size
             return problem, as_schedule(from_matrix(W))
         return choose_example(as_schedule(represent(graphs)), mu, L, None)

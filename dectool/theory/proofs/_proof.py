@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import ROUND_CEILING, Context
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
-from typing import final
+from typing import Any, final
 
 import numpy as np
 
@@ -138,6 +139,13 @@ class Proof:
             script.refuse(f"there is none ({self.reason})")
         return script.write(path)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Keep the floor instead of the problem, which may be large or impossible to pickle."""
+        if self._find_floor is None:
+            return vars(self)
+        floor = "" if self.exact and not self._is_noisy else self._floor
+        return {**vars(self), "_find_floor": partial(copy.copy, floor)}
+
     def __bool__(self) -> bool:
         """Whether a rate was proved."""
         return self.certificate is not None
@@ -261,11 +269,11 @@ class Proof:
 
     def _remarks(self) -> list[str]:
         assert self.slowest is not None
-        found = f"The slowest problem found has rate {self.slowest.rate:.6g}"
+        slowest = f"The slowest problem found has rate {self.slowest.rate:.6g}"
         if self._program:
             if any(operator.spread for operator in self._program.phases.system.operators):
-                found += ", with the slowest operators found in their classes"
-            return [f"{found}."]
+                slowest += ", with the slowest operators found in their classes"
+            return [f"{slowest}."]
         if self.changing_graph_rate == self.rate:
             changes = "The proof also holds if W changes within this class in every step."
         elif self.changing_graph_rate < 1.0:
@@ -275,7 +283,7 @@ class Proof:
             )
         else:
             changes = "Nothing is proved for a W that changes."
-        return [changes, f"{found}."]
+        return [changes, f"{slowest}."]
 
     @display
     def _repr_markdown_(self) -> str:

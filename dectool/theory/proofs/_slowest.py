@@ -23,8 +23,8 @@ _WORK = 3e7
 """Budget for problems with unequal curvatures, in cubes of the size of their matrices."""
 _MOST_PROBLEMS = 40
 _CURVATURES = 5
-_MOST_DENSE = 1600
-"""Vectors in the states of all ranks, if the eigenvectors of W do not decouple them."""
+_MOST_DENSE = 20_000
+"""Vectors of all ranks that the eigenvectors of W do not decouple; each matrix then has 3 GB."""
 
 
 @final

@@ -38,7 +38,7 @@ Cases = list[tuple[float, dict[int, Action]]]
 
 @final
 class Transcript:
-    """The text of a system's warm-up, and of a whole number of its periods.
+    """The text of a system's warm-up, and of one or more complete periods.
 
     Args:
         system: A normalized system.

@@ -2,6 +2,7 @@
 
 import dataclasses
 import math
+import pickle
 from dataclasses import dataclass
 
 import numpy as np
@@ -197,3 +198,21 @@ def test_a_compressed_method_is_tuned_for_the_class_of_a_problem():
     start = algorithms.EF21(0.05, "topk:3")
     best = theory.tune(start, topology=RING, problem=PROBLEM)
     assert best.rate == best.proof.rate < certify(start).rate - 0.05
+
+
+@pytest.mark.parametrize("std", [0.0, 0.1])
+def test_a_proof_can_be_pickled_although_its_problem_cannot(std):
+    class Local(problems.Quadratic):
+        pass
+
+    proof = certify(algorithms.ATC(0.3), problem=Local(h=H, b=np.eye(4)).with_noise(std))
+    loaded = pickle.loads(pickle.dumps(proof))
+    assert str(loaded) == str(proof)
+    assert 0 < loaded.floor == proof.floor < math.inf
+
+
+@pytest.mark.nightly
+def test_a_large_directed_graph_has_the_proof_of_its_class():
+    graph = topology.exponential(540)
+    proof = theory.certify(algorithms.DIGing(0.001), topology=graph, mu=1, L=10)
+    assert proof.rate == pytest.approx(1 - 0.001, abs=1e-6)
