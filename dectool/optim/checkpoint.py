@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from dectool._io._run_directory import RunDirectory
 from dectool.communicator import Communicator
-from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.optim._checkpoint import _format1, _manifest, _state
+from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
+from dectool.optim._checkpoint import _format1, _manifest, _non_finite, _state, _storage
 from dectool.optim._checkpoint._commit import commit
 from dectool.optim._checkpoint._generators import restore_rng
 from dectool.optim._checkpoint._locate import find_checkpoint
@@ -38,6 +39,10 @@ def save(path: str | os.PathLike[str], optimizer: DistributedOptimizer, **others
     The save is atomic: if it is interrupted, :func:`load` gives all ranks either the previous
     checkpoint or this one. Ranks do not need a shared file system. An error on one rank is raised
     on all. With simulated crashes, the surviving ranks save.
+
+    If training has diverged on any rank since the directory's checkpoint, that checkpoint stays,
+    and all ranks warn instead of saving. Diverged means a new NaN in the model or the optimizer's
+    state, or a new infinity in a trained parameter.
 
     Args:
         path: Directory, created if necessary. A checkpoint in it is replaced; other files stay.
@@ -95,28 +100,55 @@ def _save(
     if comm._operations.rejoining:
         return  # a restarted rank is alone until it has caught up, and must not replace the others'
 
-    def write(members: Communicator, ranks: Sequence[int]) -> None:
+    def write(members: Communicator, ranks: Sequence[int]) -> str | None:
+        """Save, or return why the directory's checkpoint stays."""
         group = LiveRanks(members, ranks)
         # group.run exchanges results as JSON, so the tensors come back through this list.
         captured = []
 
-        def capture() -> int:
+        def capture() -> tuple[int, dict[str, str]]:
             captured.append(_state.capture(optimizer, others, base_model=base_model))
             comm._operations.synchronize_devices()  # an aborted transfer leaves invalid weights
-            return optimizer._replica.k
+            return optimizer._replica.k, _non_finite.find_non_finite(captured[0][0], optimizers)
 
+        steps, non_finite = zip(*group.run(capture).values(), strict=True)
         # The manifest, the checkpoint's index file, has the step of the lowest live rank.
-        step = group.run(capture)[ranks[0]]
+        step = steps[0]
+        # A framework has replaced its own part of the checkpoint, which this one must match.
+        if base_model and any(non_finite):
+            own = non_finite[int(members.rank)]
+            if divergence := _describe_divergence(group, directory, optimizer, own):
+                return f"{divergence} after {step} steps"
         strategy = _serialization.identity(optimizer._strategy)
         about = {"ranks": comm.size, "strategy": strategy, "step": step, "owner": owner}
         commit(group, directory, *captured[0], about)
+        return None
 
     for member in optimizers:
         # Writes to a strategy's one-sided windows must have arrived before their content is saved.
         member._lifecycle.fence()
     # Call write() with a communicator of the live ranks, and their numbers in ``comm``.
-    comm._among_survivors("optim.save", write)
+    reason = comm._among_survivors("optim.save", write)
     _leave_together(comm)
+    if reason:
+        warnings.warn(
+            f"optim.save keeps the checkpoint in {directory} and saves nothing, since {reason}; "
+            "resume with a lower learning rate, or pass another path to save this state",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+
+
+def _describe_divergence(
+    group: LiveRanks, directory: Path, optimizer: DistributedOptimizer, non_finite: dict[str, str]
+) -> str | None:
+    """Name a non-finite value of any rank that the directory's checkpoint lacks; collective."""
+    try:
+        saved = _storage.flatten(_read(group, directory, optimizer, {}))
+    except (DataError, UnsupportedOperation):
+        return None  # it has nothing from which this run could resume
+    texts = group.run(lambda: _non_finite.describe_first_new(non_finite, saved))
+    return next((f"rank {rank} has {text}" for rank, text in texts.items() if text), None)
 
 
 def load(
