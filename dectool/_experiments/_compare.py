@@ -274,6 +274,8 @@ def compare(
         if type(seeds) is int and seeds > 0:
             seeds = range(seeds)
         settings = {**settings, **common, "backend": backend or "sim"}
+        # The command line passes a function in place of Study.run, to probe a script.
+        execute = settings.pop("_execute", None)
         swept = check_sweep(sweep)
         study = _study(algorithms, problem, swept, metric, control, places, settings, steps)
         study = _with_steps(study, steps, "steps" if is_adaptive else equal, swept)
@@ -281,7 +283,7 @@ def compare(
             study, seeds=check_seeds(seeds), execution=execution, is_adaptive=is_adaptive
         )
         with UsersTraceback():
-            return _train(study, places, settings, judging, large)
+            return _train(study, places, settings, judging, large, execute or type(study).run)
     from dectool._experiments.studies._algorithms import compare_algorithms
 
     _refuse("training", {**judging, "control": control or None, **large})
@@ -465,6 +467,7 @@ def _train(
     settings: Mapping[str, Any],
     judging: Mapping[str, Any],
     large: Mapping[str, Any],
+    execute: Callable[..., Comparison],
 ) -> Comparison:
     """Train in all places, and note what their times rest on."""
     from dectool._experiments.studies._assumptions import list_assumptions, list_premises
@@ -532,4 +535,4 @@ def _train(
             "as fit into that time."
         )
     about["assumptions"] = list(dict.fromkeys(notes))
-    return study.run(found, about)
+    return execute(study, found, about)

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from types import FrameType, SimpleNamespace
 from typing import Any, Literal, NamedTuple
 
@@ -710,6 +712,18 @@ class LoaderRequests:
         for due in [one for one in self._held if one == number or not hold]:
             self._held.pop(due)()
         return run(), indices, found is None
+
+
+def find_loader_positions() -> list[tuple[int, int]]:
+    """Return the batches so far and in all, of each running pass over a sized ``DataLoader``."""
+    from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+    positions = []
+    for value in gc.get_objects():
+        if issubclass(type(value), _BaseDataLoaderIter):
+            with suppress(TypeError, AttributeError, NotImplementedError):  # it has no length
+                positions.append((value._num_yielded, len(value)))
+    return [(used, size) for used, size in positions if used < size]
 
 
 def outstanding_batches(iterator: Any) -> dict[int, int]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import functools
 import operator
+import re
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, final
@@ -16,12 +17,21 @@ import typer
 import dectool
 from dectool._experiments.studies._arguments import filled
 from dectool._utils._text import listing
-from dectool.cli import _specs as specs, _survey
+from dectool.cli import _probe, _specs as specs, _survey
 from dectool.cli._errors import describe
 from dectool.comparison import Comparison
-from dectool.integrations.script._state import Options
+from dectool.integrations.script._state import Options, Trial
 
 DEFAULT_GPU = "a100"
+
+_DEFAULT_STRATEGIES = 5
+"""DDP, and the most strategies that the planner adds."""
+
+
+def count_spawned(error: Exception) -> int | None:
+    """Return the processes that a script spawns, if it has failed for another number of ranks."""
+    match = re.search(r"the script spawns (\d+) processes", str(error))
+    return int(match[1]) if match else None
 
 
 @final
@@ -75,18 +85,45 @@ class StudyRequest:
         arguments = self.common | (self.real if backend == "mpi" else own) | changes
         return dectool.compare(strategies, self.subject, backend=backend, **arguments)
 
+    def _needs_gpu(self, error: Exception) -> bool:
+        return self._may_assume_gpu and "--cuda-is-cpu" in describe(error)
+
+    def _run_probe(self, strategies: Sequence[str], limits: Trial | None = None) -> Comparison:
+        execute = functools.partial(_probe.run_probe, limits or _probe.QUICK)
+        return self._compare(strategies, "sim", _execute=execute)
+
+    def _try_probe(self, run: Callable[[], Comparison]) -> Comparison | None:
+        """Run a probe, and print how long DDP waits; a failure is left for the study to report."""
+        try:
+            probe = run()
+        except Exception as error:
+            if count_spawned(error) or self._needs_gpu(error):  # the command can correct these
+                raise
+            return None
+        if not _probe.count_steps(probe):  # they have neither a scalar loss nor a metric
+            return None
+        typer.echo(_probe.describe_wait(probe))
+        return probe
+
+    def _probe_and_compare(self, strategies: Sequence[str], backend: str) -> Comparison:
+        can_probe = isinstance(self.subject, str) and backend.startswith("sim")
+        if can_probe and (probe := self._try_probe(lambda: self._run_probe(strategies))):
+            _probe.print_cost(probe, probe.about["planned_runs"])
+        return self._compare(strategies, backend)
+
     def run(self, strategies: Sequence[str], backends: Sequence[str]) -> Comparison:
-        """Compare the strategies that the user has named."""
+        """Compare the strategies that the user has named, or else the default ones."""
+        if not strategies:
+            return self._run_defaults()
         parts = []
         for backend in backends:
             try:
-                parts.append(self._compare(strategies, backend))
+                parts.append(self._probe_and_compare(strategies, backend))
             except Exception as error:
-                needs_gpu = backend != "mpi" and "--cuda-is-cpu" in describe(error)
-                if not (needs_gpu and self._may_assume_gpu):
+                if backend == "mpi" or not self._needs_gpu(error):
                     raise
                 self._assume_gpu(True)
-                parts.append(self._compare(strategies, backend))
+                parts.append(self._probe_and_compare(strategies, backend))
         if "script" in parts[0].about:
             self._print_opening(parts[0], is_simulated=backends[0] != "mpi")
         else:
@@ -95,28 +132,61 @@ class StudyRequest:
         typer.echo()
         return functools.reduce(operator.add, parts)
 
-    def run_defaults(self) -> Comparison:
+    def _run_defaults(self) -> Comparison:
         """Run the script with DDP, and then with the strategies that may be faster."""
         script = self._fill_options()
         if self._may_assume_gpu:
             self._assume_gpu(_survey.may_use_gpu(script))
-        baseline = self._run_baseline()
-        if self.assumes_gpu and not baseline.about["script"]["uses_gpu"]:
-            self._assume_gpu(False)
-            try:
-                baseline = self._run_baseline()
-            except Exception:  # it needs a GPU even so, as to select a device
-                self._assume_gpu(True)
+        may_need_gpu = self.assumes_gpu
+        if answer := self._probe_defaults():
+            typer.echo()
+            return answer
+        try:
+            baseline = self._run_without_unused_gpu(self._run_baseline)
+        except Exception:
+            if self.assumes_gpu or not may_need_gpu:
+                raise
+            self._assume_gpu(True)  # it may need one only after the probe's steps
+            baseline = self._run_baseline()
         self._print_opening(baseline, is_simulated=True)
         typer.echo(_survey.describe_wait(baseline))
         strategies = _survey.choose_strategies(baseline, self._network, self._ranks)
         if not strategies:
             typer.echo()
             return baseline
-        self._check(script, baseline)
+        strategies = self._select_safe(strategies, script, baseline)
         typer.echo(_survey.format_row("trying", listing(strategies), "--strategy"), nl=False)
         typer.echo("\n")
         return self._compare(["ddp", *strategies], "sim")
+
+    def _probe_defaults(self) -> Comparison | None:
+        """Print what the first steps show; return them if they make a study pointless."""
+        run = functools.partial(self._run_probe, ["ddp"])
+        if (probe := self._try_probe(lambda: self._run_without_unused_gpu(run))) is None:
+            return None
+        if _probe.count_steps(probe) == 1 and _probe.hardly_waits(probe):
+            probe = self._try_probe(lambda: run(_probe.PAST_WARMUP)) or probe
+        # Faults may make DDP wait later.
+        if _probe.hardly_waits(probe) and not self.simulated["faults"]:
+            typer.echo(_survey.describe_compute(probe, self._name_compute()))
+            return probe
+        controls = int(self.common["control"])
+        runs_per_strategy = probe.about["planned_runs"] // (1 + controls)
+        _probe.print_cost(probe, runs_per_strategy * (_DEFAULT_STRATEGIES + controls))
+        return None
+
+    def _run_without_unused_gpu(self, run: Callable[[], Comparison]) -> Comparison:
+        """Run the script, and again without the assumed GPU if it has left that unused."""
+        result = run()
+        if self.assumes_gpu and not result.about["script"]["uses_gpu"]:
+            text = "the script leaves it unused, so its steps are timed again on the CPU"
+            typer.echo(_survey.format_row("GPU", text, "--gpu"))
+            self._assume_gpu(False)
+            try:
+                result = run()
+            except Exception:  # it needs a GPU even so, as to select a device
+                self._assume_gpu(True)
+        return result
 
     def _run_baseline(self) -> Comparison:
         equal = None if self.common["steps"] is None else "steps"
@@ -139,23 +209,27 @@ class StudyRequest:
             worker_topology=common["worker_topology"],
         )
 
-    def _check(self, script: Options, baseline: Comparison) -> None:
+    def _select_safe(
+        self, strategies: list[str], script: Options, baseline: Comparison
+    ) -> list[str]:
         settings = {name: self.common[name] for name in ("topology", "ranks_per_node")}
         settings |= {"network": self._network, "compute": self._create_compute_model()}
         run_directory = Path(self.common["directory"], baseline.runs[0].directory)
-        doubts = _survey.check_once(script, settings, run_directory)
-        text = f"undecided: {doubts[0]}" if doubts else "strategies train this script correctly"
+        safe, text = _survey.select_safe(strategies, script, settings, run_directory)
         typer.echo(_survey.format_row("check", text, "dectool run --check"))
+        return safe
+
+    def _name_compute(self) -> str:
+        """Return what sets the simulated time of a step, in words."""
+        if self.assumes_gpu:
+            gpu = "the cluster's GPU" if self.gpu == "cluster" else f"an {DEFAULT_GPU.upper()}"
+            return f"the script asks for CUDA, so {gpu} is assumed"
+        if self.simulated["as_model"]:
+            return f"that of {self.simulated['as_model']}"
+        return ", ".join(filter(None, (self.gpu, self.compute))) or "measured on one CPU core"
 
     def _print_opening(self, comparison: Comparison, *, is_simulated: bool) -> None:
-        compute = ", ".join(filter(None, (self.gpu, self.compute))) or "measured on one CPU core"
-        if not is_simulated:
-            compute = "measured"
-        elif self.assumes_gpu:
-            gpu = "the cluster's GPU" if self.gpu == "cluster" else f"an {DEFAULT_GPU.upper()}"
-            compute = f"the script asks for CUDA, so {gpu} is assumed"
-        elif self.simulated["as_model"]:
-            compute = f"that of {self.simulated['as_model']}"
+        compute = self._name_compute() if is_simulated else "measured"
         name = Path(self.subject).name
         for line in _survey.describe(comparison, name, self._ranks, compute):
             typer.echo(line)

@@ -68,30 +68,50 @@ def choose_strategies(baseline: Comparison, network: NetworkModel, ranks: int) -
     )
 
 
-def check_once(script: Options, settings: Mapping[str, Any], run_directory: Path) -> list[str]:
-    """Check a script as ``dectool run --check`` does; return why that cannot decide, if so.
+def select_safe(
+    strategies: list[str], script: Options, settings: Mapping[str, Any], run_directory: Path
+) -> tuple[list[str], str]:
+    """Check a script as ``dectool run --check`` does; return the strategies to try, and why.
 
-    The result is kept with the baseline's run, and so is discarded when that must be repeated.
+    Results are kept with the baseline's run, and so are discarded when that must be repeated.
 
     Raises:
-        ContractError: Strategies would train the script wrongly.
+        ContractError: All of the strategies would train the script wrongly.
     """
+    from dectool.optim._parsing import parse_candidate
+
+    result = _check_once(script, settings, run_directory / "check.json")
+    findings = []
+    if faults := result["faults"]:
+        ranks = settings["topology"].size
+        parsed = {text: parse_candidate(text, ranks, ranks)[0] for text in strategies}
+        strategies = [text for text in strategies if parsed[text].only_averages_gradients]
+        if strategies:
+            averaged = script._replace(strategy="allreduce")
+            result = _check_once(averaged, settings, run_directory / "check-allreduce.json")
+        findings.append(f"only gradient averaging is tried, since local SGD is unsafe: {faults[0]}")
+    if result["faults"]:
+        raise ContractError(
+            f"{script.target} is not safe with a strategy: {'; '.join(faults)}. "
+            "`dectool run --check` has the details; to compare anyway, name the strategies with "
+            "--strategy"
+        )
+    if result["doubts"]:
+        findings.append(f"undecided: {result['doubts'][0]}")
+    return strategies, "; ".join(findings) or "strategies train this script correctly"
+
+
+def _check_once(script: Options, settings: Mapping[str, Any], file: Path) -> dict[str, Any]:
+    """Return the fields of a script's check, which ``file`` stores."""
     from dectool.integrations.script.check._verdict import check_script
 
-    file = run_directory / "check.json"
     try:
-        result = json.loads(file.read_bytes())
+        result: dict[str, Any] = json.loads(file.read_bytes())
     except (OSError, ValueError):
         result = dataclasses.asdict(check_script(script, settings["topology"].size, settings))
         with written_whole(file) as temporary:
             temporary.write_text(json.dumps(result))
-    if result["faults"]:
-        raise ContractError(
-            f"{script.target} is not safe with a strategy: {'; '.join(result['faults'])}. "
-            "`dectool run --check` has the details; to compare anyway, name the strategies with "
-            "--strategy"
-        )
-    return list(result["doubts"])
+    return result
 
 
 def describe(comparison: Comparison, name: str, ranks: int, compute: str) -> Iterator[str]:
@@ -110,8 +130,7 @@ def describe(comparison: Comparison, name: str, ranks: int, compute: str) -> Ite
         facts.append(f"{length['option']} {length['value']:g}")
     facts.append(f"{_run.count_steps([comparison.runs[0]]):,} steps")
     yield format_row("script", f"{name}: {', '.join(facts)}", "-n")
-    step = f"{compute}: {duration(_get_step_time(comparison))} a step"
-    yield format_row("compute", step, "--gpu, --compute")
+    yield describe_compute(comparison, compute)
     metric = ranking.metric
     labels = script["labels"]
     title = f'"{labels[metric]}"' if metric in labels else f"the training {_run.spell(metric)}"
@@ -123,6 +142,12 @@ def describe(comparison: Comparison, name: str, ranks: int, compute: str) -> Ite
         yield format_row("", _shorten_around(f"from: {' '.join(line.split())}", labels.get(metric)))
     if len(others) > 1:
         yield format_row("", f"also found: {listing(others, most=4)}")
+
+
+def describe_compute(baseline: Comparison, compute: str) -> str:
+    """Return the line with the time of the baseline's step, and with what sets it."""
+    text = f"{compute}: {duration(_get_step_time(baseline))} a step"
+    return format_row("compute", text, "--gpu, --compute")
 
 
 def describe_wait(baseline: Comparison) -> str:

@@ -27,7 +27,8 @@ from dectool.cli._errors import FAILED, describe, print_message
 from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._options import make_option
 from dectool.cli._output import check_target, new_figure, save_figure
-from dectool.cli._study import DEFAULT_GPU, StudyRequest
+from dectool.cli._study import DEFAULT_GPU, StudyRequest, count_spawned
+from dectool.cli._survey import format_row
 from dectool.cli._tables import print_json, save_table
 from dectool.cli.plan import _load_function
 from dectool.comparison import Comparison
@@ -277,7 +278,14 @@ def compare(
         real = {"hosts": names, "launcher": launcher}
         request = StudyRequest(subject, common, of_simulation, real, gpu, compute)
         try:
-            comparison = request.run(strategy, backends) if strategy else request.run_defaults()
+            try:
+                comparison = request.run(strategy or (), backends)
+            except Exception as error:
+                spawned = count_spawned(error)
+                is_placed = n or hosts or ranks_per_node
+                if is_placed or not spawned or not _resize(request, spawned, topology, network):
+                    raise
+                comparison = request.run(strategy or (), backends)
         except KeyboardInterrupt as interrupt:
             _show_partial(getattr(interrupt, "comparison", None), request, directory)
             raise
@@ -288,6 +296,17 @@ def compare(
         save_figure(figure, plot)
     if any(run.status == "failed" for run in comparison):
         raise typer.Exit(FAILED)
+
+
+def _resize(request: StudyRequest, ranks: int, topology: str, network: str | None) -> bool:
+    """Give a study another number of ranks; return whether its topology and network allow it."""
+    try:
+        request.common["topology"] = specs.parse_topology(topology, ranks, default=ranks)
+        request.simulated["networks"] = {network or "ideal": specs.parse_network(network, ranks)}
+    except ArgumentError:
+        return False
+    typer.echo(format_row("ranks", f"{ranks}, as many as the script spawns", "-n"))
+    return True
 
 
 def _share_imports(command: Callable[..., None]) -> Callable[..., None]:

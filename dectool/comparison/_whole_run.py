@@ -179,7 +179,10 @@ class WholeRunJudge(Judge):
         command = self._about.get("command")
         if not self._about.get("length"):
             if command:
-                return "put {steps} where the script takes its length, and pass that as --steps"
+                return (
+                    "let the script take its length as an argument, if it has none, and mark that "
+                    "with {steps}, as in --steps 1000 -- --max-steps {steps}"
+                )
             return (
                 "pass steps= and seeds=None, for a function's argument steps or a script's {steps}"
             )

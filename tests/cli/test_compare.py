@@ -74,14 +74,6 @@ def test_one_command_states_its_choices_and_a_verdict(project):
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_the_study_ends_after_one_run_if_ddp_hardly_waits(project):
-    output = call(*COMPARE, "--network", "100Gbps", "--compute", "constant:1s")
-    assert "DDP waits 0% of the time" in output
-    assert len(list_results(project)) == 1
-
-
-@pytest.mark.slow
-@pytest.mark.nightly
 def test_a_script_that_leaves_the_gpu_unused_is_timed_on_the_cpu(project):
     output = call(*COMPARE, "--network", "100Gbps,latency=0", "--seeds", "1", "--", "--device=cpu")
     assert "measured on one CPU core" in output

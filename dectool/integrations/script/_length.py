@@ -52,7 +52,7 @@ def _is_schedule(option: str) -> bool:
 
 
 def find_length(
-    template: Sequence[str], args: Sequence[str], parsed: Sequence[Sequence[Any]], steps: int
+    template: Sequence[str], args: Sequence[str], parsed: Sequence[Sequence[Any]], steps: int | None
 ) -> dict[str, Any] | None:
     """Find the command-line option that sets how long a script trains, such as ``--epochs``.
 
@@ -66,7 +66,7 @@ def find_length(
         template: The script's arguments, with their placeholders.
         args: The arguments of the run.
         parsed: The spellings and the value of each numeric option that ``argparse`` has parsed.
-        steps: The optimizer steps that the run has taken.
+        steps: The optimizer steps that the run has taken; ``None`` if it was stopped early.
 
     Example:
         >>> find_length([], [], [(["--max_steps"], -1), (["--epochs"], 3.0)], 60)
@@ -120,14 +120,36 @@ def _is_named(kind: re.Pattern[str], option: str) -> bool:
     return bool(kind.fullmatch(name.rpartition(".")[2])) and not _OTHER_SECTION.search(name)
 
 
-def _is_consistent(value: float, steps: int, *, counts_epochs: bool) -> bool:
+def _is_consistent(value: float, steps: int | None, *, counts_epochs: bool) -> bool:
     """Return whether an option's ``value``, in steps or epochs, fits a run of ``steps`` steps."""
     if value <= 0:
         return False
+    if steps is None:
+        return True
     if not counts_epochs:
         return abs(steps - value) <= 1  # some loops count inclusively
     # Every epoch has at least one step, and whole epochs have equally many.
     return steps >= value and (value != int(value) or steps % value == 0)
+
+
+def estimate_steps(
+    length: Mapping[str, Any] | None, taken: int, epoch_steps: int | None
+) -> int | None:
+    """Return the steps of a whole run that was stopped after ``taken``, if its length tells them.
+
+    Example:
+        >>> estimate_steps({"option": "--epochs", "value": 3}, 8, epoch_steps=20)
+        60
+    """
+    if length is None:
+        return None
+    if _is_named(_STEPS, length["option"]):
+        steps = length["value"]
+    elif _is_named(_EPOCHS, length["option"]) and epoch_steps:
+        steps = length["value"] * epoch_steps
+    else:
+        return None
+    return round(steps) if steps >= taken else None
 
 
 def lengthen(args: Sequence[str], length: Mapping[str, Any]) -> list[str]:

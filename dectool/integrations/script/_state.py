@@ -51,7 +51,7 @@ class RunIsolation(NamedTuple):
 
 
 class Trial(NamedTuple):
-    """A run of ``dectool run --check``, which stops early and changes none of the user's files.
+    """A run of a check or a probe, which stops early and changes none of the user's files.
 
     Attributes:
         steps: Steps after which the script is stopped.
@@ -60,6 +60,7 @@ class Trial(NamedTuple):
         weights: The directory through which a run without a strategy passes its initial sharded
             weights to one with a strategy.
         directory: The check's directory, in which changes are real.
+        seconds: Set for a study's probe: the real time of training after which no step begins [s].
     """
 
     steps: int
@@ -67,6 +68,7 @@ class Trial(NamedTuple):
     compares: bool = False
     weights: str | None = None
     directory: str = ""
+    seconds: float | None = None
 
 
 class Options(NamedTuple):
@@ -90,7 +92,7 @@ class Options(NamedTuple):
         ranks_per_worker: The ranks over which FSDP shards one replica; default: see the manual.
         worker_topology: The topology of these workers, or a function of their number.
         keeps_ddp: Whether PyTorch's own DDP stands in for the strategy; see `_plain_ddp.py`.
-        trial: Set for a run of a check, which also has ``isolation``.
+        trial: Set for a run of a check or a probe, which also has ``isolation``.
     """
 
     target: str

@@ -29,7 +29,7 @@ from dectool.errors import ContractError
 from dectool.integrations.script import _source
 from dectool.integrations.script._findings import Observed
 from dectool.integrations.script._launch import SIMULATED, launch, list_gpus
-from dectool.integrations.script._length import find_length, lengthen
+from dectool.integrations.script._length import estimate_steps, find_length, lengthen
 from dectool.integrations.script._metrics import Metrics, count_steps, shorten
 from dectool.integrations.script._state import Options, RunIsolation
 from dectool.integrations.script._workspace import mirror_directory
@@ -144,18 +144,27 @@ class ScriptRunner(Trainable):
         Returns:
             The entries of :meth:`Metrics.describe`; "uses_gpu"; the "shapes" and "model_bytes" of
             the trained parameters; and the "length", as from :func:`find_length`. A run that
-            dectool 0.4 or older has stored knows only the given options.
+            dectool 0.4 or older has stored knows only the given options. A probe adds "probe", with
+            the real "step_seconds", and the "run_steps" of a whole run if they are known.
         """
         facts = json.loads(outcome.get("facts", "{}"))
         steps = count_steps(outcome)
         args = facts.get("args", self.options.args)
-        return {
+        pace = facts.get("pace", {})
+        is_partial = pace.get("has_stopped", False)
+        parsed = facts.get("options", ())
+        length = find_length(self.options.args, args, parsed, None if is_partial else steps)
+        description = {
             "uses_gpu": facts.get("uses_gpu", self.options.cuda_is_cpu),
             "shapes": facts.get("shapes", []),
             "model_bytes": facts.get("model_bytes", 0),
-            "length": find_length(self.options.args, args, facts.get("options", ()), steps),
+            "length": length,
             **metrics.describe(outcome),
         }
+        if pace:
+            total = estimate_steps(length, steps, pace["epoch_steps"]) if is_partial else steps
+            description["probe"] = {"step_seconds": pace["step_seconds"], "run_steps": total}
+        return description
 
     @staticmethod
     def retime(
@@ -191,8 +200,9 @@ class ScriptRunner(Trainable):
         # If the script gets the seed as an argument, the seeds that it sets need no offset.
         shift = 0 if self.uses("seed") else seed
         isolation = RunIsolation(str(run), tuple(filter(None, roots)), shift)
+        trial = self.options.trial and self.options.trial._replace(directory=str(run))
         return self.options._replace(
-            args=tuple(args), strategy=strategy, curve=True, isolation=isolation
+            args=tuple(args), strategy=strategy, curve=True, isolation=isolation, trial=trial
         )
 
 
@@ -253,6 +263,8 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     }
     timing = _store_timing(log, everyone, settings)
     facts = {name: value for name, value in ranks[0].facts.items() if name != "scalars"}
+    if options.trial is not None:
+        facts["pace"] = ranks[0].trial.pace
     return {
         "logs": logs,
         "inputs": inputs,

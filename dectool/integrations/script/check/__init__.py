@@ -1,7 +1,8 @@
 """``dectool run --check``: short runs that show whether a strategy trains a script correctly.
 
 ``_verdict`` starts the runs and judges them. In each rank, ``_trial`` records the steps and stops
-the script, and ``_shards`` makes tensors comparable however they are sharded.
+the script, and ``_shards`` makes tensors comparable however they are sharded. A study's probe is
+such a run too, which ``_pace`` times.
 """
 
 __all__: list[str] = []

@@ -20,6 +20,7 @@ import torch
 from dectool._utils import _torch_compat
 from dectool._utils._training_events import StepArguments, subscribe_to_steps
 from dectool.integrations.script import _clock, _state
+from dectool.integrations.script.check._pace import PaceRecorder
 from dectool.integrations.script.check._shards import ShardLayout, Sketch, is_fsdp1
 from dectool.optim._params._parameters import parameters_of
 
@@ -75,6 +76,7 @@ class TrialRecord:
         workers: Number of workers between which the strategy has run; 0 if unknown.
         has_half_precision: Whether anything was computed in 16 bits.
         has_adopted_weights: Whether the reference's initial weights have replaced other ones.
+        pace: In a probe, the result of :meth:`PaceRecorder.collect`.
     """
 
     wrappers: list[str] = field(default_factory=list)
@@ -82,6 +84,7 @@ class TrialRecord:
     workers: int = 0
     has_half_precision: bool = False
     has_adopted_weights: bool = False
+    pace: dict[str, Any] = field(default_factory=dict)
 
 
 class _Stop(BaseException):
@@ -120,10 +123,15 @@ class _Recorder:
         self._before: tuple[list[Sketch], list[Sketch]] | None = None
         self._is_done = False  # whether enough steps have been recorded
         self.record = TrialRecord()
+        self.pace = None if trial.seconds is None else PaceRecorder(trial)
         self.has_stopped = False  # whether the exception that stops the script has been raised
 
     def _stop_if_done(self) -> None:
-        if self._is_done and self._has_taken_rounds():
+        if self.pace is not None:
+            stops = self.pace.should_stop()
+        else:
+            stops = self._is_done and self._has_taken_rounds()
+        if stops:
             self.has_stopped = True
             raise _Stop
 
@@ -209,7 +217,8 @@ class _Recorder:
         args, named = arguments
         # args[0] is the optimizer, so a positional closure is args[1].
         closure = next(filter(callable, (*args[1:2], named.get("closure"))), None)
-        if closure is not None or not self._modules:
+        # A probe must also stop a script whose modules train in evaluation mode.
+        if closure is not None or not self._modules or self.pace is not None:
             self._stop_if_done()
         # An optimizer's record counts its steps, and holds summaries of their tensors.
         if optimizer not in self._records:
@@ -289,5 +298,7 @@ def recording(rank: _state.RankContext) -> Iterator[TrialRecord]:
             raise
     finally:
         handle.remove()
+    if recorder.pace is not None:
+        recorder.record.pace = recorder.pace.collect()
     if rank.optimizers:
         recorder.record.workers = rank.optimizers[-1]._replica.comm.size
