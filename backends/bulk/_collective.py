@@ -210,7 +210,7 @@ class StreamedCollective:
         If this message and the ``following`` round are both streamed, and that round sends to the
         same rank as this one, its send starts here, so that frames are forwarded as they are
         completed. Its transfers are then returned, and otherwise ``None``. An error in the
-        reduction of a streamed message is kept in ``_error`` until all rounds have run.
+        reduction is kept in ``_error`` until all rounds have run.
         """
         ops = self._ops
         values = self._values
@@ -232,6 +232,7 @@ class StreamedCollective:
         # An ordinary message has the whole segment already.
         if type(message) is not StreamedMessage:
             sink.take(0, target.nbytes, np.ascontiguousarray(message.buffers[0]).view(np.uint8))
+            self._error = self._error or sink.error
             return None
         forwarded = None
         # Frames are forwarded only to the same rank. To another, they would compete with this
@@ -248,7 +249,7 @@ class StreamedCollective:
         finally:
             # After this no receiving thread writes to the result, even if the wait has failed.
             transfer.abandon()
-        self._error = self._error or transfer.error
+        self._error = self._error or transfer.error or sink.error
         return forwarded
 
 
@@ -281,6 +282,7 @@ class _SegmentSink:
         self._divisor = divisor
         # NumPy's error handling is set per thread, and receiving threads must use the program's.
         self._numpy_errstate = np.geterr()
+        self.error: Exception | None = None
         self._lock = threading.Lock()
         # The byte positions of the finished frames, and the size of their prefix without gaps.
         self._frame_starts = set[int]()
@@ -318,13 +320,7 @@ class _SegmentSink:
                     left, right = (
                         (peer_piece, local_piece) if self._is_left else (local_piece, peer_piece)
                     )
-                    combine(
-                        self._op,
-                        left,
-                        right,
-                        self._dtype,
-                        target[position : position + len(local_piece)],
-                    )
+                    self._combine(left, right, target[position : position + len(local_piece)])
                     position += len(local_piece)
                 if self._divisor != 1:
                     total = target[start // target.itemsize : position]
@@ -340,3 +336,13 @@ class _SegmentSink:
                 ready = self._offset + min(self._contiguous_bytes, target.nbytes)
             for transfer in self._forwarded:
                 transfer.release(ready)
+
+    def _combine(self, left: _Array, right: _Array, out: _Array) -> None:
+        """Reduce into ``out``; an overflow is kept in ``error``, as other ranks need the result."""
+        try:
+            combine(self._op, left, right, self._dtype, out)
+        except (FloatingPointError, RuntimeWarning) as error:
+            self.error = error
+            if out.dtype.kind == "c":  # only real results are written before NumPy raises
+                with np.errstate(all="ignore"):
+                    combine(self._op, left, right, self._dtype, out)

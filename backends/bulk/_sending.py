@@ -25,7 +25,7 @@ from dectool.backends.bulk._connection import Address, Connection, dial, inherit
 from dectool.backends.bulk._frames import COUNT, FRAME, HEADER, FrameHeader, count_frames
 from dectool.backends.bulk._listener import Listener, start_thread
 from dectool.communicator.arrays._joined import Joined
-from dectool.kernels._room import empty_message
+from dectool.kernels._room import clear_message_cache, empty_message
 
 _DISTANT = 2e-3
 """Round trip [s] from which one stream cannot fill a fast link with default kernel settings."""
@@ -129,9 +129,9 @@ class OutgoingTransfer(Transfer):
                 self._released = header.stop
                 views = self._source.view_bytes(header.start, header.stop)
                 frame = _QueuedFrame(self, [memoryview(HEADER.pack(*header)), *views])
-                # The dictionary is an ordered set of the frames that await their acknowledgment.
-                self._frames[frame] = None
-                self._sender.enqueue(frame)
+                if not self._sender.is_closed:
+                    self._frames[frame] = None
+                    self._sender.enqueue(frame)
                 if self._released == size:  # a pool reuses memory that nothing refers to
                     self._source = None
 
@@ -235,9 +235,8 @@ class Sender:
 
     def enqueue(self, frame: _QueuedFrame) -> None:
         """Hand a frame to the streams; the caller holds the lock."""
-        if not self.is_closed:
-            self.queue.append(frame)
-            self._wake_or_open_stream()
+        self.queue.append(frame)
+        self._wake_or_open_stream()
 
     def _wake_or_open_stream(self) -> None:
         """Wake a stream, or open one; the caller holds the lock."""
@@ -268,7 +267,7 @@ class Sender:
         """End the streams, and drop all frames; their transfers are never done."""
         with self.lock:
             self.is_closed = True
-            self.queue.clear()
+            _discard(self.queue)
             for stream in self._streams:
                 stream.interrupt()
 
@@ -356,7 +355,7 @@ class _OutgoingStream:
             time.sleep(pause := min(2 * pause + 0.005, 0.5))
         with sender.lock:
             self.is_asleep = False
-            self.unconfirmed.clear()
+            _discard(self.unconfirmed)
             self._wake_read.close()
             self._wake_write.close()
 
@@ -458,6 +457,16 @@ class _OutgoingStream:
             with self._sender.lock:
                 frame = self.unconfirmed.popleft()
             frame.transfer._mark_sent(frame, is_counted=True)
+
+
+def _discard(frames: deque[_QueuedFrame]) -> None:
+    """Free the frames that a lost peer has not received; the caller holds the sender's lock."""
+    if frames:
+        clear_message_cache()  # it has grown with this backlog
+    # A frame and its transfer refer to each other, which would keep both until a collection.
+    for frame in frames:
+        del frame.transfer._frames[frame]
+    frames.clear()
 
 
 def _skip(views: Sequence[memoryview], size: int) -> list[memoryview]:

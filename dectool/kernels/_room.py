@@ -69,6 +69,11 @@ class Room:
         finally:
             self._lock.release()
 
+    def clear(self) -> None:
+        """Empty the cache; an array that is in use is freed with its last view."""
+        with self._lock:
+            self._kept.clear()
+
 
 _ROOM = Room()
 _IN_FLIGHT = Room(128)
@@ -77,6 +82,11 @@ _IN_FLIGHT = Room(128)
 def empty_message(shape: tuple[int, ...], dtype: Any) -> Array:
     """Return an :func:`empty` array for a message; between hosts, many are in flight at once."""
     return _IN_FLIGHT.empty(shape, np.dtype(dtype))
+
+
+def clear_message_cache() -> None:
+    """Give back the memory that :func:`empty_message` keeps for reuse."""
+    _IN_FLIGHT.clear()
 
 
 def empty(shape: tuple[int, ...], dtype: Any) -> Array:

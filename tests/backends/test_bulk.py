@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import select
 import socket
@@ -21,6 +22,7 @@ from dectool.backends.bulk._receiving import Inbox
 from dectool.backends.bulk._sending import Sender
 from dectool.backends.bulk._streams import StreamServer, TransferManifest, claim
 from dectool.communicator.arrays._joined import Joined
+from dectool.kernels._room import clear_message_cache
 
 SECRET = bytes(range(32))
 BOTH = pytest.mark.parametrize("encrypts", [False, True], ids=["plain", "TLS"])
@@ -267,3 +269,24 @@ def test_a_frame_lies_within_its_transfer_and_is_never_larger_than_the_format_al
 def test_a_header_is_checked_before_its_arrays_are_allocated(numbers, described):
     with pytest.raises(ValueError, match="the transfers"):
         claim(Inbox(0), TransferManifest(numbers, False), described, None, 0)
+
+
+def test_the_backlog_of_a_lost_peer_is_freed_without_a_garbage_collection():
+    data = draw_bytes(FRAME)
+    clear_message_cache()
+    gc.disable()
+    tracemalloc.start()
+    try:
+        with Pair(hold=0) as pair:
+            for _ in range(20):
+                pair.send(data).detach()
+            backlog, _ = tracemalloc.get_traced_memory()
+            pair.sender.close()
+            for _ in range(20):
+                pair.send(data).detach()
+            remaining, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert backlog >= 20 * FRAME
+    assert remaining < 3 * FRAME

@@ -382,3 +382,19 @@ def test_results_are_arrays_of_their_own(cluster: dectool.Cluster) -> None:
         return all(np.array_equal(a, b) for a, b in zip(before, results, strict=True))
 
     assert all(cluster.run(program, 2).values)
+
+
+def test_a_stray_operation_is_named_and_a_valid_one_beside_it_finishes(cluster, tmp_path):
+    def program(comm):
+        valid = comm.split(int(comm.rank == 2))
+        stray = comm.split(int(comm.rank == 1))
+        if comm.rank == 0:
+            stray.iallreduce(np.ones(2))
+            valid.iallreduce(np.zeros(600), algorithm="ring")
+        elif comm.rank == 1:
+            time.sleep(0.3)  # for the others to return; the result does not depend on it
+            np.save(tmp_path / "mean.npy", valid.iallreduce(np.ones(600), algorithm="ring").wait())
+
+    with pytest.raises(dectool.errors.DectoolError, match="rank 2"):
+        cluster.run(program, 3, timeout=TIMEOUT)
+    assert (np.load(tmp_path / "mean.npy") == 0.5).all()

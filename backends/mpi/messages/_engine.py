@@ -480,14 +480,17 @@ class MPIEngine(MPIMailbox):
                 else [*awaited, *self.progress_thread.incomplete]
             )
 
-        def missing() -> list[MPIReceipt]:
-            waits = [receipt for task in self._tasks for receipt in task.waits]
-            return list_missing([*waits, *unfinished()])
+        def list_viable() -> list[Sequence[MPIReceipt]]:
+            """Return the receipts of each operation that awaits no rank that has ended."""
+            waits: list[Sequence[MPIReceipt]] = [task.waits for task in self._tasks]
+            if pending := unfinished():
+                waits.append(pending)
+            return [wait for wait in waits if not self._can_never_arrive(list_missing(wait))]
 
-        self.block(
-            lambda: not (self._tasks or unfinished()) or self._can_never_arrive(missing()), missing
-        )
-        # If one operation awaits a rank that has ended, all that are still unfinished are dropped.
+        def missing() -> list[MPIReceipt]:
+            return list_missing([receipt for wait in list_viable() for receipt in wait])
+
+        self.block(lambda: not list_viable(), missing)
         self._tasks = []
         if self.progress_thread is not None:
             self.progress_thread.check()
