@@ -178,6 +178,7 @@ def summarize(name: str, ratios: Sequence[float]) -> None:
 def judge_times(cases: Sequence[Case]) -> None:
     print(f"\n{'step time':34}rows  median  signed  worst   published / planned, 10 to 90%")
     held_out, carried, inside = list[float](), list[float](), 0
+    pairs_inside = 0
     for source in dict.fromkeys(one.row["source"] for one in cases):
         own = [one for one in cases if one.row["source"] == source]
         others = [one for one in cases if one.row["source"] != source]
@@ -187,11 +188,12 @@ def judge_times(cases: Sequence[Case]) -> None:
         held_out += [*ratios]
         summarize(f"{source} (products {shapes:.2f})", ratios)
         slowdowns = [find_slowdown(one, shapes) for one in own]
-        carried += [
-            float(b.row["step_s"]) / b.time(shapes, slowdown)
-            for (a, slowdown), (b, _) in itertools.permutations(zip(own, slowdowns, strict=True), 2)
-            if all(a.row[key] == b.row[key] for key in ("gpu", "precision", "kernels"))
-        ]
+        for (a, slowdown), (b, _) in itertools.permutations(zip(own, slowdowns, strict=True), 2):
+            if all(a.row[key] == b.row[key] for key in ("gpu", "precision", "kernels")):
+                carried.append(float(b.row["step_s"]) / b.time(shapes, slowdown))
+                is_same_model = a.row["model"] == b.row["model"]
+                errors = _ranges.CARRIED if is_same_model else _ranges.OTHER_MODEL
+                pairs_inside += errors.low <= carried[-1] <= errors.high
     summarize("all, each source left out", held_out)
     summarize("with one measured step (pairs)", carried)
     summarize("all, with the presets", compute_ratios(cases, SHAPES))
@@ -199,8 +201,7 @@ def judge_times(cases: Sequence[Case]) -> None:
     print(f"inside the range of the other sources: {inside / len(cases):.0%}")
     steps = [(float(one.row["step_s"]), *one.plan[0].step_range) for one in cases]
     print(f"inside the printed range: {np.mean([a <= t <= b for t, a, b in steps]):.0%}")
-    low, high, _ = _ranges.CARRIED
-    print(f"pairs inside theirs: {np.mean([low <= one <= high for one in carried]):.0%}")
+    print(f"pairs inside theirs: {pairs_inside / len(carried):.0%}")
 
 
 def judge_memory(cases: Sequence[Case]) -> None:

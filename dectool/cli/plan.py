@@ -135,7 +135,8 @@ def plan(
         make_option(
             "TIME[@BATCH]",
             "A step timed on one worker, which narrows the ranges: 1.21s@1x4096. Add what else "
-            "differed, as in 1.21s@1x4096,n=8,model=llama-3.2-1b,checkpointing=none.",
+            "differed, as in 1.21s@1x4096,n=8,checkpointing=none. A step of another model, as with "
+            "model=llama-3.2-1b, only scales the times.",
         ),
     ] = None,
     checkpointing: _recipe.Checkpointing = None,

@@ -112,6 +112,9 @@ def calibrate(scenario: Scenario, measured: Measurement) -> Scenario:
         scenario.shards,
     )
     ranks = measured.ranks or reference.shards
+    errors = _ranges.get_measured_errors(fabric, ranks, is_same=is_same)
+    if measured.model is not None and _list_shapes(reference) != _list_shapes(scenario):
+        errors = _ranges.OTHER_MODEL
     note = (
         f"Measured: {duration(measured.seconds)} for {reference.model.name} with "
         f"{reference.recipe.accumulate} x ({reference.model.shape}) on {ranks} "
@@ -124,8 +127,13 @@ def calibrate(scenario: Scenario, measured: Measurement) -> Scenario:
         scenario,
         model=dataclasses.replace(scenario.model, notes=(*scenario.model.notes, note)),
         slowdown=slowdown,
-        errors=_ranges.get_measured_errors(fabric, ranks, is_same=is_same),
+        errors=errors,
     )
+
+
+def _list_shapes(scenario: Scenario) -> list[tuple[int, ...]]:
+    """Return the shapes of the parameters, which identify a model however it was named."""
+    return sorted(tensor.shape for tensor in (*scenario.model.tensors, *scenario.model.frozen))
 
 
 def _resize(fabric: Fabric, ranks: int) -> Fabric:

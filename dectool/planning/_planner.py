@@ -75,7 +75,7 @@ def plan(
             the model and narrows the ranges: "1.21s", or "1.21s@1x4096" for another batch. As in
             "1.21s@1x4096,n=8,model=llama-3.2-1b", it may differ also in its ranks (with
             all-reduce), its model and any argument of the recipe. A mapping has the keys "time",
-            "batch", "n", "model" and those arguments.
+            "batch", "n", "model" and those arguments. A step of another model narrows no range.
         gpu: A :class:`dectool.sim.GPU` or the name of a preset, such as "h100", or one per node.
             It times the step, compression and each strategy's arithmetic. Default: the cluster's.
             Without ``network``, "8xh100" also gives the number of GPUs at each site.

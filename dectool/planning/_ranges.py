@@ -37,6 +37,9 @@ PART_OF_NODE = MODELED._replace(
 )
 """The GPUs of a node share processors, loaders and power, which a step on one does not show."""
 
+OTHER_MODEL = MODELED._replace(basis="a step of another model; time the planned one to narrow this")
+"""On published runs, such a step does not lower the error."""
+
 NOMINAL = Errors(0.9, 1.45, "published clusters, planned from the nominal rates of their links")
 CALIBRATED = Errors(0.95, 1.15, "calibrated clusters")
 """See "Published results" and "Calibration from logs" in docs/accuracy.md."""

@@ -237,6 +237,13 @@ def test_a_measured_step_carries_over_and_narrows_the_range():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("name", "factors"), [("bert-base", (0.8, 1.35)), ("gpt2", (0.97, 1.05))])
+def test_only_a_step_of_the_planned_model_narrows_the_range(name, factors):
+    prediction = plan("gpt2", inputs=None, batch=(1, 16), measured=f"9s,model={name}")[0]
+    assert [time / prediction.step_time for time in prediction.step_range] == pytest.approx(factors)
+
+
+@pytest.mark.slow
 def test_a_measured_step_includes_the_communication_of_its_ranks():
     options = {"network": sim.Fabric(4, nic=10 * MB), "candidates": [optim.AllReduce()]}
     assert plan(measured="4s,n=4", **options)[0].step_time == pytest.approx(4, rel=2e-3)
