@@ -199,9 +199,7 @@ def test_the_short_answer_names_a_longer_run_in_the_scripts_own_option():
         "local     8       40 s   2.5x     2.000  as good (+0 +- 0)",
         "ddp       6       100 s  1x       2.000",
         "",
-        "The margin is twice the baseline's standard deviation over seeds, and 0.02 for a certain "
-        "loss;",
-        "--margin sets it.",
+        "The margin is 0.2: twice the baseline's standard deviation over seeds; --margin sets it.",
         "Use it: dectool run t.py -n 4 --backend mpi --strategy local -- --epochs 8",
     ]
 
@@ -210,7 +208,7 @@ def test_a_certain_loss_is_not_excused_by_the_spread_over_seeds():
     base = runs("ddp", [2.0, 2.1, 1.9], 10.0)
     others = runs("local", [2.1, 2.21, 1.99], 4.0)
     assert (rank(others, base=base).margin, rank(others, base=base).decision) == (
-        0.2,
+        0.05,
         "cannot tell",
     )
     assert rank(others, base=base)["local"].quality == "worse"
@@ -314,3 +312,38 @@ def test_a_strategy_is_rarely_better_than_itself(own, theirs):
         switches += rank(draw("twin", own), base=draw("ddp", theirs)).decision == "switch"
     print(switches)
     assert switches <= 10
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_the_one_margin_explains_every_row(seed):
+    rng = np.random.default_rng(seed)
+    finals = rng.normal(2.0, 0.1, 3)
+    others = [
+        runs(name, finals + rng.normal(rng.uniform(-0.1, 0.2), 0.02, 3), 4.0) for name in "abc"
+    ]
+    ranking = rank(*others, base=runs("ddp", finals, 10.0))
+    for row in (ranking[name] for name in "abc"):
+        is_worse = row.difference > max(row.uncertainty, ranking.margin)
+        is_within = row.difference + row.uncertainty <= ranking.margin
+        assert (row.quality == "worse") == is_worse
+        assert (row.quality in ("as good", "better")) == is_within
+    assert f"The margin is {ranking.margin:g}:" in ranking._summarize()
+
+
+@pytest.mark.parametrize(
+    ("name", "is_higher_better"),
+    [
+        ("psnr", True),
+        ("metrics_map_0_5", True),
+        ("testacc", True),
+        ("fid_score", False),
+        ("dice_loss", False),
+    ],
+)
+def test_the_name_of_a_single_final_value_tells_its_direction(name, is_higher_better):
+    def keep_last(run):
+        records = {column: values[-1:] for column, values in run.records.items()}
+        return replace(run, records={name: records.pop("val"), **records})
+
+    ranking = rank(base=[*map(keep_last, runs("ddp", [2.0, 2.1, 1.9], 10.0))], metric=name)
+    assert ranking.maximize == is_higher_better

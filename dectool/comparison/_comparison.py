@@ -213,7 +213,8 @@ class Comparison:
         - 1% of that value, or 5% of its improvement since the first evaluation if that is less;
         - one and a half increments of a metric that counts, such as an accuracy on few samples.
 
-        If a strategy certainly ends worse, only the last two apply.
+        While the margin would excuse a loss that is certain, the first of these is halved. The
+        result applies to all strategies on a network.
 
         **Ending sooner.** The speedup must exceed 1.05, and Welch's t-test must confirm it. To
         allow for the choice of the best, its level of 5% is divided by the number of strategies,

@@ -18,6 +18,11 @@ AS_GOOD = "as good"
 UNDECIDED = "undecided"
 
 _HIGHER = re.compile(r"(?<![a-z])(acc|accuracy|top_?\d|f1|auc|bleu|rouge|reward|score)(?![a-z])")
+_HIGHER_IN_TRAINING = re.compile(
+    r"(?<![a-z])(auroc|rouge\w*|m?ap|m?iou|dice|psnr|ssim|recall|prec|precision|r_?2|ndcg|mrr"
+    r"|correlation|pearson|spearmanr?|exact_match)(?![a-z])|acc(uracy)?(?![a-z])"
+)
+_LOWER_IN_TRAINING = re.compile(r"(?<![a-z])(fid|r?mse|mae|wer|cer|brier)(?![a-z])")
 _LOSS = re.compile(r"loss(?!_?scale)|(?<![a-z])(ppl|perplexity|err|error)(?![a-z])")
 _ACCURACY = re.compile(r"(?<![a-z])(acc|accuracy)(?![a-z])")
 
@@ -41,8 +46,8 @@ class Margin(NamedTuple):
     Attributes:
         value: The margin.
         origin: Where it comes from, in words.
-        certain: The smaller one for a loss that the paired seeds show for certain. The spread over
-            seeds excuses what it hides, but not that.
+        certain: The largest loss that is excused even if the paired seeds show it for certain.
+            The spread over seeds excuses only what it hides.
     """
 
     value: float
@@ -96,7 +101,9 @@ def find_sign(baseline: Sequence[Run], metric: str, maximize: bool | None) -> in
     falls, rises = (has_learned(trained, metric, sign) for sign in (1, -1))
     if falls != rises and not _ACCURACY.search(name):
         return 1 if falls else -1
-    return -1 if _HIGHER.search(name) else 1
+    if trained and _LOWER_IN_TRAINING.search(name):  # even if it is called a score
+        return 1
+    return -1 if _HIGHER.search(name) or (trained and _HIGHER_IN_TRAINING.search(name)) else 1
 
 
 def derive_margin(baseline: Sequence[Run], metric: str) -> Margin:
@@ -120,6 +127,28 @@ def derive_margin(baseline: Sequence[Run], metric: str) -> Margin:
     least = max(resolution, min(floors))
     value, origin, _ = max(least, min(noise, ceiling))
     return Margin(float(f"{value:.2g}"), origin, float(f"{least.value:.2g}"))
+
+
+def reduce_margin(margin: Margin, differences: Sequence[PairedDifference], sign: int) -> Margin:
+    """Halve a margin until every certain loss exceeds it, so that it explains all rows of a table.
+
+    Example:
+        >>> loss = PairedDifference(0.011, 0.0088, WORSE)
+        >>> reduce_margin(Margin(0.02, "the spread", 0.004), [loss], 1).value
+        0.01
+    """
+    # Rounded as in the table. A diverged run is worse by any margin, and has no uncertainty.
+    losses = [
+        float(f"{sign * difference.mean:.2g}")
+        for difference in differences
+        if difference.quality == WORSE and math.isfinite(difference.uncertainty)
+    ]
+    value = margin.value
+    while value > margin.certain and any(loss <= value for loss in losses):
+        value = max(float(f"{value / 2:.2g}"), margin.certain)
+    if value < margin.value:
+        return Margin(value, f"{margin.origin}, reduced to hide no certain loss", margin.certain)
+    return margin
 
 
 def _find_increment(curves: Sequence[Sequence[float]]) -> float:

@@ -30,6 +30,7 @@ from dectool.comparison._quality import (
     has_learned,
     list_finals,
     pair,
+    reduce_margin,
 )
 from dectool.comparison._run import CONTROL, Run
 from dectool.comparison._significance import (
@@ -186,6 +187,7 @@ class Ranking:
             self.target = levels.pop() if len(levels) == 1 else math.nan
         self._is_of_whole_runs = self._own_target and runs[0].training
         self._given_margin = None if margin is None else Margin(check_margin(margin), "as given")
+        self._margins = self._derive_margins([*best, *self._group(other_lengths)])
         self.margin = self._find_margin(self._baselines[0]).value
         places = list(dict.fromkeys(self._get_place(group[0]) for group in best))
 
@@ -214,6 +216,7 @@ class Ranking:
             )
         elif "_tuning" not in state:  # version 0.5
             self._tuning = Tuning(self._runs, self.metric, self._sign, self._about)
+            self._margins = self._derive_margins([s.runs for s in [*self, *self._other_lengths]])
 
     @cached_property
     def verdict(self) -> str:
@@ -251,8 +254,22 @@ class Ranking:
                 groups.setdefault((run.key, run.length), []).append(run)
         return [group for group in groups.values() if len(group) > 1]
 
+    def _derive_margins(self, groups: Sequence[Sequence[Run]]) -> dict[tuple[str, ...], Margin]:
+        """Return the default margin of each baseline by its key, for these rows of the table."""
+        margins = {}
+        for base in self._baselines:
+            margin = derive_margin(base, self.metric)
+            rows = [runs for runs in groups if self._find_baseline(runs[0]) is base]
+            differences = [pair(runs, base, self.metric, self._sign, margin) for runs in rows]
+            margins[base[0].key] = reduce_margin(margin, differences, self._sign)
+        return margins
+
     def _find_margin(self, base: Sequence[Run]) -> Margin:
-        return self._given_margin or derive_margin(base, self.metric)
+        return self._given_margin or self._margins[base[0].key]
+
+    def _find_baseline(self, run: Run) -> Sequence[Run]:
+        beside = [g for g in self._baselines if self._get_place(g[0]) == self._get_place(run)]
+        return (beside or self._baselines)[0]
 
     def _list_times(self, standing: Standing) -> Sequence[float]:
         """Return for each seed the time that is judged [s]: in all, or to a given target."""
@@ -332,8 +349,7 @@ class Ranking:
 
     def _standing(self, runs: Sequence[Run]) -> Standing:
         first = runs[0]
-        beside = [g for g in self._baselines if self._get_place(g[0]) == self._get_place(first)]
-        base = (beside or self._baselines)[0]
+        base = self._find_baseline(first)
         finals = list_finals(runs, self.metric)
         times = self._costs(runs, None, "time")
         level = None if median(times) < math.inf else self._worst(runs)

@@ -122,8 +122,7 @@ def _state_margin(ranking: Ranking, judge: Judge) -> str:
     is_used = ranking._is_of_whole_runs and len(judge.list_standings()) > 1
     if ranking._given_margin or not (is_used and math.isfinite(margin.value)):
         return ""
-    certain = f", and {margin.certain:g} for a certain loss" * (margin.certain < margin.value)
-    return f"The margin is {margin.origin}{certain}; --margin sets it."
+    return f"The margin is {margin.value:g}: {margin.origin}; --margin sets it."
 
 
 def _quality_cell(standing: Standing) -> str:

@@ -170,9 +170,7 @@ class WholeRunJudge(Judge):
         return f"with {setting} instead of {self._base.length}"
 
     def _state_result(self, standing: Standing) -> str:
-        margin = self._ranking._find_margin(self._base.runs)
-        value = min(margin.value, margin.certain) if standing.quality == WORSE else margin.value
-        return f"{self._ranking._title} {format_difference(standing)}, margin {value:g}"
+        return f"{self._ranking._title} {format_difference(standing)}, margin {self.margin:g}"
 
     def _advise_lengths(self) -> str:
         """Return how to let the study try longer runs."""

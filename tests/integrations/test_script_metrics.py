@@ -122,13 +122,34 @@ def test_a_name_that_training_and_evaluation_share_means_the_latter():
 
 def test_the_training_loss_is_ranked_without_a_held_out_curve():
     for output in (
-        {4: "test acc 2"},
+        {4: "test beams 2"},
+        {2: "train acc 1", 4: "train acc 2"},
+        {2: "dice loss 1", 4: "dice loss 2"},
+        {1: "acc 1", 2: "acc 2", 3: "acc 3", 4: "acc 4"},
         {1: "val acc 1", 2: "val acc 2"},
         {2: "val acc 1", 4: "val acc 1"},
         {2: "acc 1, loss 7, best val acc 1", 4: "acc 2, loss 8, best val acc 2"},
     ):
         about, values = read_values(create_outcome(output))
         assert (about["metric"], values) == ("loss", [3, 1])
+
+
+@pytest.mark.parametrize(
+    ("every_epoch", "at_the_end", "expected"),
+    [
+        ("", "test acc 2", "test_acc"),
+        ("Train/Val Loss: {x}", "Training accuracy 1\nTest accuracy 0.9", "test_accuracy"),
+        ("Validation\n  ssim: {x}\n  psnr: {x}", "", "psnr"),
+        ("Accuracy: {x}", "", "accuracy"),
+        ("val/box_loss {x}\nmetrics/recall {x}\nmetrics/mAP_50 {x}", "", "metrics_map_50"),
+        ("eval_loss {x}, eval_f1 {x}", "", "eval_f1"),
+        ("auc {x}\nval_auc {x}", "", "val_auc"),
+        ("acc {x}\nval loss {x}", "", "val_loss"),
+    ],
+)
+def test_the_score_of_an_evaluation_is_preferred_to_losses(every_epoch, at_the_end, expected):
+    output = {2: every_epoch.format(x=1), 4: f"{every_epoch.format(x=2)}\n{at_the_end}"}
+    assert read_values(create_outcome(output))[0]["metric"] == expected
 
 
 def test_ranks_are_averaged_and_two_values_of_a_step_are_reported():

@@ -93,15 +93,30 @@ class _Series:
         """The final value of the first rank that has one."""
         return next(iter(self.select(max(self.pairs)).values()))
 
+    def is_evaluation(self, steps: int) -> bool:
+        """Return whether it seems to be measured on held-out data, in a run of so many steps.
+
+        A score whose name does not say counts, unless it is reported like that of a training batch:
+        in a progress line, beside a loss, or in most steps.
+        """
+        if _pairs.is_held_out(self.label):
+            return True
+        is_of_batch = (
+            self.last.is_partial or _pairs.is_loss(self.last.line) or 2 * len(self.pairs) > steps
+        )
+        return _pairs.is_score(self.name) and not (is_of_batch or _pairs.is_training(self.label))
+
     def can_rank(self, first: int, stop: int) -> bool:
         """Return whether this metric can rank runs, judging by one from step ``first`` to ``stop``.
 
-        It must be measured on validation or test data, change over time, and have a value near the
-        end.
+        It must come from an evaluation, and have a value near the end. It must also change over
+        time, or be a single final value whose name tells which direction is better.
         """
         values = {repr(next(iter(self.select(step).values())).value) for step in self.pairs}
+        is_known = _pairs.is_score(self.name) or _pairs.is_loss(self.name)
+        is_result = len(values) > 1 or (len(self.pairs) == 1 and is_known)
         reaches_end = max(self.pairs) - first >= _NEAR_END * (stop - first)
-        return _pairs.is_held_out(self.label) and len(values) > 1 and reaches_end
+        return self.is_evaluation(stop - first) and is_result and reaches_end
 
 
 @dataclass
@@ -352,20 +367,21 @@ def _to_column(key: str) -> str:
 def _order(series: _Series) -> tuple[object, ...]:
     """Return a key that sorts the best metric to rank by first.
 
-    Held-out metrics come first; then totals, values that do not depend on the clock, and those with
-    one value per step. The name breaks ties.
+    Held-out metrics come first, with scores that are rarely computed in training; then totals,
+    values that do not depend on the clock, and those with one value per step. The name breaks ties.
     """
-    is_training = not _pairs.is_held_out(series.label)
+    is_held_out = _pairs.is_held_out(series.label) or _pairs.is_main_score(series.name)
     # In most steps, it was printed with several different values.
     is_ambiguous = 2 * len(series.rivals) > len(series.pairs)
     doubts = series.last.is_partial, series.is_timed, is_ambiguous
-    return is_training, *doubts, *_pairs.order_by_name(series.label)
+    origin = _pairs.is_training(series.label), not is_held_out
+    return *origin, *doubts, *_pairs.order_by_name(series.label)
 
 
 def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:
     """Return the series that a user means by the normalized name ``key``, or ``None``.
 
-    Of several exact matches, the best by :func:`_order` wins, so a held-out one if there is any.
+    Of several exact matches, a held-out one wins, and then the best by :func:`_order`.
     Without an exact match, a label that ends with the name counts if it is the only one.
     """
     keys = {key, f"{key}_epoch"}  # Lightning's name for the mean of a value that it logs by step
@@ -377,7 +393,9 @@ def _look_up(key: str, by_key: Mapping[str, _Series]) -> _Series | None:
         for label, series in by_key.items()
         if label.endswith(f"_{key}") and not _pairs.is_excluded(series.label)
     ]
-    return min(exact or (by_suffix if len(by_suffix) == 1 else []), key=_order, default=None)
+    matches = exact or (by_suffix if len(by_suffix) == 1 else [])
+    held_out = [series for series in matches if _pairs.is_held_out(series.label)]
+    return min(held_out or matches, key=_order, default=None)
 
 
 def _mark_times(text: str, patterns: Sequence[re.Pattern[str]]) -> bytearray:

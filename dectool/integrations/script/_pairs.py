@@ -40,9 +40,12 @@ _HELD_OUT = re.compile(r"\b(val(id(at(e|ion|ing))?)?|dev|test(ing)?|eval(uat\w+)
 _TRAINING = re.compile(r"\btrain(ing)?\b")
 _ACCURACY = re.compile(r"\b(acc|accuracy|top|prec \d)\b")
 _LOSS = re.compile(r"\b(\w*loss|nll|ppl|perplexity|bpb|bpc|xent|entropy|elbo)\b")
+_MAIN_SCORE = re.compile(
+    r"\b(f 1|auc|auroc|bleu|rouge|m?ap|m?iou|io u|dice|psnr|fid|wer|ndcg|mrr|exact match)\b"
+)
 _QUALITY = re.compile(
-    r"\b(err|error|f 1|auc|auroc|bleu|rouge|reward|score|m?ap|m?iou|io u|dice|psnr|ssim|fid|recall"
-    r"|precision|r?mse|mae|wer|cer|r 2|ndcg|mrr|correlation|pearson|spearmanr?|exact match)\b"
+    r"\b(err|error|reward|score|ssim|recall|precision|r?mse|mae|cer|r 2|correlation|pearson"
+    r"|spearmanr?)\b"
 )
 _NO_METRIC = re.compile(
     r"\b(best|max|min|highest|lowest|\w*time|eta|elapsed|took|duration|secs?|seconds?|ms|speed"
@@ -187,7 +190,7 @@ def _read_gap(text: str) -> _Gap:
     headings = [" ".join(filter(None, match.groups())) for match in _HEADING.finditer(rest)]
     heading_in_name = _HEADING.match(name)
     implied = " ".join(filter(None, heading_in_name.groups()[:2])) if heading_in_name else ""
-    has_split = is_held_out(name) or bool(_TRAINING.search(_spell(name)))
+    has_split = is_held_out(name) or is_training(name)
     return _Gap(headings[-1] if headings else "", name.strip(), implied, has_split)
 
 
@@ -208,6 +211,22 @@ def is_held_out(name: str) -> bool:
     return bool(_HELD_OUT.search(_spell(name)))
 
 
+def is_training(name: str) -> bool:
+    """Return whether a name says that its value is measured on training data."""
+    return bool(_TRAINING.search(_spell(name)))
+
+
+def is_score(name: str) -> bool:
+    """Return whether a name is that of an accuracy or another measure of quality, but no loss."""
+    kinds = (_ACCURACY, _MAIN_SCORE, _QUALITY)
+    return not is_loss(name) and any(kind.search(_spell(name)) for kind in kinds)
+
+
+def is_main_score(name: str) -> bool:
+    """Return whether a name is that of a task's usual result, such as mAP, BLEU or PSNR."""
+    return not is_loss(name) and bool(_MAIN_SCORE.search(_spell(name)))
+
+
 def is_loss(name: str) -> bool:
     """Return whether a name is that of a loss, or of a function of it such as the perplexity."""
     return bool(_LOSS.search(_spell(name)))
@@ -223,16 +242,22 @@ def is_metric(label: str, name: str) -> bool:
     """Return whether the label and the name of a :class:`Pair` suggest a model's quality."""
     if is_excluded(label):
         return False
-    words = _spell(name)
-    if any(kind.search(words) for kind in (_ACCURACY, _LOSS, _QUALITY)):
+    if is_score(name) or is_loss(name):
         return True
-    return is_held_out(name) and not _COUNTER.search(words)
+    return is_held_out(name) and not _COUNTER.search(_spell(name))
 
 
-def order_by_name(label: str) -> tuple[bool, bool, int]:
-    """Return a key that sorts the main accuracy first, then losses, and validation before test."""
+def order_by_name(label: str) -> tuple[bool, ...]:
+    """Return a key that sorts main scores first, then losses, and validation before test."""
     words = _spell(label)
     # The main accuracy is top-1: a larger number in the name, as in Acc@5, marks another.
-    is_main = _ACCURACY.search(words) and not re.search(r"\b([2-9]|\d\d+)\b", words)
-    kind = 0 if is_main else 1 if "loss" in words else 2 if is_loss(label) else 3
-    return "ema" in words.split(), "test" in words, kind
+    is_accuracy = _ACCURACY.search(words) and not re.search(r"\b([2-9]|\d\d+)\b", words)
+    return (
+        "ema" in words.split(),
+        not (is_accuracy or is_main_score(label)),
+        not is_held_out(label),
+        "test" in words,
+        not is_accuracy,
+        "loss" not in words,
+        not is_loss(label),
+    )
