@@ -63,6 +63,8 @@ ASYNCHRONOUS = [
     optim.AsynchronousLocalSGD(7),
     optim.DecoupledDiLoCo(7, quorum=2),
     algorithms.AsynchronousModelAverage(lr=1.0),
+    optim.PerNode(algorithms.AsynchronousModelAverage(lr=1.0)),
+    optim.PerNode(optim.WindowAverage()),
 ]
 
 

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping
-from typing import Any, final
+from typing import Any, cast, final
 
 import numpy as np
 import torch
 
 from dectool.algorithms import State
+from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError, ContractError, DataError, MessageLostError
 from dectool.optim._engine import _serialization
@@ -173,11 +174,12 @@ class Lifecycle:
 
     def fence(self) -> None:
         """Wait until no message to the strategy's windows is in flight; collective."""
-        comm = self._r.comm
-        windows = self._r.windows.values()
+        windows = [*self._r.windows.values()]
         for window in windows:
             window.flush()
         if windows:  # not Window.fence, which also waits for neighbors that rejoin at a later step
+            # Under PerNode, only the first rank of each node has windows.
+            comm = cast(Communicator, windows[0]._comm)
             run_among_survivors(comm, lambda group: group.barrier())
         settle_means(self._r)
 
