@@ -19,6 +19,7 @@ Open files change sides by ``dup2``, which no file object notices. ``_file_route
 from __future__ import annotations
 
 import enum
+import functools
 import os
 import shutil
 import stat
@@ -27,16 +28,18 @@ import tempfile
 import threading
 import warnings
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from types import FrameType
 from typing import IO, Any, final
 
+from dectool._replay._earlier_versions import versions
 from dectool._replay._overlay import Entry, Overlay, PathArg, is_below
 from dectool._replay._torn import is_torn
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_EMPTIES = os.O_CREAT | os.O_TRUNC
 _CACHE_VARIABLES = (
     *("HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE"),
     *("TORCH_HOME", "TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "TRITON_CACHE_DIR"),
@@ -105,7 +108,8 @@ def _is_own_call() -> bool:
         name = str(frame.f_globals.get("__name__"))
         package, _, rest = name.partition(".")
         if package == "dectool":
-            if rest.rpartition(".")[2] not in _WRAPPERS:
+            is_retry = frame.f_code is versions.write_with_space.__code__
+            if rest.rpartition(".")[2] not in _WRAPPERS and not is_retry:
                 return not rest.startswith(_FOR_SCRIPTS)
         elif package not in sys.stdlib_module_names and package not in ("torch", "safetensors"):
             return False
@@ -124,6 +128,7 @@ class DryFiles:
         has_wrapped: Returns whether the script has wrapped its model or its optimizer.
         before_write: Called with a path that ``os.open`` or a save is about to write, and with
             ``keep``, whether its contents are still needed.
+        get_restart_time: Returns :attr:`Training.restarted_at`.
 
     Attributes:
         phase: The current phase.
@@ -139,7 +144,9 @@ class DryFiles:
         *,
         has_wrapped: Callable[[], bool] = lambda: False,
         before_write: Callable[..., None] = lambda file, keep: None,
+        get_restart_time: Callable[[], float | None] = lambda: None,
     ) -> None:
+        self._get_restart_time = get_restart_time
         self.has_wrapped = has_wrapped
         self.before_write = before_write
         self._is_rejoining = is_rejoining
@@ -148,7 +155,7 @@ class DryFiles:
         self.phase = Phase.REAL
         self.view: Overlay | None = None
         self.temporary: set[str] = set()
-        self._caches: tuple[str, ...] = ()
+        self._caches = _find_caches()
         self._handles: dict[int, _Handle] = {}
         self._created: set[str] = set()
         self._vanished: set[str] = set()
@@ -213,11 +220,14 @@ class DryFiles:
             return
         self.update()
         self.end_setup()
+        if trains:
+            versions.settle_deletions()
         if trains and self.phase is Phase.REJOINED:
             self._reopen_logs()
 
     def close(self) -> None:
         """End the script; if it is still dry, so is what it writes at exit."""
+        versions.settle_deletions()
         self.update()
         if self.view is not None:
             shutil.rmtree(self.view.scratch, ignore_errors=True)
@@ -309,7 +319,7 @@ class DryFiles:
             with tempfile.TemporaryFile(dir=self._make_directory()) as scratch:
                 descriptor = os.dup(scratch.fileno())
         else:
-            descriptor = os.open(where, flags, mode)
+            descriptor = self._open_keeping_version(where, flags, mode)
         if stat.S_ISREG((status := os.fstat(descriptor)).st_mode):
             path = path or self._resolve(file)
             # Another binary file is one save, perhaps by a thread; its end alone would be garbage.
@@ -321,6 +331,64 @@ class DryFiles:
         """Note the object that buffers a descriptor."""
         if (handle := self._handles.get(file.fileno())) is not None and handle.file is None:
             handle.file = weakref.ref(file)
+
+    # -- earlier versions ------------------------------------------------------------------------
+
+    def _find_result(self, file: PathArg) -> str | None:
+        """Return the absolute path, if a change of it is real and may concern the run's results."""
+        if self.view is not None or self._is_own_file():
+            return None
+        folder, name = os.path.split(os.fsdecode(file).rstrip("/"))
+        path = os.path.join(self._resolve(folder), name)
+        return None if not name.strip(".") or self._is_exempt(path) else path
+
+    @contextmanager
+    def replacing(self, file: PathArg) -> Iterator[str | None]:
+        """Keep the earlier version of a file that the block replaces; yield its name, if any."""
+        restarted_at = self._get_restart_time()
+        if (path := self._find_result(file)) is not None:
+            versions.watch(path)
+        if path is None or restarted_at is None or os.path.isdir(path):
+            yield None
+            return
+        with versions.replacing(path, restarted_at) as version:
+            yield version
+
+    def defer_deletion(self, file: PathArg) -> bool:
+        """Do :meth:`EarlierVersions.defer_deletion` for a restarted script."""
+        restarted_at = self._get_restart_time()
+        if restarted_at is None or os.getpid() != self._program[0]:  # a child settles nothing
+            return False
+        path = self._find_result(file)
+        return path is not None and versions.defer_deletion(path, restarted_at)
+
+    def rename(self, src: PathArg, dst: PathArg, call: Callable[..., object]) -> None:
+        """Rename a real path by ``call``, and keep the earlier version of its target."""
+        source = self._find_result(src)
+        target = self._find_result(dst)
+        replaces_file = source != target and not os.path.isdir(src)
+        with self.replacing(dst) if replaces_file else nullcontext():
+            call(src, dst)
+        if source and target and (restarted_at := self._get_restart_time()) is not None:
+            versions.follow_rename(source, target, restarted_at)
+
+    def _open_keeping_version(self, file: PathArg, flags: int, mode: int) -> int:
+        """Do ``os.open``; an earlier file that it would empty is replaced by a new one."""
+        create = functools.partial(os.open, file, flags, mode)
+        empties = flags & (_EMPTIES | os.O_EXCL | os.O_NOFOLLOW) == _EMPTIES
+        is_protected = empties and os.path.exists(file) and not os.access(file, os.W_OK)
+        # The name counts before links are followed, since /dev/stdout may lead to a log.
+        if not empties or is_protected or self._find_result(file) is None:
+            return versions.write_with_space(create)
+        try:
+            with self.replacing(self._resolve(file)) as version:
+                descriptor = create()
+        except OSError:  # a quota may allow no further file
+            return versions.write_with_space(create)
+        if version is not None:
+            with suppress(OSError):
+                shutil.copymode(version, os.fsdecode(file))
+        return descriptor
 
     # -- paths -----------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ import errno
 import functools
 import glob
 import importlib
+import io
 import os
 import shutil
 import sys
@@ -21,7 +22,8 @@ from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import IO, Any, final
 
-from dectool._replay._dry_files import DryFiles, Phase
+from dectool._replay._dry_files import DryFiles, Phase, _is_own_call
+from dectool._replay._earlier_versions import is_version, versions
 from dectool._replay._overlay import PathArg, ScandirIterator
 from dectool._utils._script_patches import FILES
 from dectool.communicator import when_imported
@@ -118,14 +120,21 @@ def _load(files: DryFiles, call: _Call, path: object, *args: object, **named: ob
     return call(path, *args, **named)
 
 
-def _listdir(files: DryFiles, call: _Call, path: PathArg = ".") -> object:
-    return (
-        call(path) if (entries := files.scan(path)) is None else [entry.name for entry in entries]
-    )
+def _is_listed(name: str | bytes) -> bool:
+    """Hide earlier versions from a script, which would take them for its checkpoints."""
+    return not is_version(name) or _is_own_call()
 
 
-def _scandir(files: DryFiles, call: _Call, path: PathArg = ".") -> object:
-    return call(path) if (entries := files.scan(path)) is None else ScandirIterator(entries)
+def _listdir(files: DryFiles, call: Callable[..., Any], path: PathArg = ".") -> object:
+    entries = files.scan(path)
+    names = call(path) if entries is None else [entry.name for entry in entries]
+    return [name for name in names if _is_listed(name)]
+
+
+def _scandir(files: DryFiles, call: Callable[..., Any], path: PathArg = ".") -> object:
+    if (entries := files.scan(path)) is None:
+        entries = [*call(path)]
+    return ScandirIterator([entry for entry in entries if _is_listed(entry.name)])
 
 
 # -- writing -------------------------------------------------------------------------------------
@@ -154,7 +163,29 @@ def _open(
     opened = call(file, mode, *args, **named)
     if not reads:
         files.attach(opened)
+        _free_space_on_demand(opened)
     return opened
+
+
+def _free_space_on_demand(file: IO[Any]) -> None:
+    """Let the writes of a buffered file remove earlier versions if the disk is full."""
+    raw = getattr(getattr(file, "buffer", file), "raw", None)
+    if type(raw) is not io.FileIO:
+        return
+    descriptor = raw.fileno()  # a reference to the object would delay its closing
+    if os.path.isfile(descriptor):
+        vars(raw)["write"] = lambda data: versions.write_with_space(
+            lambda: os.write(descriptor, data)
+        )
+
+
+def _write_file(
+    files: DryFiles, call: _Call, file: object, *args: object, **named: object
+) -> object:
+    """Call a function that writes past its file object, again if versions have made space."""
+    if not isinstance(file, _PATHS):
+        return call(file, *args, **named)
+    return versions.write_with_space(lambda: call(file, *args, **named))
 
 
 def _note_temporary(files: DryFiles, file: PathArg) -> None:
@@ -181,7 +212,7 @@ def _mkdir(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: 
     """Create a directory: in the view, if the change belongs there."""
     _note_temporary(files, file)
     if (path := files.claim(file)) is None or files.view is None:
-        return call(file, *args, **named)
+        return versions.write_with_space(lambda: call(file, *args, **named))
     if files.sees_conflicts and files.view.exists(path):  # it may look for a free name
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), file)
     files.view.mkdir(path)
@@ -193,15 +224,30 @@ def _delete(files: DryFiles, call: _Call, file: PathArg, *args: object, **named:
     path = files.claim(file, creates=False)
     view = files.view
     if path is None or view is None:
-        return None if files.has_vanished(file) else call(file, *args, **named)
+        return None if files.has_vanished(file) else _delete_real(files, call, file, *args, **named)
     location = view.locate(path)
     is_folder = os.path.isdir(location) and not os.path.islink(location)
     if not view.exists(path) or is_folder != (call.__name__ in ("rmdir", "rmtree")):
         return call(location, *args, **named)  # which fails as it should
-    if call.__name__ == "rmdir" and view.scan(path, path):
+    if call.__name__ == "rmdir" and any(_is_listed(e.name) for e in view.scan(path, path)):
         raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), file)
     view.remove(path)
     return None
+
+
+def _delete_real(
+    files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object
+) -> object:
+    """Delete a real path; an earlier one is kept if the script goes on to write it again."""
+    is_folder = os.path.isdir(file) and not os.path.islink(file)
+    if is_folder and call.__name__ == "rmdir":
+        names = os.listdir(file) if os.access(file, os.R_OK) else []
+        if not names or any(map(_is_listed, names)):
+            return call(file)
+        return _delete_real(files, shutil.rmtree, file)  # it looks empty to the script
+    if is_folder == (call.__name__ in ("rmdir", "rmtree")) and files.defer_deletion(file):
+        return None
+    return call(file, *args, **named)
 
 
 def _rename(files: DryFiles, call: _Call, src: PathArg, dst: PathArg, **named: object) -> object:
@@ -212,8 +258,8 @@ def _rename(files: DryFiles, call: _Call, src: PathArg, dst: PathArg, **named: o
     target = files.claim(dst, creates=source is None)
     view = files.view
     if view is None or (source is None and target is None):
-        return call(src, dst, **named)
-    if source is None and target is not None:
+        files.rename(src, dst, functools.partial(call, **named))
+    elif source is None and target is not None:
         os.lstat(src)
         if view.exists(target):
             view.remove(target)
@@ -293,20 +339,22 @@ def _save(
         folder, name = os.path.split(path)
         if not os.access(folder, os.W_OK) or (os.path.exists(path) and not os.path.isfile(path)):
             return call(value, file, *args, **named)
+        versions.watch(path)
         partial = os.path.join(folder, f".{name[:200]}.partial-{os.environ.get('RANK', 0)}")
         try:
-            result = call(value, partial, *args, **named)
+            result = versions.write_with_space(lambda: call(value, partial, *args, **named))
             with suppress(OSError):
                 shutil.copymode(path, partial)
-            os.replace(partial, path)
+            with files.replacing(path):
+                os.replace(partial, path)
         finally:
             with suppress(FileNotFoundError):
                 os.unlink(partial)
         return result
 
 
-_READS = {_read, _read_link, _load, _listdir, _scandir}
-_RUN_SCRIPTS_CODE = {_open, _load, _save}
+_READS = {_read, _read_link, _load}
+_RUN_SCRIPTS_CODE = {_open, _load, _save, _write_file}
 """Routes that take other things than paths, and choose when to see the real files."""
 
 _PATH = ("path",)
@@ -327,7 +375,8 @@ _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
         ("truncate", _edit, _PATH),
         ("chdir", _chdir, _PATH),
     ],
-    "shutil": [("rmtree", _delete, _PATH)],
+    "shutil": [("rmtree", _delete, _PATH), ("copyfile", _write_file, _PAIR)],
+    "numpy": [("save", _write_file, ("file",))],
     "torch": [("save", _save, ("obj", "f")), ("load", _load, ("f",))],
     "torch.serialization": [("save", _save, ("obj", "f"))],
     "torch.jit": [("save", _save, ("m", "f")), ("load", _load, ("f",))],

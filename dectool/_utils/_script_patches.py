@@ -124,10 +124,11 @@ FILES = Patch(
         *_name_all("os", "utime chmod chown listxattr getxattr setxattr"),
         *_name_all("torch", "save load serialization.save jit.save jit.load"),
         *_name_all("safetensors", "serialize_file safe_open"),
-        *("builtins.open", "shutil.rmtree", "cv2.imread", "cv2.imwrite"),
+        *("builtins.open", "shutil.rmtree", "shutil.copyfile", "numpy.save"),
+        *("cv2.imread", "cv2.imwrite"),
     ),
-    "Sends the changes of dry steps to a scratch directory, and saves models atomically; also in "
-    "modules that have imported these by name.",
+    "Sends the changes of dry steps to a scratch directory, saves models atomically, and keeps "
+    "earlier versions after a restart; also in modules that have imported these by name.",
     f"{_RESTARTS}; `dectool run --check`",
     may_be_absent=True,
 )

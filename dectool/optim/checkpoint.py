@@ -6,10 +6,13 @@ import os
 import re
 import warnings
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from dectool._io._run_directory import RunDirectory
+from dectool._replay import _file_routes
+from dectool._replay._earlier_versions import versions
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from dectool.optim._checkpoint import _format1, _manifest, _non_finite, _state, _storage
@@ -121,6 +124,7 @@ def _save(
                 return f"{divergence} after {step} steps"
         strategy = _serialization.identity(optimizer._strategy)
         about = {"ranks": comm.size, "strategy": strategy, "step": step, "owner": owner}
+        _keep_earlier_version(directory, comm)
         commit(group, directory, *captured[0], about)
         return None
 
@@ -137,6 +141,23 @@ def _save(
             RuntimeWarning,
             stacklevel=3,
         )
+
+
+def _keep_earlier_version(directory: Path, comm: Communicator) -> None:
+    """Keep the checkpoint that a restarted process is about to replace for the first time."""
+    ops = comm._operations
+    is_process = ops.site is not None or _file_routes.active is not None
+    if not is_process or ops.training is None or ops.training.restarted_at is None:
+        return
+    with suppress(OSError, DataError):  # the save reports those, on all ranks
+        if (manifest := _manifest.read_manifest(directory)) is None:
+            return
+        names = []
+        for name in filter(None, [*manifest.files, manifest.frozen, _manifest.MANIFEST]):
+            # A file may still be staged, or be on another node.
+            places = os.path.join(manifest.staging, name), name
+            names += [place for place in places if (directory / place).exists()][:1]
+        versions.keep_files(os.path.realpath(directory), names, ops.training.restarted_at)
 
 
 def _describe_divergence(

@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 
 from dectool._replay import _dry_batches, _dry_files, _file_routes
 from dectool._replay._cached_forward import CachedForward
+from dectool._replay._earlier_versions import versions
 from dectool.integrations.script._lines import is_in_source
 from tests.integrations.launch import DECTOOL, SCRIPTS, call
 
@@ -39,8 +40,10 @@ def rank(tmp_path, monkeypatch):
     """A rank whose calls are routed; the functions are put back afterwards."""
     (tmp_path / "run").mkdir()
     monkeypatch.chdir(tmp_path / "run")
-    state = types.SimpleNamespace(rejoining=False)
-    files = _dry_files.DryFiles(lambda: state.rejoining, str(tmp_path))
+    state = types.SimpleNamespace(rejoining=False, restarted_at=None)
+    files = _dry_files.DryFiles(
+        lambda: state.rejoining, str(tmp_path), get_restart_time=lambda: state.restarted_at
+    )
 
     def restart():
         state.rejoining = True
@@ -57,6 +60,7 @@ def rank(tmp_path, monkeypatch):
     with _file_routes.routed(files):
         yield state
     _file_routes.active = None
+    versions.__init__()
     for module in [one for one in sys.modules.values() if issubclass(type(one), types.ModuleType)]:
         names = object.__getattribute__(module, "__dict__")
         routed = {

@@ -36,6 +36,8 @@ class Training:
         is_restoring: Whether the rank is a member, but runs dry up to the run's checkpoint.
         holds_dry_values: Whether it has rejoined, but is still in the iteration of its last dry
             step. That ends with its next training pass, iteration of ``comm.steps``, or step.
+        restarted_at: If the program has been restarted, the wall-clock time before which files
+            are not its own [s].
         has_left: Whether it has stopped while others go on, and is alone in collectives.
         is_unwinding: Whether the loop has raised ``StopRequested``.
         loaders: The rank's data loaders by the order of creation, whose positions follow a rejoin.
@@ -45,6 +47,7 @@ class Training:
     position: int | None = None
     is_restoring: bool = False
     holds_dry_values: bool = False
+    restarted_at: float | None = None
     has_left: bool = False
     is_unwinding: bool = False
     loaders: list[weakref.ref[Any]] = field(default_factory=list)

@@ -2,20 +2,36 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from dectool._replay import _file_routes
 from dectool._replay._dry_files import DryFiles
 from dectool._replay._file_routes import _look_up as _look_up  # stored pickles name it here
 from dectool.communicator import _ambient
-from dectool.communicator.operations._site import find_loop
+from dectool.communicator.operations._site import Site, find_loop
 from dectool.communicator.operations._survivors import RETURNS, Fallible
+from dectool.errors import DataError
 from dectool.integrations.script import _state, _workspace
 
 
 def _has_wrapped() -> bool:
     return _state.rank is not None and find_loop(_state.rank.comm._operations) is not None
+
+
+def _get_restart_time() -> float | None:
+    training = None if _state.rank is None else _state.rank.comm._operations.training
+    return None if training is None else training.restarted_at
+
+
+def _expects_resume(site: Site) -> bool:
+    """Return whether a site has a run to continue; the ranks decide only at their first step."""
+    with suppress(OSError, DataError):  # which they then report
+        if (record := site.directory.read_record()) and site.directory.find_newest():
+            mode = site.options.resume
+            return mode == "force" or (mode == "auto" and not record.finished)
+    return False
 
 
 def _before_write(file: object, *, keep: bool) -> None:
@@ -27,7 +43,12 @@ def _create_files(
     is_rejoining: Callable[[], bool], directory: str, private: str | None = None
 ) -> DryFiles:
     return DryFiles(
-        is_rejoining, directory, private, has_wrapped=_has_wrapped, before_write=_before_write
+        is_rejoining,
+        directory,
+        private,
+        has_wrapped=_has_wrapped,
+        before_write=_before_write,
+        get_restart_time=_get_restart_time,
     )
 
 
@@ -64,6 +85,9 @@ def protect_files(rank: _state.RankContext) -> Iterator[None]:
     if not can_be_dry or (rank.options.simulated and not comm.rejoining):
         yield
         return
+    # A script may evaluate and save its untrained model before its first step.
+    if ops.site is not None and ops.training is not None and _expects_resume(ops.site):
+        ops.training.restarted_at = time.time()
     assert _ambient.script is not None
     # At each forward or backward pass, the file routing checks whether the dry steps have ended.
     _ambient.script.begin_pass = _file_routes.begin_pass

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from dectool._io._containers import SUPPORTED, fits_tensor, rebuild, take_apart
+from dectool._replay._earlier_versions import versions
 from dectool._utils._optional import require
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentTypeError, DataError
@@ -133,9 +134,8 @@ def write(path: Path, flat: Flat, *, copy: bool = True, watched: bool = True) ->
         )
     try:
         # dectool may have patched save_file to follow the script's saves; unwrap() omits that.
-        (save_file if watched else inspect.unwrap(save_file))(
-            copies, path, metadata={_METADATA_KEY: structure}
-        )
+        save = save_file if watched else inspect.unwrap(save_file)
+        versions.write_with_space(lambda: save(copies, path, metadata={_METADATA_KEY: structure}))
     except safetensors.SafetensorError as error:
         message = f"cannot write {path}: {error}"
         # safetensors has the errno only in its message; callers need it, as for a full disk.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import time
 import warnings
 from typing import Any, cast, final
 
@@ -94,6 +95,8 @@ class Joiner:
         return self.phase is Phase.CATCHING_UP or steps_left > last_iterations
 
     def _enter(self, phase: Phase, state: RunState | None = None) -> None:
+        if self.is_dry and phase is Phase.TRAINING:
+            self._training.restarted_at = time.time()
         self.phase = phase
         self._received = state
         self._training.is_restoring = phase in (Phase.SHARING, Phase.RESTORING)
