@@ -109,14 +109,15 @@ def print_cost(probe: Comparison, runs: int) -> None:
     script = probe.about["script"]
     if (seconds := script["probe"]["step_seconds"]) is None:  # the script has only one step
         return
-    text = f"{duration(seconds)} of CPU time a step, in about {runs} run{'s' * (runs > 1)}"
-    if steps := script["probe"]["run_steps"]:
+    text = f"{duration(seconds)} a step on this CPU, in about {runs} run{'s' * (runs > 1)}"
+    given_steps = probe.runs[0].length  # the option --steps
+    if steps := script["probe"]["run_steps"] or given_steps:
         text += f" of {steps:,} steps: {duration(seconds * steps * runs)} in all"
     else:
         text += f": {duration(seconds * 1000 * runs)} for every 1,000 steps of the script"
     typer.echo(format_row("cost", text))
-    if "equal" in probe.about:  # the length is the command's own option
-        advice = f"lower --steps {probe.about['length']['value']}"
+    if given_steps:
+        advice = f"lower --steps {given_steps}"
     elif length := script["length"]:
         advice = f"lower the script's {length['option']} {length['value']}"
     else:

@@ -75,6 +75,7 @@ def test_a_study_ends_after_one_stored_probe_if_ddp_hardly_waits(project):
     assert list_results(project) == stored
 
 
+@pytest.mark.nightly
 def test_a_named_study_states_its_cost_and_keeps_nothing_of_the_probe(project):
     arguments = f"--epochs 2 --checkpoint {project / 'model.pt'}"
     output = compare(f"-n 2 --compute constant:1s --strategy ddp -- {arguments}")
@@ -95,6 +96,13 @@ def test_a_slow_first_step_is_reported_but_ends_no_study(monkeypatch):
 @pytest.mark.nightly
 def test_a_loss_that_rises_at_first_does_not_hide_the_cost():
     assert "of 12 steps" in compare("-n 2 --strategy ddp -- --lr 1000")
+
+
+@pytest.mark.nightly
+def test_the_cost_follows_the_sweep_and_the_given_steps():
+    output = compare("-n 2 --strategy localsgd:{h} --sweep h=2,4 --steps 30 -- --last {steps}")
+    assert "in about 2 runs of 30 steps" in output
+    assert "lower --steps 30" in output
 
 
 @pytest.mark.nightly

@@ -15,7 +15,7 @@ from dectool.integrations.script.distributed import _store
 
 @final
 class PaceRecorder:
-    """The real times of one rank's steps, which include the turns of all other ranks."""
+    """The real times of one rank's steps, which include its waits for the other ranks."""
 
     def __init__(self, trial: _state.Trial) -> None:
         self._trial = trial
