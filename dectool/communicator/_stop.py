@@ -81,12 +81,12 @@ def install_handlers(*, interrupts: bool = False) -> None:
     The caller is the code that then runs the program. Outside the main thread, nothing happens.
 
     Args:
-        interrupts: Whether SIGINT is one of them, since the launcher forwards Ctrl-C as it is.
+        interrupts: Whether SIGINT and SIGHUP count, since the launcher forwards them as they are.
     """
     global _program
     if threading.current_thread() is threading.main_thread():
         _program = greenlet.getcurrent()
-        for number in _SIGNALS:
+        for number in (*_SIGNALS, signal.SIGHUP) if interrupts else _SIGNALS:
             if signal.getsignal(number) == signal.SIG_DFL:
                 signal.signal(number, _handle)
         if interrupts and signal.getsignal(signal.SIGINT) is signal.default_int_handler:

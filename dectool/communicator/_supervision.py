@@ -35,7 +35,7 @@ class RunStoppedError(BackendError):
 
 @contextmanager
 def cleanup_on_sigterm(cleanup: Callable[[], object]) -> Iterator[None]:
-    """Call a function if SIGTERM ends this process after a run within the block has stopped."""
+    """Call a function if a signal ends this process after a run within the block has stopped."""
     _cleanups.append(cleanup)
     try:
         yield
@@ -47,12 +47,13 @@ def cleanup_on_sigterm(cleanup: Callable[[], object]) -> Iterator[None]:
 class Supervisor:
     """Turns the signals of this process into a stop of its ranks, while it is entered.
 
-    Ctrl-C and SIGTERM send the ranks SIGTERM, and take their usual effect when the block has ended.
-    Ctrl-C during a stop raises ``KeyboardInterrupt`` at once. A scheduler's warning is only passed
-    on; if a rank stops for it, it counts as SIGTERM.
+    Ctrl-C, SIGTERM and SIGHUP send the ranks SIGTERM, and take their usual effect when the block
+    has ended. Ctrl-C during a stop raises ``KeyboardInterrupt`` at once. A scheduler's warning is
+    only passed on; if a rank stops for it, it counts as SIGTERM.
 
-    Ignored signals are left alone, as are the caller's own handlers for all but SIGTERM, and all
-    signals outside the main thread, where Python cannot install a handler.
+    Ignored signals, such as SIGHUP under ``nohup``, are left alone. So are the caller's own
+    handlers for all but SIGTERM, and all signals outside the main thread, where Python cannot
+    install a handler.
 
     Args:
         send: Sends a signal to all ranks; called by another thread.
@@ -88,7 +89,7 @@ class Supervisor:
 
     def __enter__(self) -> Supervisor:
         if threading.current_thread() is threading.main_thread():
-            for number in (signal.SIGINT, signal.SIGTERM, *WARNINGS):
+            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, *WARNINGS):
                 previous = signal.getsignal(number)
                 is_default = previous in (signal.SIG_DFL, signal.default_int_handler)
                 if is_default or (number == signal.SIGTERM and callable(previous)):

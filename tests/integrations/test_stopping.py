@@ -168,6 +168,19 @@ def test_a_program_stops_at_its_next_communication(backend, tmp_path):
     assert list_notes(tmp_path) == {"finally-0", "finally-1"}
 
 
+@pytest.mark.parametrize("backend", ["sim-processes", nightly("mpi"), nightly("elastic")])
+@pytest.mark.parametrize("handler", ["SIG_DFL", nightly("SIG_IGN")])
+def test_a_closed_terminal_stops_a_program_except_under_nohup(handler, backend, tmp_path):
+    program = f"import signal; signal.signal(signal.SIGHUP, signal.{handler})\n{PROGRAM}"
+    job = start(tmp_path, "-c", program, backend, "loops")
+    os.killpg(job.pid, signal.SIGHUP)
+    cause = signal.SIGHUP
+    if handler == "SIG_IGN":
+        job.send_signal(cause := signal.SIGTERM)
+    assert finish(job) == (-cause, STOPPING)
+    assert list_notes(tmp_path) == {"finally-0", "finally-1"}
+
+
 @pytest.mark.parametrize("backend", ["sim-processes", "mpi"])
 def test_a_rank_that_waits_for_a_stopped_one_stops_too(backend, tmp_path):
     status, errors = finish(start(tmp_path, "-c", PROGRAM, backend, "ahead"))
