@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 import traceback
+from contextlib import suppress
 from typing import NamedTuple, NoReturn, final
 
 from dectool.backends._jobs._endings import GRACE
@@ -271,8 +272,10 @@ class LaunchedWorker(WorkerProcess):
 
     def _report_checkpoint(self, worker: Worker) -> None:
         was_stopped = worker.site.has_stopped
-        if text := worker.site.directory.describe_ending(self._started_at, was_stopped=was_stopped):
-            logger.warning("%s", text)
+        directory = worker.site.directory
+        with suppress(OSError):
+            if text := directory.describe_ending(self._started_at, was_stopped=was_stopped):
+                logger.warning("%s", text)
 
     def _recover(self, worker: Worker, error: BaseException) -> None:
         """Start again after an exception, if the other members go on.

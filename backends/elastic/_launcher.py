@@ -22,6 +22,8 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import final
 
+from dectool._io._lookup import UnreadableError
+from dectool._io._run_directory import UNSAVED
 from dectool._utils._unpickling import unpickle_result
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of
@@ -110,6 +112,7 @@ class Launcher:
         self._supervisor: Supervisor | None = None
         self.started_at = time.time()
         self.stop_requested_at: float | None = None
+        self.save_failure = ""  # a worker's message about a save that has failed since then
 
     def run(self, *, hosts: bool) -> Outcome:
         """Run the slots; a site that ``hosts`` the store of others then stays for them."""
@@ -262,6 +265,8 @@ class Launcher:
         match unpickle_result(data, "parent or child"):
             case "log", level, text:
                 logger.log(level, "%s", text)
+                if self.stop_requested_at is not None and UNSAVED in text:
+                    self.save_failure = text
             case "event", event:
                 self._handle_event(event)
             case "stall", start, end:
@@ -475,7 +480,8 @@ class Launcher:
             return
         if kind == "refused":
             logger.error("rank %d cannot rejoin: %s", rank, failure.text.strip())
-            if isinstance(failure.error, DectoolError):
+            is_outage = isinstance(failure.error, UnreadableError)
+            if isinstance(failure.error, DectoolError) and not is_outage:
                 return  # unlike, say, a checkpoint that is incomplete, this would happen again
         if isinstance(failure.error, SystemExit) and not failure.error.code:
             logger.warning("rank %d is not started again after sys.exit()", rank)

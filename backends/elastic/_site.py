@@ -158,14 +158,15 @@ def _report_checkpoint(
     ``size`` is the number of slots at all sites, and ``is_command`` whether the caller is ``dectool
     run``. The directory is removed only if it has no checkpoint.
     """
-    exists = directory.path.is_dir()
     with suppress(OSError, DataError):
+        exists = directory.path.is_dir()
         stopped_at = launcher.stop_requested_at
         since = stopped_at or launcher.started_at
         # A caller in Python whose function does not train expects no checkpoint.
         # `was_stopped` selects the message for a run that a signal has ended.
         was_stopped = stopped_at is not None and (exists or is_command)
-        if text := directory.describe_ending(since, was_stopped=was_stopped):
+        failure = launcher.save_failure
+        if text := directory.describe_ending(since, was_stopped=was_stopped, failure=failure):
             logger.warning("%s", text)
         # Only if this site has all slots, and no other process holds the lock of any.
         if exists and len(slots) == size and all(map(directory.lock, slots)):

@@ -123,7 +123,8 @@ def serve_status(worker: Worker, connection: Connection, hello: object) -> None:
         time.sleep(_SAMPLE)
         bytes_per_second = (mailbox.bytes - before) / (time.monotonic() - now)
     if operations is not None and worker.training.loop is not None:
-        site = sorted(worker.site.ranks), worker.site.directory.describe_newest()
+        with suppress(OSError):
+            site = sorted(worker.site.ranks), worker.site.directory.describe_newest()
     connection.write_json([bytes_per_second, site])
 
 

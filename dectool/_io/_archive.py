@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
+import zipfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from dectool._io._atomic import written_whole
+from dectool._io._lookup import wrap_read_error
 from dectool.errors import DataError
 
 
@@ -37,7 +40,7 @@ def read_archive(
         owner: Name of the class that writes such files, for error messages.
 
     Raises:
-        DataError: The file is corrupt, of another kind, or has a newer format.
+        DataError: The file is unreadable, corrupt, of another kind, or has a newer format.
     """
     try:
         # Given a file name, np.load leaves a broken file open.
@@ -54,6 +57,10 @@ def read_archive(
         raise
     # NumPy and zipfile raise many types of errors for other files.
     except Exception as error:
+        # zipfile reports a failed read as a bad file. EINVAL is from a seek to a corrupt offset.
+        cause = error.__context__ if isinstance(error, zipfile.BadZipFile) else error
+        if isinstance(cause, OSError) and cause.errno not in (None, errno.EINVAL):
+            raise wrap_read_error(cause, path) from None
         raise DataError(
             f"{os.fspath(path)} is corrupt or was not written by {owner}.save; pass the path of a "
             f"saved {owner}"

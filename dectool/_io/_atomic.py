@@ -3,20 +3,51 @@
 from __future__ import annotations
 
 import errno
+import glob
 import os
+import shutil
+import stat
 import tempfile
+import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from dectool._io._lookup import ABSENT, exists, list_names
+
+_REFUSALS = (
+    errno.EACCES,
+    errno.EBUSY,
+    errno.EINVAL,
+    errno.ENOSYS,
+    errno.ENOTSUP,
+    errno.EOPNOTSUPP,
+    errno.EPERM,
+    errno.EROFS,
+    errno.EXDEV,
+)
+
+
+@contextmanager
+def suppress_refusal() -> Iterator[None]:
+    """Leave the block if an operation is not allowed or supported; a failing disk still raises."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _REFUSALS:
+            raise
 
 
 @contextmanager
 def written_whole(path: str | os.PathLike[str]) -> Iterator[Path]:
-    """Yield a temporary name beside ``path``, renamed to ``path`` if the block succeeds.
+    """Yield the name of a draft, which becomes ``path`` if the block succeeds.
 
-    If it fails, the temporary file is removed and what was at ``path`` stays. The temporary name
-    has the same suffix, by which writers of pictures choose their format. The content is flushed to
-    disk before the renaming, so a machine that stops leaves the old file or the new one.
+    If it fails, the draft is removed and what was at ``path`` stays. The draft has the same suffix,
+    by which writers of pictures choose their format. The content is flushed to disk before the
+    renaming, so a machine that stops leaves the old file or the new one.
+
+    Like a plain write, it follows a symbolic link, keeps the file's mode, and writes straight into
+    a pipe or device. See :func:`move_file` for file systems that cannot rename.
 
     Raises:
         FileNotFoundError: The folder does not exist.
@@ -28,36 +59,118 @@ def written_whole(path: str | os.PathLike[str]) -> Iterator[Path]:
         >>> target.read_text(), [p.name for p in target.parent.iterdir()]
         ('whole', ['note.txt'])
     """
-    target = Path(path)
-    if not target.parent.is_dir():
-        raise FileNotFoundError(
-            errno.ENOENT, "the output directory does not exist", str(target.parent)
-        )
-    handle, name = tempfile.mkstemp(
-        dir=target.parent, prefix=f".{target.stem}.", suffix=target.suffix
-    )
-    os.close(handle)
-    temporary = Path(name)
+    mode = None
+    with suppress(*ABSENT):
+        mode = os.stat(path).st_mode
+    if mode is not None and not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
+        yield Path(path)
+        return
+    target = _follow_link(Path(path))
+    draft = _create_draft(target, Path(path).suffix, is_new=mode is None)
     try:
-        yield temporary
-        # mkstemp makes files that only their owner can read; use the usual permissions.
-        temporary.chmod(0o666 & ~_umask())
-        _flush(temporary)
-        temporary.replace(target)
-    except BaseException:
-        temporary.unlink(missing_ok=True)
+        mode = mode or draft.stat().st_mode  # read first, since safetensors makes a private file
+        yield draft
+        _flush(draft)
+        with suppress(OSError):  # mounted buckets have no modes
+            draft.chmod(stat.S_IMODE(mode))
+        move_file(draft, target)
+    except BaseException as error:
+        with suppress(OSError):
+            draft.unlink()
+        if isinstance(error, OSError) and error.errno and error.filename is None:
+            error.filename = os.fspath(path)
         raise
 
 
-def _flush(path: Path) -> None:
-    handle = os.open(path, os.O_RDONLY)
+def move_file(source: Path, target: Path) -> None:
+    """Replace ``target`` by ``source``: atomically, or by a copy if renaming is refused.
+
+    A copy that fails is undone. If that fails too, the error says where the earlier content is.
+    """
+    with suppress_refusal():
+        source.replace(target)
+        return
+    earlier = Path(tempfile.mkdtemp(prefix="dectool-"), target.name)
+    is_intact = True
     try:
-        os.fsync(handle)
+        if had_content := exists(target):
+            shutil.copyfile(target, earlier)
+        with source.open("rb") as content, target.open("wb") as copy:
+            is_intact = False
+            shutil.copyfileobj(content, copy)
+        _flush(target)
+        is_intact = True
+    except BaseException as error:
+        if not is_intact:
+            is_intact = _undo_copy(target, earlier if had_content else None)
+        if not is_intact:
+            error.add_note(f"the earlier content of {target} is in {earlier}")
+        raise
     finally:
-        os.close(handle)
+        if is_intact:
+            shutil.rmtree(earlier.parent, ignore_errors=True)
+    with suppress(OSError):
+        source.unlink()
 
 
-def _umask() -> int:
-    mask = os.umask(0o022)
-    os.umask(mask)
-    return mask
+def _undo_copy(target: Path, earlier: Path | None) -> bool:
+    """Put back what a file held; return false if only ``earlier`` has that."""
+    try:
+        if earlier is None:
+            target.unlink()
+        else:
+            shutil.copyfile(earlier, target)
+    except OSError:
+        return earlier is None
+    return True
+
+
+def remove_drafts(path: Path) -> None:
+    """Delete the drafts that killed processes have left of a file which nobody is writing."""
+    with suppress(OSError):
+        target = _follow_link(path)
+        for name in list_names(target.parent, f"{glob.escape(_name_drafts(target))}*"):
+            (target.parent / name).unlink()
+
+
+def _name_drafts(target: Path) -> str:
+    """Return how the names of a file's drafts begin; short, even if its own is at the limit."""
+    return f".{target.stem[:24]}.draft-{zlib.crc32(os.fsencode(target.name)):08x}"
+
+
+def _follow_link(path: Path) -> Path:
+    """Return the file to replace; a link to a protected file, as in a cache, is itself replaced."""
+    with suppress(*ABSENT), suppress_refusal():
+        if stat.S_ISLNK(os.lstat(path).st_mode):
+            # In a run of a study, opening also detaches the link from the user's original.
+            with suppress(FileNotFoundError):
+                os.close(os.open(path, os.O_WRONLY))
+            return Path(os.path.realpath(path))
+    return path
+
+
+def _create_draft(target: Path, suffix: str, *, is_new: bool) -> Path:
+    """Create an empty file beside the target, or elsewhere if only the target is writable."""
+    draft = target.parent / f"{_name_drafts(target)}{os.urandom(4).hex()}{suffix[:24]}"
+    try:
+        draft.touch(0o666 if is_new else 0o600, exist_ok=False)
+    except ABSENT:
+        raise FileNotFoundError(
+            errno.ENOENT, "the output directory does not exist", str(target.parent)
+        ) from None
+    except OSError as error:
+        if is_new or error.errno not in _REFUSALS:
+            error.filename = str(target)
+            raise
+        draft = Path(tempfile.gettempdir(), draft.name)
+        draft.touch(0o600, exist_ok=False)
+    return draft
+
+
+def _flush(path: Path) -> None:
+    with suppress_refusal():
+        descriptor = os.open(path, os.O_WRONLY)  # Windows flushes only a writable one
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, final
 
 from dectool._io._atomic import written_whole
+from dectool._io._lookup import ABSENT, create_directory, exists, list_names
 from dectool.errors import ArgumentError, DataError
 
 FORMAT = 2
@@ -39,6 +40,9 @@ RESTART = "--restart (resume=False)"
 VALUE = "value of "
 """Begins the name of a variable in :attr:`Command.sent_code`. A change of one does not stop a run,
 since a variable such as a start time differs at every start."""
+
+UNSAVED = "has not saved step"
+"""Part of each log message about a failed save, by which a launcher recognizes it."""
 
 _LOCK = "lock"
 _CHECKPOINT = re.compile(r"step-(\d+)-([0-9a-f]+)")
@@ -132,9 +136,14 @@ class SavedStep(NamedTuple):
     manifest: dict[str, Any] | None
 
     @property
+    def has_model(self) -> bool:
+        """Whether its manifest lists a whole model."""
+        return bool(self.manifest and self.manifest.get("run", {}).get("has_model"))
+
+    @property
     def is_damaged(self) -> bool:
-        """Whether it has a manifest that cannot be read."""
-        return self.manifest is None and (self.path / MANIFEST).exists()
+        """Whether it has a corrupt manifest."""
+        return self.manifest is None and exists(self.path / MANIFEST)
 
 
 @final
@@ -169,7 +178,7 @@ class RunDirectory:
     def list_steps(self) -> list[SavedStep]:
         """Return the checkpoints, also those that were only begun, the newest first."""
         matches = [
-            match for name in _list_names(self.path) if (match := _CHECKPOINT.fullmatch(name))
+            match for name in list_names(self.path) if (match := _CHECKPOINT.fullmatch(name))
         ]
         steps = [
             SavedStep(int(m[1]), m[2], self.path / m[0], read_json(self.path / m[0] / MANIFEST))
@@ -179,10 +188,7 @@ class RunDirectory:
 
     def find_newest(self) -> SavedStep | None:
         """Return the newest checkpoint that has a model, without verifying its files."""
-        for saved in self.list_steps():
-            if saved.manifest is not None and saved.manifest.get("run", {}).get("has_model"):
-                return saved
-        return None
+        return next((saved for saved in self.list_steps() if saved.has_model), None)
 
     def describe_newest(self) -> tuple[int, float, str] | None:
         """Return the step, the age [s] and the path of the newest checkpoint."""
@@ -194,22 +200,25 @@ class RunDirectory:
     def list_format1_files(self, *, beside: bool) -> list[tuple[int, Path]]:
         """Return step and path of the files of format 1 in or beside it, the newest first."""
         parent = self.path.parent if beside else self.path
-        matches = map(FORMAT_1_FILE.fullmatch, _list_names(parent))
+        matches = map(FORMAT_1_FILE.fullmatch, list_names(parent))
         return sorted(((int(m[2]), parent / m[0]) for m in matches if m), reverse=True)
 
     def describe_others(self) -> list[str]:
         """Return a few words on each unfinished run beside this one, the most recent first."""
-        others = [
-            (path, f"{path.name} of dectool 0.4")
-            for _, path in self.list_format1_files(beside=True)
-        ]
-        for name in _list_names(self.path.parent):
+        others = []
+        names = []
+        with suppress(OSError):
+            files = self.list_format1_files(beside=True)
+            others = [(path, f"{path.name} of dectool 0.4") for _, path in files]
+            names = list_names(self.path.parent)
+        for name in names:
             other = RunDirectory(self.path.parent / name)
-            content = read_json(other.path / RECORD) or {"finished": True}
-            # A run that was set aside has been mentioned, and one that is live is not waiting.
-            is_paused = not (content.get("finished") or name.endswith(str(content.get("id"))))
-            if name != self.path.name and is_paused and (newest := other.find_newest()):
-                others.append((newest.path, f'"{name}" at step {newest.step:,}'))
+            with suppress(OSError):  # it may be another user's
+                content = read_json(other.path / RECORD) or {"finished": True}
+                # A run that was set aside has been mentioned, and one that is live is not waiting.
+                is_paused = not (content.get("finished") or name.endswith(str(content.get("id"))))
+                if name != self.path.name and is_paused and (newest := other.find_newest()):
+                    others.append((newest.path, f'"{name}" at step {newest.step:,}'))
         others.sort(key=lambda other: _read_time(other[0]), reverse=True)
         return [text for _, text in others]
 
@@ -247,17 +256,19 @@ class RunDirectory:
             f"continue it, or {RESTART} to set its checkpoint aside and start from step 0"
         )
 
-    def describe_ending(self, since: float, *, was_stopped: bool) -> str | None:
+    def describe_ending(self, since: float, *, was_stopped: bool, failure: str = "") -> str | None:
         """Return what a site that has ended tells of its checkpoint.
 
         Args:
             since: Wall-clock time of the request to stop, or else of the site's start [s].
             was_stopped: Whether there was such a request.
+            failure: A rank's report that its last save has failed, if any.
         """
         record = self.read_record()
         newest = self.find_newest()
         if newest is None or newest.manifest is None:
-            return "no step was saved, and the run has no checkpoint" if was_stopped else None
+            text = f"{failure or 'no step was saved'}, and the run has no checkpoint"
+            return text if was_stopped else None
         step = f"step {newest.step:,}"
         is_new = _read_time(newest.path / MANIFEST) >= since - 0.05  # a file's clock is coarse
         if record is not None and record.finished:
@@ -266,11 +277,15 @@ class RunDirectory:
                 if is_new
                 else None
             )
-        if is_new and (not was_stopped or newest.manifest["run"]["reason"] != "interval"):
+        if (
+            is_new
+            and not failure
+            and (not was_stopped or newest.manifest["run"]["reason"] != "interval")
+        ):
             return f"saved {step} in {self}; the same command continues it"
         if was_stopped:
             return (
-                f"no step has ended and been saved in time; the checkpoint of {step} stays in "
+                f"{failure or 'the last step was not saved'}; the checkpoint of {step} stays in "
                 f"{self}, and the same command continues from it"
             )
         return None
@@ -285,7 +300,7 @@ class RunDirectory:
         Raises:
             OSError: The directory cannot be created.
         """
-        self.path.mkdir(parents=True, exist_ok=True)
+        create_directory(self.path)
         if self._lock is None:
             self._lock = os.open(self.path / _LOCK, os.O_RDWR | os.O_CREAT, 0o666)
         try:
@@ -302,7 +317,7 @@ class RunDirectory:
 
     def write_record(self, record: RunRecord) -> None:
         """Replace ``run.json``."""
-        self.path.mkdir(parents=True, exist_ok=True)
+        create_directory(self.path)
         write_json(self.path / RECORD, {"format": FORMAT, **record._asdict()})
 
     def name_step(self, step: int, session: str) -> Path:
@@ -329,10 +344,10 @@ class RunDirectory:
 
     def remove_if_unused(self) -> None:
         """Delete the directory, and then its parent, unless they have a checkpoint."""
-        names = _list_names(self.path)
-        if names and {*names} <= {RECORD, _LOCK}:
-            shutil.rmtree(self.path, ignore_errors=True)
-            with suppress(OSError):
+        with suppress(OSError):
+            names = list_names(self.path)
+            if names and {*names} <= {RECORD, _LOCK}:
+                shutil.rmtree(self.path, ignore_errors=True)
                 self.path.parent.rmdir()
 
 
@@ -340,7 +355,7 @@ def read_json(path: Path) -> dict[str, Any] | None:
     """Return the object in a file; ``None`` if it is missing or corrupt."""
     try:
         content = json.loads(path.read_bytes())
-    except (OSError, ValueError):
+    except (*ABSENT, ValueError):
         return None
     return content if isinstance(content, dict) else None
 
@@ -349,13 +364,6 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
     """Replace a file atomically."""
     with written_whole(path) as draft:
         draft.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-
-
-def _list_names(directory: Path) -> list[str]:
-    try:
-        return sorted(os.listdir(directory))
-    except OSError:
-        return []
 
 
 def _read_time(path: Path) -> float:

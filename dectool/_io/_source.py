@@ -181,6 +181,8 @@ class Source:
                 f"{self.name} is not valid {name} text ({error.reason}); {fix}"
             ) from None
         except (EOFError, OSError, lzma.LZMAError, zlib.error, zipfile.BadZipFile) as error:
+            if isinstance(error, OSError) and error.errno is not None:
+                raise DataError(f"{self.name} cannot be read: {error}") from error
             raise DataError(
                 f"{self.name} cannot be decompressed ({error}); it may be truncated: download it "
                 "again"

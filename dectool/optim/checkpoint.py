@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dectool._io._lookup import UnreadableError, exists
 from dectool._io._run_directory import RunDirectory
 from dectool._replay import _file_routes
 from dectool._replay._earlier_versions import versions
@@ -166,6 +167,8 @@ def _describe_divergence(
     """Name a non-finite value of any rank that the directory's checkpoint lacks; collective."""
     try:
         saved = _storage.flatten(_read(group, directory, optimizer, {}))
+    except UnreadableError:
+        raise
     except (DataError, UnsupportedOperation):
         return None  # it has nothing from which this run could resume
     texts = group.run(lambda: _non_finite.describe_first_new(non_finite, saved))
@@ -199,6 +202,7 @@ def load(
         ArgumentError: The strategy or the model differs, or a keyword was not saved.
         DataError: There is no checkpoint, it has a newer format, or one of its files is missing,
             corrupt or from another save (format 1 has no checksums to detect that).
+        OSError: The file system fails.
         UnsupportedOperation: Called inside ``averaged()``.
     """
     directory = _check_path(path)
@@ -263,16 +267,14 @@ def has_checkpoint(path: str | os.PathLike[str], comm: Communicator) -> bool:
     """
     directory = _check_path(path)
 
-    def exists() -> bool:
-        return (directory / _manifest.MANIFEST).exists() or bool(
-            RunDirectory(directory).find_newest()
-        )
+    def look() -> bool:
+        return exists(directory / _manifest.MANIFEST) or bool(RunDirectory(directory).find_newest())
 
     if not isinstance(comm, Communicator):
         raise ArgumentTypeError(f"comm must be a Communicator, got {type(comm).__name__}")
     exists_by_rank = comm._among_survivors(
         "optim.has_checkpoint",
-        lambda members, ranks: LiveRanks(members, ranks).run(exists),
+        lambda members, ranks: LiveRanks(members, ranks).run(look),
     )
     return any(exists_by_rank.values())
 

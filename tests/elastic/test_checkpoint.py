@@ -1,5 +1,6 @@
 """The run's own checkpoint: written periodically and on the way out, and resumed from."""
 
+import errno
 import os
 import signal
 import time
@@ -210,6 +211,33 @@ def test_a_site_without_a_checkpoint_gets_that_of_another(elastic, port, tmp_pat
     first, second = (site.result()[slot] for slot, site in enumerate(run_sites("new", "b")))
     assert step > 4
     assert first[2] == second[2] == [*range(step, STEPS)]
+
+
+def stop_on_a_full_disk(comm, launcher):
+    import torch
+
+    def fsync(descriptor):
+        raise OSError(errno.EDQUOT, "over quota")
+
+    os.fsync = fsync
+    x = torch.nn.Parameter(torch.zeros(1))
+    optimizer = optim.DistributedOptimizer(torch.optim.SGD([x]), comm, optim.AllReduce())
+    for step in comm.steps(10**6):
+        x.sum().backward()
+        optimizer.step()
+        if step == 2:
+            os.kill(launcher, signal.SIGTERM)
+
+
+def test_the_last_line_of_a_stopped_run_says_why_it_has_not_saved(elastic, caplog):
+    previous = signal.signal(signal.SIGTERM, lambda *_: None)
+    try:
+        with pytest.raises(BackendError, match="stopped early"):
+            dectool.run(stop_on_a_full_disk, 1, backend=elastic(), args=(os.getpid(),))
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    assert "over quota" in caplog.messages[-1]
+    assert caplog.messages[-1].endswith("the run has no checkpoint")
 
 
 def poisoned(comm):

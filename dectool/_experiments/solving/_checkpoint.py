@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from dectool._experiments.solving._among import Judged
+from dectool._io._lookup import exists, is_directory
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.history import History
@@ -81,12 +82,12 @@ def _check_path(name: str, path: Any) -> Path:
         )
     # Processes of other backends may have another working directory.
     file = Path(path).absolute()
-    return file / NAME if file.is_dir() else file
+    return file / NAME if is_directory(file) else file
 
 
 def _check_target(file: Path) -> Path:
     folder = file.parent
-    if not folder.is_dir():
+    if not is_directory(folder):
         raise ArgumentError(
             f"checkpoint={str(file)!r}: directory {folder} does not exist; create it first"
         )
@@ -190,7 +191,7 @@ def read_resume(resume: Any) -> History:
             "one, such as 'run.npz'"
         )
     file = _check_path("resume", resume)
-    if not file.is_file():
+    if not exists(file):
         raise ArgumentError(
             f"resume={str(resume)!r}: file {file} does not exist; omit resume to start from scratch"
         )

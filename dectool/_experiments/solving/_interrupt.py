@@ -1,4 +1,4 @@
-"""The records of a solve that the user interrupts."""
+"""The records of a solve that an interrupt or a failed save ends."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, final
 
 if TYPE_CHECKING:
     from dectool._experiments.solving._recorder import HistoryRecorder
+    from dectool.history import History
 
 
 @final
@@ -29,9 +30,14 @@ class KeepRecords:
         if not isinstance(error, KeyboardInterrupt):
             return
         history = self._recorders[-1].interrupted() if self._recorders else None
-        vars(error)["history"] = history
-        if history is not None:
-            error.add_note(
-                f"The records up to step {history.step} are in this exception's .history; in a "
-                "notebook, sys.last_value.history"
-            )
+        attach_history(error, history)
+
+
+def attach_history(error: BaseException, history: History | None) -> None:
+    """Give an exception the attribute ``history``, and a note that says so."""
+    vars(error)["history"] = history
+    if history is not None:
+        error.add_note(
+            f"The records up to step {history.step} are in this exception's .history; in a "
+            "notebook, sys.last_value.history"
+        )

@@ -14,12 +14,14 @@ import numpy as np
 from dectool._experiments.solving._among import Judged, judged_by
 from dectool._experiments.solving._checkpoint import Checkpoint, check_windows
 from dectool._experiments.solving._divergence import find_far_away, find_growth
+from dectool._experiments.solving._interrupt import attach_history
 from dectool._experiments.solving._mean_count import MeanCount
 from dectool._experiments.solving._meter import Meter, join_columns
 from dectool._experiments.solving._pace import Duration
 from dectool._experiments.solving._report import Report
 from dectool._experiments.solving._streams import UNUSED, SideStreams, name_saved
 from dectool._experiments.solving._timer import RecordTimer
+from dectool._io._atomic import remove_drafts
 from dectool.algorithms import State
 from dectool.algorithms._states import encode, gather, snapshot
 from dectool.communicator import Observation
@@ -117,6 +119,8 @@ class HistoryRecorder:
         self.advance: Callable[[int], None] = _unseen
         self._status = "completed"
         self._where = ""
+        if self.checkpoint is not None:
+            remove_drafts(self.checkpoint.path)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state without the progress bar, which cannot go to another process."""
@@ -348,7 +352,12 @@ class HistoryRecorder:
         check_windows("checkpoint", self.about["algorithm"], _reports(self._last)[0][0].windows)
         ends = step == self.steps or self._status == "stopped"
         if ends or (step > 0 and step % self.checkpoint.every == 0):
-            self._history(self._status if ends else UNFINISHED).save(self.checkpoint.path)
+            history = self._history(self._status if ends else UNFINISHED)
+            try:
+                history.save(self.checkpoint.path)
+            except OSError as error:
+                attach_history(error, history)
+                raise
         elif step == 0:  # a state that cannot be saved is reported before any work is lost
             for name, value in self._gather()[0].items():
                 encode(value, name, {})

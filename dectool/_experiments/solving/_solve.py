@@ -194,6 +194,8 @@ def solve(
         TopologyError: The topology violates an assumption of the algorithm.
         UnsupportedOperation: The algorithm is asynchronous and cannot run on "stacked", or cannot
             be resumed.
+        OSError: A checkpoint cannot be written. The exception's ``history`` has its content, which
+            you can save elsewhere or pass as ``resume``.
         KeyboardInterrupt: The user has interrupted the run. The exception's ``history`` has the
             records so far; it is ``None`` on "mpi", where they end with the processes. In a
             notebook, get it as ``sys.last_value.history``. Its state usually has only ``x``, so

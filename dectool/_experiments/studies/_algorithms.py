@@ -33,6 +33,7 @@ from dectool._experiments.studies._checkpoints import with_files
 from dectool._experiments.studies._execution import Execution, Group, Outcome, Trial
 from dectool._experiments.studies._groups import name_group, solve_group
 from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
+from dectool._io._lookup import UnreadableError, create_directory, is_directory
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import checked_faults
 from dectool._utils._checks import check_int, check_seconds
@@ -152,13 +153,13 @@ def _check_options(
         UsersChannel(options["channel"])
     if "checkpoint" in options:
         options["checkpoint"] = Path(options["checkpoint"]).absolute()
-        options["checkpoint"].mkdir(parents=True, exist_ok=True)
+        create_directory(options["checkpoint"])
     check_checkpoint(
         options.get("checkpoint"), options.get("checkpoint_every"), options["record_every"] or 1
     )
     if "resume" in options:
         given = options["resume"]
-        if not isinstance(given, (str, os.PathLike)) or not Path(given).is_dir():
+        if not isinstance(given, (str, os.PathLike)) or not is_directory(Path(given)):
             raise ArgumentError(
                 f"resume={given!r} is not a directory; pass the checkpoint= of an earlier compare"
             )
@@ -266,7 +267,7 @@ def _solve(
     try:
         with record_warnings() as warned:
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
-    except MissingDeviceError:  # a fact of the machine, which must not be stored as a result
+    except (MissingDeviceError, UnreadableError):  # facts of the machine must not be stored
         raise
     except DectoolError as error:
         return {"status": "refused", "error": str(error)}

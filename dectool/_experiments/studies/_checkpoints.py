@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from dectool._experiments.studies._earlier_runs import fingerprint_earlier
+from dectool._io._lookup import exists, list_names
 from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._manifest import find_used
 from dectool.comparison import Run
@@ -42,15 +43,15 @@ def with_files(
     own |= {name: own[name] / file for name in _DIRECTORIES if name in own}
     if "resume" not in own:
         return own
-    if not own["resume"].exists() and any(options["resume"].glob(f"{words}-{'?' * 12}.npz")):
+    if not exists(own["resume"]) and list_names(options["resume"], f"{words}-{'?' * 12}.npz"):
         for key in _list_earlier_keys(run, solved, options):
             old = options["resume"] / f"{words}-{key[:12]}.npz"
-            if old.exists() and _fits(old, solved, options):
+            if exists(old) and _fits(old, solved, options):
                 # Under its old name, the file would also serve a later call with another metric.
                 is_replaced = own.get("checkpoint") == own["resume"]
                 own["resume"] = old.rename(own["resume"]) if is_replaced else old
                 break
-    own.pop("x0" if own["resume"].exists() else "resume", None)
+    own.pop("x0" if exists(own["resume"]) else "resume", None)
     return own
 
 

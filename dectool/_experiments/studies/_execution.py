@@ -254,5 +254,8 @@ def _start(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome
     if place is not None:
         # What an interrupted attempt has left, such as a checkpoint, must not be resumed from.
         shutil.rmtree(place, ignore_errors=True)
-        place.mkdir(parents=True)
+        try:
+            place.mkdir(parents=True)
+        except OSError:  # the study goes on, and the save reports a disk that still fails
+            return job(None)
     return job(place)

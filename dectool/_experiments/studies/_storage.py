@@ -8,12 +8,14 @@ import json
 import os
 import re
 import shutil
+import warnings
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, final
 
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import suppress_refusal, written_whole
+from dectool._io._lookup import ABSENT, create_directory, exists, list_names
 from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._hashing import move_path
 from dectool.backends._jobs._manifest import find_used
@@ -41,21 +43,31 @@ _HASHED = 64 << 20
 
 def digest(path: str) -> str:
     """Return what changes when a file does; empty if it cannot be read."""
+    with suppress(OSError):
+        return _read_digest(path)
+    return ""
+
+
+def _read_digest(path: str) -> str:
     try:
         status = os.stat(path)
         if status.st_size > _HASHED:
             return f"{status.st_size} {status.st_mtime_ns}"
         return hashlib.sha256(Path(path).read_bytes()).hexdigest()
-    except OSError:
+    except (*ABSENT, IsADirectoryError):
         return ""
 
 
 @contextmanager
 def lock_directory(root: Path) -> Iterator[Path]:
     """Create a directory of runs, and keep other studies out of it."""
-    root.mkdir(parents=True, exist_ok=True)
-    with (root / MARKER).open("a") as marker:
+    create_directory(root)
+    with ExitStack() as stack:
+        marker = None
+        with suppress_refusal():  # a read-only disk still serves the stored runs
+            marker = stack.enter_context((root / MARKER).open("a"))
         try:
+            marker = marker or stack.enter_context((root / MARKER).open())
             fcntl.flock(marker, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise ArgumentError(
@@ -80,8 +92,7 @@ def _name(run: Run, detail: str) -> str:
 
 
 def save(place: Path, outcome: Outcome) -> None:
-    """Store the outcome of a run in its directory."""
-    place.mkdir(exist_ok=True)  # the worker may have another file system
+    """Store the outcome of a run in its directory; warn if that fails, so the study keeps it."""
     content = {
         "format": _FORMAT,
         "results": RESULTS,
@@ -89,8 +100,16 @@ def save(place: Path, outcome: Outcome) -> None:
         "origin": os.getcwd(),
         "is_verified": True,  # the process that ran it had the code of its key
     }
-    with written_whole(place / "result.json") as temporary:
-        temporary.write_text(json.dumps(content))
+    try:
+        create_directory(place)  # the worker may have another file system
+        with written_whole(place / "result.json") as temporary:
+            temporary.write_text(json.dumps(content))
+    except OSError as error:
+        warnings.warn(
+            f"a run is not stored, so a later study will repeat it: {error}",
+            RuntimeWarning,
+            stacklevel=2,
+        )
 
 
 @final
@@ -105,19 +124,19 @@ class Reader:
 
         A run under the key of an earlier version is moved to ``place``, if it still holds.
         """
-        if (place / "result.json").exists():
+        if exists(place / "result.json"):
             return self.load(place, trial)
         if has_namesakes := any(_list_namesakes(place)):
             key = Fingerprint(trial.job, os.getcwd()).earlier_key[:_KEY]
             old = place.with_name(place.name[:-_KEY] + key)
-            if (old / "result.json").exists():
+            if exists(old / "result.json"):
                 return _move(old, place, self.load(old, trial))
         # Version 0.3 has no details in its names.
         names = dict.fromkeys([_name(trial.run, trial.detail), _name(trial.run, "")])
         stored = {
             file.parent.name[-_EARLIER_KEY:]: file.parent
             for name in names
-            for file in place.parent.glob(f"{name}-{'?' * _EARLIER_KEY}/result.json")
+            for file in _list_results(place.parent, f"{name}-{'?' * _EARLIER_KEY}")
         }
         if stored and (match := earlier.match(trial.job, stored)) is not None:
             old = stored[match.key]
@@ -133,8 +152,11 @@ class Reader:
     def load(
         self, place: Path, trial: Trial | None = None, *, is_earlier: bool = False
     ) -> Outcome | str:
-        """Return the outcome in a directory, or the reason why it cannot be used."""
-        with suppress(OSError, ValueError, KeyError, TypeError):
+        """Return the outcome in a directory, or the reason why it cannot be used.
+
+        An error of the file system is raised, since repeating a run deletes its directory.
+        """
+        with suppress(*ABSENT, ValueError, KeyError, TypeError):
             content = json.loads((place / "result.json").read_bytes())
             here = os.getcwd()
             origin = content.get("origin", here)
@@ -142,7 +164,7 @@ class Reader:
             inputs = {move_path(path, origin, here): known for path, known in inputs.items()}
             for path, expected in inputs.items():
                 if path not in self._digests:
-                    self._digests[path] = digest(path)
+                    self._digests[path] = _read_digest(path) if expected else digest(path)
                 if self._digests[path] != expected:
                     return f"{os.path.relpath(path)} has changed"
             if not is_earlier and content["results"] != RESULTS:
@@ -166,11 +188,16 @@ def _move(old: Path, place: Path, outcome: Outcome | str) -> Outcome | str:
     """Store a valid outcome under its present key instead of the old one; return it."""
     if not isinstance(outcome, str):
         shutil.rmtree(place, ignore_errors=True)  # what an interrupted run has left
-        old.rename(place)
-        save(place, outcome)
+        with suppress_refusal():  # on a read-only disk, it keeps the old key
+            old.rename(place)
+            save(place, outcome)
     return outcome
 
 
 def _list_namesakes(place: Path) -> Iterator[Path]:
     """Yield the results of runs with the same label, whatever their keys."""
-    return place.parent.glob(f"{place.name[:-_KEY]}{'?' * _KEY}/result.json")
+    return _list_results(place.parent, f"{place.name[:-_KEY]}{'?' * _KEY}")
+
+
+def _list_results(root: Path, pattern: str) -> Iterator[Path]:
+    return filter(exists, (root / name / "result.json" for name in list_names(root, pattern)))

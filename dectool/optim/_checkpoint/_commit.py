@@ -12,7 +12,6 @@ the next:
 from __future__ import annotations
 
 import dataclasses
-import errno
 import json
 import os
 import secrets
@@ -26,7 +25,7 @@ from typing import Any, final
 import numpy as np
 import torch
 
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import move_file, suppress_refusal, written_whole
 from dectool.errors import DectoolError, MessageLostError
 from dectool.optim._checkpoint import _storage
 from dectool.optim._checkpoint._manifest import (
@@ -165,9 +164,13 @@ class _CommitFiles:
 
     def stage_frozen(self, name: str, flat: Flat) -> None:
         """Write the frozen weights, unless an earlier save has."""
-        if self._leads() and not is_intact_frozen(self._directory / name):
-            with self._publish(name) as temporary:
-                _storage.write(temporary, flat)
+        if not self._leads():
+            return
+        with suppress(OSError):  # an unreadable file is written again
+            if is_intact_frozen(self._directory / name):
+                return
+        with self._publish(name) as temporary:
+            _storage.write(temporary, flat)
 
     def switch(self, manifest: Manifest) -> None:
         """Commit the save by replacing the manifest; one rank per directory does so."""
@@ -178,7 +181,7 @@ class _CommitFiles:
 
     def clean_up(self, manifest: Manifest) -> None:
         """Move this rank's file into place, and delete what earlier saves left."""
-        self._own.replace(self._directory / self._own.name)
+        move_file(self._own, self._directory / self._own.name)
         sync_directory(self._directory)
         with suppress(OSError):  # succeeds for the last rank
             self.staging.rmdir()
@@ -206,7 +209,7 @@ class _CommitFiles:
         draft = self._own.with_suffix(".draft")
         with written_whole(draft) as temporary:
             yield temporary
-        draft.replace(self._directory / name)
+        move_file(draft, self._directory / name)
         sync_directory(self._directory)
 
     def _remove_staging(self, keep: Collection[str]) -> None:
@@ -217,19 +220,9 @@ class _CommitFiles:
 
 def sync_directory(directory: Path) -> None:
     """Flush a directory's entries to disk, where the file system and permissions allow it."""
-    try:
+    with suppress_refusal():
         descriptor = os.open(directory, os.O_RDONLY)
         try:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
-    except OSError as error:
-        # These codes mean that the directory cannot be flushed here, not that data was lost.
-        if error.errno not in (
-            errno.EINVAL,
-            errno.ENOTSUP,
-            errno.ENOSYS,
-            errno.EACCES,
-            errno.EROFS,
-        ):
-            raise

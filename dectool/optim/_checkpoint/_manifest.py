@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
+from dectool._io._lookup import UnreadableError, exists
 from dectool._io._run_directory import MANIFEST as MANIFEST
 from dectool.errors import DataError
 from dectool.optim._checkpoint import _storage
@@ -95,7 +96,7 @@ class Manifest:
             return directory / name if is_intact_frozen(directory / name) else None
         # An interrupted save may have left the file in staging. Format 1 has no checksums (None).
         for path in (directory / self.staging / name, directory / name):
-            if path.is_file() and (self.files[name] is None or self.files[name] == checksum(path)):
+            if exists(path) and (self.files[name] is None or self.files[name] == checksum(path)):
                 return path
         return None
 
@@ -143,6 +144,8 @@ def is_intact_frozen(path: Path) -> bool:
     """Return whether a file of frozen weights exists and matches its name."""
     try:
         tensors = _storage.read(path).tensors
+    except UnreadableError:
+        raise
     except DataError:
         return False
     return path.name == frozen_file(

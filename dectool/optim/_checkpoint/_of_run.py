@@ -1,7 +1,7 @@
 """Writes the checkpoints of an elastic run, and orders them for a resume.
 
 Invariant: a manifest lists only files that are complete, and the two newest checkpoints that all of
-a site's ranks have completed are never deleted.
+a site's ranks have completed are kept; on a full disk, the newest is.
 
 Unlike ``optim.save``, ranks write without communication, so none waits for another's disk. Each
 writes its file, then a *part* that describes it, and then a manifest of all parts that it sees. The
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from dectool._io._atomic import written_whole
+from dectool._io._lookup import list_names
 from dectool._io._run_directory import RunDirectory, SavedStep, read_json, write_json
 from dectool.optim._checkpoint import _storage
 from dectool.optim._checkpoint._commit import sync_directory
@@ -136,7 +137,8 @@ def publish_part(directory: Path, part: Part) -> Manifest:
 
 
 def _read_parts(directory: Path) -> list[Part]:
-    contents = map(read_json, sorted((directory / _PARTS).glob("[0-9]*.json")))
+    names = list_names(directory / _PARTS, "[0-9]*.json")
+    contents = (read_json(directory / _PARTS / name) for name in names)
     return [Part(**content) for content in contents if content is not None]
 
 
@@ -214,11 +216,12 @@ def choose_step(steps: Mapping[str, Manifest], ranks: Collection[int]) -> str | 
     return usable[0] if usable else None
 
 
-def prune(directory: RunDirectory, ranks: Collection[int]) -> None:
+def prune(directory: RunDirectory, ranks: Collection[int], *, room_for: int | None = None) -> None:
     """Delete a site's old checkpoints; ``ranks`` are those that write to its directory.
 
     It keeps the two newest that all these ranks have completed, and everything from the second
     newest with a manifest, or from the newest usable one, onward. Other ranks may be writing those.
+    To make ``room_for`` a step, it looks only at earlier ones, and keeps one instead of two.
     """
 
     # A site is a group of ranks that were started together and share this directory. A base is
@@ -231,16 +234,17 @@ def prune(directory: RunDirectory, ranks: Collection[int]) -> None:
         bases = {*manifest.bases.values()}
         return bool(expected) and expected | bases <= manifest.files.keys()
 
+    kept = _KEPT if room_for is None else 1
     # All of these lists have the newest first.
-    steps = directory.list_steps()
+    steps = [saved for saved in directory.list_steps() if room_for is None or saved.step < room_for]
     complete = [saved for saved in steps if is_complete(saved)]
-    begun = [saved for saved in steps if saved.manifest is not None][:_KEPT]
-    usable = directory.find_newest() or next(iter(complete), None)
+    begun = [saved for saved in steps if saved.manifest is not None][:kept]
+    usable = next((saved for saved in steps if saved.has_model), next(iter(complete), None))
     # Delete nothing until there is a checkpoint to fall back on.
-    if usable is None or len(begun) < _KEPT:
+    if usable is None or len(begun) < kept:
         return
     for saved in steps:
-        if saved.step < min(begun[-1].step, usable.step) and saved not in complete[:_KEPT]:
+        if saved.step < min(begun[-1].step, usable.step) and saved not in complete[:kept]:
             # The manifest first, so that an interrupted deletion leaves no damaged checkpoint.
             (saved.path / MANIFEST).unlink(missing_ok=True)
             shutil.rmtree(saved.path, ignore_errors=True)

@@ -18,6 +18,7 @@ import numpy as np
 import torch
 
 from dectool._io._containers import SUPPORTED, fits_tensor, rebuild, take_apart
+from dectool._io._lookup import ABSENT, wrap_read_error
 from dectool._replay._earlier_versions import versions
 from dectool._utils._optional import require
 from dectool.communicator.arrays._buckets import Buckets
@@ -147,16 +148,19 @@ def read(path: Path, names: Iterable[str] | None = None) -> Flat:
     """Read a file of :func:`write`; with ``names``, only these tensors.
 
     Raises:
-        DataError: It is missing, corrupt or of another kind.
+        DataError: It is missing, unreadable, corrupt or of another kind.
     """
     safetensors = require("safetensors", extra="torch", purpose="a training checkpoint")
     try:
-        with safetensors.safe_open(path, "pt") as file:
+        # safetensors reports any file that it cannot open as missing.
+        with open(path, "rb"), safetensors.safe_open(path, "pt") as file:
             # Without a copy, tensors would keep mapping a file that the next save deletes.
             names = file.keys() if names is None else names
             tensors = {name: file.get_tensor(name).clone() for name in names}
             return Flat(json.loads(file.metadata()[_METADATA_KEY]), tensors)
     except (OSError, safetensors.SafetensorError, TypeError, KeyError, ValueError) as error:
+        if isinstance(error, OSError) and not isinstance(error, ABSENT):
+            raise wrap_read_error(error, path) from None
         raise DataError(f"{path} is corrupt or was not written by optim.save: {error}") from error
 
 

@@ -9,9 +9,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool import errors
+from dectool._io._lookup import UnreadableError
 from dectool.communicator import Communicator
 
 _FORWARDED = (errors.ArgumentError, errors.ArgumentTypeError, errors.UnsupportedOperation)
+_OS_ERRORS: dict[str, type[OSError]] = {"UnreadableError": UnreadableError, "OSError": OSError}
 
 
 class _ActionError(NamedTuple):
@@ -71,7 +73,8 @@ class LiveRanks(NamedTuple):
         try:
             result = action()
         except Exception as error:
-            kind = "OSError" if isinstance(error, OSError) else type(error).__name__
+            kinds = (name for name, base in _OS_ERRORS.items() if isinstance(error, base))
+            kind = next(kinds, type(error).__name__)
             # The other ranks wait in the gather below, so report the failure before raising.
             self.gather(
                 _ActionReport(failure=_ActionError(kind, getattr(error, "errno", None), str(error)))
@@ -84,8 +87,8 @@ class LiveRanks(NamedTuple):
             if outcome.failure is not None:
                 kind, code, text = outcome.failure
                 message = f"rank {rank} raised {kind}: {text}"
-                if kind == "OSError":
-                    raise OSError(message) if code is None else OSError(code, message)
+                if os_error := _OS_ERRORS.get(kind):
+                    raise os_error(message) if code is None else os_error(code, message)
                 forwarded = {error_type.__name__: error_type for error_type in _FORWARDED}
                 raise forwarded.get(kind, errors.DataError)(message)
         return {rank: outcome.result for rank, outcome in outcomes.items()}

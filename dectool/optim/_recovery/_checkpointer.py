@@ -6,6 +6,7 @@ if the weights are then still those of its last step. An error in saving never e
 
 from __future__ import annotations
 
+import errno
 import os
 import secrets
 import threading
@@ -13,12 +14,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, cast, final
+from functools import partial
+from typing import Any, NoReturn, TypeVar, cast, final
 
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from dectool._io._lookup import exists
+from dectool._io._run_directory import UNSAVED
 from dectool._utils._processes import flush_files
 from dectool._utils._text import listing
 from dectool.communicator import Communicator, _stop
@@ -32,6 +36,8 @@ from dectool.optim._recovery._founding import Start, StartFinder
 from dectool.optim._recovery._identity import RunIdentity, RunSession
 from dectool.optim._recovery._progress import Progress
 from dectool.optim._recovery._run_state import RunState, logger
+
+_T = TypeVar("_T")
 
 
 @final
@@ -352,9 +358,7 @@ class Checkpointer:
             self._comm._operations.synchronize_devices()  # an aborted transfer leaves bad weights
         except Exception as error:
             if warns:  # a program that is done may well load its best weights
-                logger.warning(
-                    "rank %d has not saved step %d: %s", self._progress.rank, step, error
-                )
+                logger.warning("rank %d %s %d: %s", self._progress.rank, UNSAVED, step, error)
             return None
         shard = None if self._workers is None else self._workers.shard
         part = Part(self._progress.rank, self._site.size, strategy, step, reason, members, shard)
@@ -406,23 +410,39 @@ class Checkpointer:
         assert record is not None
         path = directory.name_step(part.step, token)
         try:
-            if directory.read_record() is None:  # the user has deleted the directory
-                directory.write_record(record)
+            self._retry_if_full(self._identity.restore_record, part.step)
             if flat is not None:
                 # Equal tensors can be stored once only if the site has more than one worker.
                 shards = 1 if part.shard is None else part.shard.total
-                part = _of_run.write_part(path, flat, part, may_share=len(site.ranks) > shards)
-            manifest = _of_run.publish_part(path, part)
-            self._written = part
+                may_share = len(site.ranks) > shards
+                write = partial(_of_run.write_part, path, flat, part, may_share=may_share)
+                part = self._retry_if_full(write, part.step)
+            manifest = self._retry_if_full(partial(_of_run.publish_part, path, part), part.step)
+        except OSError as error:
+            with suppress(OSError):
+                is_replaced = any(saved.step > part.step for saved in directory.list_steps())
+                if is_replaced and not exists(path):  # a faster rank has deleted it
+                    return
+            logger.error("rank %d %s %d: %s", part.rank, UNSAVED, part.step, error)
+            return
+        self._written = part
+        try:
             _of_run.prune(directory, site.ranks)
         except OSError as error:
-            is_replaced = any(saved.step > part.step for saved in directory.list_steps())
-            if path.exists() or not is_replaced:  # else a faster rank has deleted it
-                logger.error("rank %d has not saved step %d: %s", part.rank, part.step, error)
-            return
+            logger.warning("old checkpoints remain until the next save: %s", error)
         # The checkpoint has a whole model, so sites that restart without it should know of it.
         if manifest.saved_ranks:
             site.announce_checkpoint(record.id, part.step)
+
+    def _retry_if_full(self, write: Callable[[], _T], step: int) -> _T:
+        """Call ``write``; on a full disk, delete the spare checkpoint and call it once more."""
+        try:
+            return write()
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+        _of_run.prune(self._site.directory, self._site.ranks, room_for=step)
+        return write()
 
     def _start(self, write: Callable[[], None] | None) -> None:
         """Run ``write``, if there is one, in a background thread, for which :meth:`_wait` waits."""

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, final
 
 from dectool._display._tracebacks import LIBRARIES
+from dectool._io._atomic import suppress_refusal
 from dectool._io._run_directory import RESTART, RESUME, ResumeError, RunRecord
 from dectool._utils._text import listing
 from dectool.communicator.operations._site import Site
@@ -102,6 +103,7 @@ class RunIdentity:
         self._seed = seed  # part of the file name of a checkpoint of format 1
         self._logs = False  # whether this rank prints its site's warnings
         self.record: RunRecord | None = None  # the run's description, once that is decided
+        self._is_recorded = False  # whether this rank has written it to the directory
         self.mode: str = site.options.resume  # whether to resume: "auto", "force" or "never"
 
     def _warn(self, text: str, *values: object) -> None:
@@ -170,10 +172,11 @@ class RunIdentity:
         is_locked_out = False
         try:
             is_locked_out = not self._directory.lock(self._rank)
-            if not is_locked_out:
-                self._import_format1()
         except OSError as error:
             self._warn("this site cannot keep checkpoints: %s; pass another checkpoint_dir", error)
+        else:
+            if not is_locked_out:
+                self._import_format1()
         # The record identifies the directory's run; an empty id means that there is none.
         record = self._directory.read_record() or RunRecord("", (), 0, {}, {})
         return _Survey(
@@ -204,7 +207,10 @@ class RunIdentity:
 
     def _import_format1(self) -> None:
         """Move the file that dectool 0.4 has left for this command into the directory."""
-        if not (files := self._directory.list_format1_files(beside=True)):
+        files = []
+        with suppress_refusal():  # a parent that several users share may not allow a listing
+            files = self._directory.list_format1_files(beside=True)
+        if not files:
             return
         source = b""
         with suppress(OSError):
@@ -309,8 +315,16 @@ class RunIdentity:
         if command.script:
             code[command.script] = site.script_hash
         self.record = RunRecord(session.run, session.replaces, self._size, command.settings, code)
-        with suppress(OSError):  # _survey has warned of an unusable directory
+        self._is_recorded = False
+        with suppress(OSError):  # each save tries again, and reports the error
+            self.restore_record()
+
+    def restore_record(self) -> None:
+        """Write the record if that has not succeeded yet, or the user has deleted it."""
+        assert self.record is not None
+        if not self._is_recorded or self._directory.read_record() is None:
             self._directory.write_record(self.record)
+            self._is_recorded = True
 
     def retire_later_steps(self, session: RunSession) -> None:
         """Set aside the checkpoints after the step from which a session has continued.
