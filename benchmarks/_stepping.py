@@ -9,12 +9,16 @@ import torch.distributed as dist
 from torch import nn
 
 
-def main(path: str, job: str) -> None:
+def main(path: str, job: str, kind: str) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     torch.manual_seed(0)
     layers = [nn.TransformerEncoderLayer(256, 4, 1024, 0.0, batch_first=True) for _ in range(8)]
-    module = nn.Sequential(*layers)
+    module = nn.Sequential()
+    for layer in layers:
+        module.append(layer)
+        if kind == "batch-norm":
+            module.append(nn.BatchNorm1d(32))
     model = nn.parallel.DistributedDataParallel(
         module, bucket_cap_mb=4, gradient_as_bucket_view=True
     )

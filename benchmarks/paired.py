@@ -5,11 +5,12 @@ round every job takes one step, in a random order, while the others sleep on a s
 is the script without dectool, over Gloo with buckets of 4 MiB. A ratio is the median over the
 rounds, with its 95 % bootstrap interval.
 
-    python -m benchmarks.paired
+    python -m benchmarks.paired [--model batch-norm]
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import secrets
 import socket
@@ -52,9 +53,11 @@ JOBS = {
 }
 
 
-def start(lab: Lab, folder: Path, name: str, port: int) -> Iterator[subprocess.Popen[bytes]]:
+def start(
+    lab: Lab, folder: Path, name: str, port: int, model: str
+) -> Iterator[subprocess.Popen[bytes]]:
     """Start the commands of a job."""
-    job, arguments = JOBS[name], [str(folder / "socket"), name]
+    job, arguments = JOBS[name], [str(folder / "socket"), name, model]
     env = os.environ | lab.variables | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
     env |= {"DECTOOL_STREAMS": job.streams, "DECTOOL_TOKEN": secrets.token_hex(32)}
     spawn = partial(subprocess.Popen, cwd=folder, stdout=subprocess.DEVNULL)
@@ -105,7 +108,7 @@ def summarize(
     )
 
 
-def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
+def measure(tell: Callable[[str], None], model: str) -> tuple[list[Row], list[str]]:
     """Measure all jobs."""
     if (reason := why_no_lab()) is not None:
         return [], [f"not measured: {reason}"]
@@ -119,7 +122,7 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
         links: dict[str, list[TextIO]] = defaultdict(list)
         for port, name in enumerate(JOBS, 29400):
             tell(name)
-            for process in start(lab, folder, name, port):
+            for process in start(lab, folder, name, port, model):
                 stack.callback(_end, process)
             for _ in range(2):
                 with server.accept()[0] as connection:
@@ -144,4 +147,12 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 
 
 if __name__ == "__main__":
-    main("A step of a DDP script between two hosts", measure, unit="ms")
+    title = "A step of a DDP script between two hosts"
+    parser = argparse.ArgumentParser(description=title)
+    parser.add_argument(
+        "--model",
+        choices=("encoder", "batch-norm"),
+        default="encoder",
+        help="batch-norm adds batch normalization after each layer of the encoder",
+    )
+    main(title, lambda tell: measure(tell, parser.parse_args().model), unit="ms", parser=parser)

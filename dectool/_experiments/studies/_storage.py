@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from dectool._experiments.studies._earlier_runs import EarlierRuns
     from dectool._experiments.studies._execution import Outcome, Trial
 
-RESULTS = 1
+RESULTS = 2
 """Rises when a run with the same key would give another result; see CONTRIBUTING.md."""
 
 MARKER = ".dectool-runs"

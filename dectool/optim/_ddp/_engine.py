@@ -156,7 +156,10 @@ class DDPEngine:
             self.stepper.on_pass_start(first)
 
     def on_gradient_ready(self, parameter: torch.Tensor, backward: object) -> None:
-        """Pass the event on, unless the pass is local."""
+        """Pass the event on, unless the pass is local or its gradients must wait."""
+        buffer_sync = self.stepper.buffer_sync
+        if buffer_sync is not None and buffer_sync.is_late:
+            return
         if self._armed and not self._backward_steps.has_occurred:
             self.stepper.sync.send(parameter, backward)
 

@@ -25,6 +25,7 @@ from dectool.optim._ddp._forwards import ForwardPasses
 from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._updates import UpdateWatch
 from dectool.optim._engine import _plain_optimizers as plain
+from dectool.optim._engine._buffers import copy_inputs
 from dectool.optim._engine._checks import describe_tensor
 from dectool.optim._engine._fsdp import is_sharded, local
 from dectool.optim._engine._workers import WorkerGroups
@@ -134,6 +135,8 @@ class WrappedModule:
         self._forwards_at_step = 0  # that count at the last optimizer step
         self._backward_count = 0  # backward passes that have communicated
         self._awaits_backward = False  # whether a synchronized forward pass awaits its backward
+        # The buffers at the first evaluation since a forward pass that recorded gradients.
+        self._evaluated: dict[str, torch.Tensor] | None = None
         self._warned = False  # of gradients that were not communicated
         # Whether dropped gradients may still be those of a trial pass before training. Only the
         # workers of a sharded model count dropped gradients as a step.
@@ -264,6 +267,12 @@ class WrappedModule:
         if not self.engines and any(p.requires_grad for p in self.parameters):
             self._create_engine(self.parameters)
 
+    def before_evaluation(self) -> None:
+        """Note a forward pass without gradients, which a rank may run alone."""
+        is_shared = self._shares_buffers and self.strategy.only_averages_gradients
+        if is_shared and self._evaluated is None:
+            self._evaluated = copy_inputs(self.module)
+
     def before_forward(self, *, synchronized: bool) -> None:
         """Prepare for the backward pass of a forward pass that records gradients.
 
@@ -280,6 +289,9 @@ class WrappedModule:
                 self.engines[0].skip_local_step(overflow=self.updates.has_overflowed)
             self.engines[0].stepper.forget_step()
         self.prepare()
+        if self.engines and (buffer_sync := self.engines[0].stepper.buffer_sync):
+            buffer_sync.before_forward(self._evaluated or {})
+        self._evaluated = None
         # Listeners are told of the first forward pass only.
         for notify in () if self._forward_count else on_first_forward:
             notify(self)

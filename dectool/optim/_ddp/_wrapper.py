@@ -84,7 +84,7 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         strategy: A strategy, such as ``AllReduce()`` or ``DiLoCo()``.
         comm: The rank's communicator; default: that of :func:`dectool.init` or ``dectool run``.
         device_ids: A list of one GPU, to which inputs are moved.
-        broadcast_buffers: Whether rank 0's buffers are broadcast: with each average of the
+        broadcast_buffers: Whether rank 0's buffers are broadcast: in each step that averages
             gradients, or at the end of each round of a periodic strategy. With gossip, each rank
             keeps its own.
         optimizers: Optimizers to check and set up at once, instead of at their first step.
@@ -241,6 +241,8 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             _optimizer_hooks.abandon_failed_step(wrapped)
             _saved_state.register_loaded_optimizers(wrapped)
             wrapped.before_forward(synchronized=self.require_backward_grad_sync)
+        elif self._wrapped is not None:
+            self._wrapped.before_evaluation()
         # Without CUDA, a script's device_ids name GPUs that do not exist.
         if self.device_ids and (inputs or keywords) and torch.cuda.is_available():
             return _torch_compat.move_inputs(inputs, keywords, self.device_ids[0])

@@ -89,7 +89,7 @@ class ModelTensors:
         # The tensors that an earlier call has handled, which are not broadcast again.
         known = {*self._optimized, *self.names}
         # Buffers are checked and broadcast only in the first call.
-        buffers = {} if known else self._named_buffers()
+        buffers = {} if known else self.named_buffers()
         if self.module is not None:
             named = self.module.named_parameters()
             self.names.update({p: name for name, p in named if name not in self._ignored})
@@ -121,13 +121,16 @@ class ModelTensors:
                     "load_state_dict(assign=True) before creating the optimizer, or omit assign"
                 )
 
-    def _named_buffers(self) -> dict[str, torch.Tensor]:
-        named = () if self.module is None else self.module.named_buffers()
+    def named_buffers(self) -> dict[str, torch.Tensor]:
+        """Return the buffers that are not ignored, by name."""
+        if self.module is None or not list_tensors(self.module, "buffers"):
+            return {}
+        named = self.module.named_buffers()
         return {name: buffer for name, buffer in named if name not in self._ignored}
 
     def buffers(self) -> list[torch.Tensor]:
         """Return all buffers that are not ignored."""
-        return list(self._named_buffers().values())
+        return list(self.named_buffers().values())
 
     def share_buffers(self, policy: str | None = None, *, integers: bool = False) -> None:
         """Average ("mean") or broadcast ("first") the floating-point buffers; collective.
@@ -138,14 +141,20 @@ class ModelTensors:
         """
         policy = policy or self._buffers
         # With "own", each rank keeps its buffers.
-        if policy == "own" or self.module is None or not list_tensors(self.module, "buffers"):
+        if policy == "own":
             return
         chosen = [b for b in self.buffers() if integers or b.is_floating_point() or b.is_complex()]
-        if copies := [buffer.clone() for buffer in chosen]:  # sending a buffer would fix its size
-            shared = run_among_survivors(
-                self.comm,
-                lambda group: (group.allreduce if policy == "mean" else group.broadcast)(copies),
-            )
-            for buffer, values in zip(chosen, shared, strict=True):
-                # Through .data, since a graph that is still to be differentiated may hold it.
-                buffer.data.copy_(values)
+        for buffer, values in zip(chosen, self.exchange_buffers(chosen, policy), strict=True):
+            # Through .data, since a graph that is still to be differentiated may hold it.
+            buffer.data.copy_(values)
+
+    def exchange_buffers(self, buffers: list[torch.Tensor], policy: str) -> list[torch.Tensor]:
+        """Return the mean ("mean") or rank 0's values ("first") of some buffers; collective."""
+        if not buffers:
+            return []
+        copies = [buffer.clone() for buffer in buffers]  # sending a buffer would fix its size
+        shared: list[torch.Tensor] = run_among_survivors(
+            self.comm,
+            lambda group: (group.allreduce if policy == "mean" else group.broadcast)(copies),
+        )
+        return shared

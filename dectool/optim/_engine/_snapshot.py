@@ -64,8 +64,9 @@ def describe(stepper: StrategyStepper) -> Setup:
 
 
 def capture_schedules(stepper: StrategyStepper) -> dict[str, Any]:
-    """Return a copy of what schedulers change after a step: their state, and the options."""
+    """Return a copy of what changes after a step: schedulers, options and buffer broadcasts."""
     return {
+        "buffer_sync": stepper.buffer_sync and stepper.buffer_sync.capture(),
         "schedulers": [
             (type(scheduler).__name__, scheduler.state_dict())
             for scheduler in find_schedulers(stepper.r)
@@ -133,6 +134,8 @@ def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
     # Take in parameters that were added or reassigned, so that the comparison below sees all.
     stepper.adopt_parameters()
     r.parameters.take_back()
+    if stepper.buffer_sync is not None and saved.get("buffer_sync"):
+        stepper.buffer_sync.restore(saved["buffer_sync"])
     tensors = list_tensors(stepper)
     optimizers = stepper.model.list_optimizers()
     own_shapes, peer_shapes = (

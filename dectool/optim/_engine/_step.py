@@ -25,6 +25,7 @@ from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import device_arrays
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine import _dcp, _serialization
+from dectool.optim._engine._buffers import BufferSync
 from dectool.optim._engine._checks import check_topology
 from dectool.optim._engine._first_batch import FirstBatch
 from dectool.optim._engine._fsdp import unwrap, warn_of_small_tiles
@@ -137,6 +138,9 @@ class StrategyStepper:
         self.sync = GradientSync(r, strategy, self.lifecycle, self.loss_scale)
         self.join = Join(self)
         self.first_batch = FirstBatch(model.module)
+        self.buffer_sync: BufferSync | None = None
+        if self._only_in_backward and model._buffers == "first" and model.module is not None:
+            self.buffer_sync = BufferSync(self, model.module)
         # Receive the events of each backward pass, including its end if the average runs there.
         r.passes.report_to(self, end=self._after_backward)
         warn_of_host_copies(strategy, r)
@@ -214,6 +218,8 @@ class StrategyStepper:
         """Note that the gradients are no longer those that were averaged."""
         if self.averages:
             self.sync.begin_pass(first)
+        if self.buffer_sync is not None:
+            self.buffer_sync.on_pass_start()
 
     def on_gradient_ready(self, parameter: torch.Tensor, backward: object) -> None:
         """Start the messages that can overlap with the rest of the pass."""
@@ -309,7 +315,9 @@ class StrategyStepper:
                 self.join.announce(JoinEvent.SYNCHRONIZE)
                 self.prepare()
                 self.sync.average()
-                if self._shares_buffers_with_gradients:
+                if self.buffer_sync is not None:
+                    self.buffer_sync.after_average()
+                elif self._shares_buffers_with_gradients:
                     self.model.share_buffers(integers=True)
 
     @property

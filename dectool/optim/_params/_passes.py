@@ -120,6 +120,9 @@ _owners: weakref.WeakValueDictionary[int, BackwardPasses] = weakref.WeakValueDic
 _end_callbacks: dict[int, dict[tuple[int, int], Callable[[], None]]] = {}
 """By thread, what to call when its backward pass has finished, by phase and optimizer's age."""
 
+BEFORE_FLUSH = -1
+"""The phase for collectives that other ranks have issued before their forward pass."""
+
 _FLUSH = 0
 _END = 1
 """These phases: what hooks have left unsent must be launched before any other optimizer's calls."""

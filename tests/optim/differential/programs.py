@@ -22,7 +22,15 @@ EVENTS = (
     *("evaluate", "saliency", "load weights", "reload optimizer", "export", "copy", "freeze"),
     *("new optimizer", "new wrapper"),
 )
-NONLINEAR = {"clip", "overflow", "running center", "unused", "overlapping"}
+BUFFER_EVENTS = (
+    "shift in place",
+    "shift data",
+    "shift replaced",
+    "shift on one rank",
+    "shift last",
+)
+"""Ways to change a buffer between steps; only the last comes after an evaluation."""
+NONLINEAR = {"clip", "overflow", "running center", "unused", "overlapping", *BUFFER_EVENTS}
 """With these, averaging parameters equals averaging gradients only on equal batches."""
 
 
@@ -55,7 +63,19 @@ class Program:
         if "unused" in modules or any("freeze" in one for one in events):
             # find_unused_parameters counts a local pass as a use, and DDP then fails on one rank.
             events = [one - {"saliency", "two backwards"} for one in events]
+        if rng.random() < 0.5:
+            for k in range(len(events)):
+                change = rng.choice(BUFFER_EVENTS)
+                # An evaluation sends nothing, so ranks must agree before it or keep still after it.
+                if change == "shift last" and k and {change, "evaluate"} <= events[k - 1]:
+                    continue
+                if rng.random() < 0.4:
+                    events[k] |= {change}
         return cls(frozenset(modules), kind, part, frozenset(loop), tuple(events))
+
+    @property
+    def changes_buffers(self):
+        return any(events.intersection(BUFFER_EVENTS) for events in self.events)
 
     @property
     def is_linear(self):
@@ -72,12 +92,13 @@ class Body(nn.Module):
         self.branch = nn.Linear(6, 6) if "unused" in options else None
         self.expert = nn.Linear(6, 6) if "ignored" in options else nn.Identity()
         self.register_buffer("center", torch.zeros(6))
+        self.register_buffer("shift", torch.zeros(6))
         if "tied" in options:
             self.third.weight = self.second.weight
         self.first.requires_grad_("frozen" not in options)
 
     def forward(self, x, branches):
-        x = self.norm(self.first(x)).tanh()
+        x = (self.norm(self.first(x)) + self.shift).tanh()
         if "running center" in self.options:
             x = x - self.center.clone()
             if self.training:
@@ -134,6 +155,9 @@ class Training:
             part._ddp_params_and_buffers_to_ignore = names
         unused = "unused" in options or any("freeze" in events for events in self.program.events)
         self.wrappers = [self.wrap(part, find_unused_parameters=unused) for part in parts]
+        # With batch normalization, changes are followed only once a probe has seen one.
+        if "batch norm" in options and self.program.changes_buffers:
+            model.body.shift.add_(0.25 * self.shard)
 
     def create_optimizers(self):
         body, head = [*self.model.body.parameters()], [*self.model.head.parameters()]
@@ -216,11 +240,20 @@ class Training:
 
     def between_steps(self, k, events):
         model, plain = self.model, self.program.optimizer in PLAIN
+        offset = 0.125 * (1 + k + self.shard)
+        if "shift in place" in events or ("shift on one rank" in events and self.shard == k % 2):
+            model.body.shift.add_(offset)
+        if "shift data" in events:
+            model.body.shift.data.add_(offset)
+        if "shift replaced" in events:
+            model.body.shift = model.body.shift + offset
         if "evaluate" in events:
             with torch.no_grad():
                 model.eval()
                 self.loss(100 + k)
                 model.train()
+        if "shift last" in events:
+            model.body.shift.add_(offset)
         if "saliency" in events and self.rank == 0:
             self.loss(200 + k, [model.eval()]).backward()
             model.train()
@@ -254,7 +287,9 @@ class Training:
     def drifts(self):
         """Whether ranks may differ, so that it shows if only one of two runs wraps again."""
         used = self.program.modules.union(self.program.loop, *self.program.events)
-        return {"clip", "ignored"} <= used or "running center" in used
+        return {"clip", "ignored"} <= used or not used.isdisjoint(
+            {"running center", *BUFFER_EVENTS}
+        )
 
     def run(self):
         """Return the final parameters as one vector."""
