@@ -164,11 +164,11 @@ PLAIN_DDP = Patch(
         f"torch.nn.parallel.distributed.DistributedDataParallel.{name}"
         for name in (
             *("__init__", "register_comm_hook", "_register_builtin_comm_hook"),
-            *("averaged", "register"),
+            *("_pre_forward", "averaged", "register"),
         )
     ),
-    "Counts the traffic of PyTorch's reducer, ignores communication hooks, and adds two methods of "
-    "dectool's wrapper that have nothing to do.",
+    "Counts the traffic of PyTorch's reducer, allows unused parameters, ignores communication "
+    "hooks, and adds two methods of dectool's wrapper that have nothing to do.",
     "`--strategy ddp` on MPI",
     may_be_absent=True,
 )

@@ -351,6 +351,19 @@ def read_reducer_times(wrapper: Any) -> list[int]:
     return list(wrapper.reducer.get_backward_stats())
 
 
+def expect_backward(wrapper: Any) -> None:
+    """Make DDP's reducer average a further pass, as a forward pass does; collective."""
+    wrapper.reducer._rebuild_buckets()
+    wrapper.reducer.prepare_for_backward([])
+
+
+def accumulate_gradients(gradients: dict[torch.Tensor, torch.Tensor]) -> None:
+    """Add to the gradients of parameters and run their hooks, in a pass that no subscriber sees."""
+    run_engine = getattr(torch.autograd.graph, RUN_BACKWARD)
+    arguments = tuple(gradients), tuple(gradients.values()), False, False, ()
+    run_engine(*arguments, allow_unreachable=True, accumulate_grad=True)
+
+
 def in_ddp_optimizer_hook() -> bool:
     """Return whether the caller serves DDP's hook that waits, in C++, for a bucket to step it."""
     hooks = "torch.distributed.algorithms.ddp_comm_hooks.optimizer_overlap_hooks"

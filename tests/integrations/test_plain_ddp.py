@@ -75,3 +75,49 @@ def test_a_script_that_imports_dectool_keeps_its_wrapper(tmp_path):
     with pytest.warns(RuntimeWarning, match="the strategy ddp is dectool's AllReduce"):
         _, found = run(tmp_path, "mpi", script + "    assert model.optimizers\n")
     assert found["classes"][0] != "Reducer"
+
+
+UNUSED = """
+    import json, pathlib, sys
+    import torch
+    import torch.distributed as dist
+
+    class Branches(torch.nn.ModuleList):
+        def forward(self, x):
+            return [layer(x).square().mean() for layer in self]
+
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+    torch.manual_seed(rank)
+    weights = []
+    for as_view in (False, True):
+        module = Branches(torch.nn.Linear(3, 3) for _ in range(4))
+        model = torch.nn.parallel.DistributedDataParallel(
+            module, bucket_cap_mb=1e-5, gradient_as_bucket_view=as_view
+        )
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5, weight_decay=0.1)
+        for step in range(8):
+            if step == 2:
+                with model.no_sync():
+                    model(torch.randn(2, 3))[3].backward()
+            losses = model(torch.randn(2, 3))
+            if step == 4:  # each pass has some of the gradients
+                for loss in losses:
+                    loss.backward()
+            else:
+                sum(losses[: 1 + (step + rank) % 4]).backward()
+            optimizer.step()
+            optimizer.zero_grad(set_to_none=step != 2)
+            module[0].bias.requires_grad_(step < 5)
+        weights += [p.tolist() for p in module.parameters()]
+    pathlib.Path(sys.argv[1], f"{rank}.json").write_text(json.dumps(weights))
+    dist.destroy_process_group()
+"""
+
+
+def test_parameters_may_be_unused_on_some_ranks_or_on_all(tmp_path):
+    pytest.importorskip("mpi4py")
+    _, expected = run(tmp_path, "sim", UNUSED)
+    report, weights = run(tmp_path, "mpi", UNUSED)
+    assert weights == expected
+    assert report.consensus_distance == 0.0

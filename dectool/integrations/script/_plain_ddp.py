@@ -1,6 +1,6 @@
 """``--strategy ddp`` on MPI: the script keeps PyTorch's own wrapper, reducer and process group.
 
-This is the baseline of measured comparisons, so nothing here takes part in the communication.
+This is the baseline of measured comparisons, so nothing here adds to the communication.
 PyTorch does not count its traffic; the bytes are those of a ring all-reduce of the gradients.
 """
 
@@ -24,6 +24,7 @@ from dectool.backends._interfaces import find_interface
 from dectool.communicator import Communicator
 from dectool.integrations.script import _state
 from dectool.integrations.script._training import warn_of_hook
+from dectool.integrations.script._unused import UnusedParameters
 
 if TYPE_CHECKING:
     from dectool.backends.mpi.operations._operations import MPIOperations
@@ -43,6 +44,8 @@ class ReducedParameters(NamedTuple):
 wrappers = weakref.WeakKeyDictionary[torch.nn.Module, ReducedParameters]()
 """The script's instances of PyTorch's class."""
 
+_unused = weakref.WeakKeyDictionary[torch.nn.Module, UnusedParameters]()
+
 
 def install() -> None:
     """Patch PyTorch's DDP to record what each instance averages, for the report's byte count.
@@ -52,6 +55,7 @@ def install() -> None:
     """
     kind: Any = torch.nn.parallel.DistributedDataParallel
     construct = kind.__init__
+    prepare = kind._pre_forward
 
     @PLAIN_DDP.replace(kind, "__init__")
     def __init__(wrapper: Any, *args: object, **named: object) -> None:  # noqa: N807
@@ -64,6 +68,23 @@ def install() -> None:
         wrappers[wrapper] = ReducedParameters(
             trained, n, 2 * (n - 1) * sum(p.nbytes for p in trained) // n
         )
+        if not (wrapper.find_unused_parameters or wrapper.static_graph):
+            awaited = [
+                p
+                for name, p in wrapper.module.named_parameters()
+                if p.requires_grad and name not in wrapper.parameters_to_ignore
+            ]
+            _unused[wrapper] = UnusedParameters(wrapper, awaited)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def begin_forward(wrapper: torch.nn.Module) -> None:
+        if wrapper in _unused and torch.is_grad_enabled():
+            _unused[wrapper].remove_late_hooks()
+
+    @PLAIN_DDP.replace(kind, "_pre_forward")
+    def _pre_forward(wrapper: torch.nn.Module, *inputs: object, **keywords: object) -> object:
+        begin_forward(wrapper)
+        return prepare(wrapper, *inputs, **keywords)
 
     PLAIN_DDP.set(kind, "register_comm_hook", lambda _, state, hook: warn_of_hook(hook))
     PLAIN_DDP.set(kind, "_register_builtin_comm_hook", lambda _, hook: warn_of_hook(hook))
@@ -95,19 +116,22 @@ def _count_reduction(rank: _state.RankContext, root: Any) -> Iterator[None]:
         _torch_compat.at_end_of_backward(lambda: compute_ends.append(time.perf_counter()))
 
     before = {module: _torch_compat.read_reducer_times(module) for module in wrappers}
+    for unused in _unused.values():
+        unused.begin_pass()
     with root.register_prehook(queue_first_callback):
         yield
-    end = time.perf_counter()
     # A reducer's timestamps change only if it has run, which it does not under no_sync().
     reduced = [
         module for module in before if _torch_compat.read_reducer_times(module) != before[module]
     ]
     for wrapper in reduced:
+        if wrapper in _unused:
+            _unused[wrapper].finish_pass()
         rank.plain_ddp = wrappers[wrapper]
         cast("MPIOperations", rank.comm._operations).engine.bytes += rank.plain_ddp.nbytes
     if reduced and compute_ends:
         site = _state.GRADIENTS, ""
-        rank.waited[site] = rank.waited.get(site, 0.0) + end - compute_ends[0]
+        rank.waited[site] = rank.waited.get(site, 0.0) + time.perf_counter() - compute_ends[0]
 
 
 def measure_consensus(comm: Communicator, reduced: ReducedParameters) -> float | None:
