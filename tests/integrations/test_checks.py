@@ -40,13 +40,14 @@ def test_correct_scripts_get_no_warning():
 
 @pytest.mark.parametrize("backend", BACKENDS)
 def test_each_fault_is_named_with_its_line(backend):
-    scenarios = ["load_on_rank_0_after_wrapping", "step_past_the_wrapper"]
+    scenarios = ["load_on_rank_0_after_wrapping", "step_past_the_wrapper", "save_moving_averages"]
     scenarios += ["resume_without_the_strategy", "save_copies_within_a_round"]
     output = run(scenarios, "-n", 2, "--backend", backend)
     assert "start with different models: '0.weight' of the model wrapped at <wrap>" in output
     assert "after a missed step, the ranks agree at [5, 9]" in output
     assert "optimizer steps (<miss>), so rounds end at the script's steps 5, 9, ..." in output
     assert "(<resume>) resumes after step 3, so rounds end at the script's steps 7, 11," in output
+    assert set(re.findall(r"<(.*)> saves a copy", output)) == {"state", "module", "list"}
     assert "rank 0 saved its own model after step 2 (<save>)" in output
     assert "not the mean; stop at the end of a round: the last one had 2 of its 4 steps" in output
 
@@ -64,7 +65,8 @@ def test_different_replicas_are_reported_without_a_save(strategy, message):
 
 
 def test_shards_and_models_that_never_train_are_checked():
-    output = run(["sharded_faults"], "-n", 4, "--ranks-per-node", 2)
+    output = run(["sharded_faults", "sum_shard_norms"], "-n", 4, "--ranks-per-node", 2)
+    assert set(re.findall(r"<(.*)> reduces over several workers", output)) == {"norm"}
     assert "same values in different shards of 'weight' of the model wrapped at <shard>" in output
     assert "'bias' of the model wrapped at <shard> differs between ranks 0 and 2" in output
     assert "start with different models" not in output

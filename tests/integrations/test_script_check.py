@@ -46,7 +46,8 @@ def test_a_safe_script_is_stopped_and_changes_no_file(check, tmp_path, monkeypat
         for name in ("old.txt", "stale.txt", "tree/leaf.txt", "../log.txt"):
             (folder / name).write_text("old")
     before = list_files(tmp_path)
-    output = check("ddp files warmup log", "-n", 2, "--backend", "mpi", status=0)
+    options = "--backend", "mpi", "--network", "home"
+    output = check("ddp files warmup log", "-n", 2, *options, status=0)
     assert list_files(tmp_path) == before
     lines = [" ".join(line.split()) for line in output.splitlines()]
     assert lines[:7] == [

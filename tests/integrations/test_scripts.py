@@ -115,10 +115,9 @@ def test_a_module_that_spawns_its_workers_returns_a_report(tmp_path, capsys):
     assert (report.steps, report.step_seconds) == (7, pytest.approx(2))
     assert report.ranks[0].call_sites[0][:3] == ("allreduce", "package/script.py, line 13", 7)
     assert report.warnings == tuple(str(one.message) for one in warned)
-    collectives, saved, ended = report.warnings
+    saved, ended = report.warnings  # on the ideal network, its collectives take no time
     assert ended.endswith("the last one had 3 of its 4 steps")
-    assert "allreduce at package/script.py, line 13 (7 calls" in collectives
-    assert "broadcast" not in collectives
+    assert [site.steps for site in report.ranks[0].call_sites] == [7, 1]
     assert "rank 0 saved its own model after step 3 (package/script.py, line 15)" in saved
 
 

@@ -17,6 +17,15 @@ from dectool.integrations.script._report import RankReport
 
 _MOST_LINES = 3
 _FREQUENT = "the script's own collectives make all ranks wait in most steps"
+SAVED_COPY = (
+    "saves a copy of the model with other weights. If it is a moving average, it has followed only "
+    "this worker; all-reduce it first to save the mean"
+)
+SUMMED_SHARDS = (
+    "reduces over several workers between the backward pass and the step. If it sums the norms of "
+    "gradient shards, the result is too large, since each worker has all shards; reduce over the "
+    "parameters' mesh, or mark any other value with `# dectool: metric`"
+)
 
 
 class Replicas(NamedTuple):
@@ -142,7 +151,8 @@ def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Ite
     """
     alive = [observed for observed in ranks if observed is not None]
     if len(alive) > 1:
-        yield from dict.fromkeys(doubt for observed in alive for doubt in observed.doubts)
+        doubts = dict.fromkeys(doubt for observed in alive for doubt in observed.doubts)
+        yield from (doubt for doubt in doubts if not (in_study and doubt.endswith(SAVED_COPY)))
         yield from _find_frequent_collectives(alive)
         yield from _find_saved_replicas(ranks)
         yield from _find_unequal_steps(ranks)
@@ -274,9 +284,9 @@ def _find_unequal_steps(ranks: Sequence[Observed | None]) -> Iterator[str]:
         )
 
 
-def is_about_speed(warning: str) -> bool:
-    """Return whether one of :func:`findings` leaves the run's result right."""
-    return warning.startswith(_FREQUENT)
+def is_note(warning: str) -> bool:
+    """Return whether one of :func:`findings` is about speed, or may apply to a correct script."""
+    return warning.startswith(_FREQUENT) or warning.endswith((SAVED_COPY, SUMMED_SHARDS))
 
 
 def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
@@ -296,6 +306,8 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
                 for observed in ranks
             )
             share = seconds / first.seconds if first.seconds else 0.0
+            if round(share, 2) == 0:
+                continue
             costs.append(
                 f"{site.operation} at {site.line} ({site.calls} calls, {seconds / steps:.3g} s per "
                 f"step, {share:.0%} of the run)"

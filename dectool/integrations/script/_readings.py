@@ -11,11 +11,12 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from types import CodeType
+from types import CodeType, FrameType
 from typing import NamedTuple, final
 
 from dectool.communicator import Clock
 from dectool.integrations.script._flow import find_printed
+from dectool.integrations.script._lines import is_scripts
 
 _PASSING = ("dectool.communicator.", "dectool.sim.", "dectool.integrations.script._clock")
 """Modules through which a reading passes on its way to the reader."""
@@ -34,6 +35,7 @@ _HARMLESS = {
     "dectool.integrations.lightning": _OWN_COLUMNS,
     "dectool.integrations.script": "",
     **dict.fromkeys(("tensorboard", "tensorboardX", "torch", "gzip", "tarfile", "zipfile"), ""),
+    **dict.fromkeys(("dateutil", "_strptime", "uuid", "matplotlib", "wandb", "mlflow"), ""),
 }
 """Modules that only show or store the time, each with a pattern of where it is in the output."""
 
@@ -84,7 +86,9 @@ class ClockWatch:
             if not (is_event or module.startswith(_PASSING)):
                 break
             frame = frame.f_back
-        self._places[frame.f_code, frame.f_lasti] = str(frame.f_globals.get("__name__")), what
+        place = frame.f_code, frame.f_lasti
+        if place in self._places or not _is_importing_library(frame):
+            self._places[place] = str(frame.f_globals.get("__name__")), what
 
     def note_sleep(self, code: CodeType | None, position: int) -> None:
         """Note a sleep, since a script that polls may behave differently on another network.
@@ -139,6 +143,15 @@ class ClockWatch:
                 printed += patterns or ()
         doubt = next(iter(doubts), self._doubt)
         return Readings(obstacle, doubt, [*dict.fromkeys(filter(None, printed))])
+
+
+def _is_importing_library(frame: FrameType | None) -> bool:
+    """Return whether a frame serves a library's import; to act on a time, it must read another."""
+    while frame is not None and not is_scripts(frame):
+        if frame.f_code.co_name == "<module>":
+            return frame.f_globals.get("__name__") != "__main__"
+        frame = frame.f_back
+    return False
 
 
 def _search(pattern: str | None, sources: Mapping[str, str]) -> str:

@@ -6,13 +6,14 @@ step, and the checksums are compared when the run has ended.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import torch
 
 from dectool._utils._tensors import find_leaves
 from dectool.integrations.script import _clock, _replicas, _state
-from dectool.integrations.script._findings import Replicas
+from dectool.integrations.script._findings import SAVED_COPY, Replicas
 from dectool.integrations.script._lines import calling_line
 from dectool.optim import DistributedOptimizer
 from dectool.optim._engine._fsdp import local
@@ -109,7 +110,57 @@ def note_save(value: object) -> None:
         replicas.saves.setdefault(step, (calling_line(), _checksum(optimizer)))
 
 
-def _find_addresses(tensors: Iterable[torch.Tensor]) -> set[int]:
-    """Return the addresses of the dense tensors that have data."""
+def note_other_weights(value: object) -> None:
+    """Add a note if a value that is being saved has a model's shapes, but other weights.
+
+    A moving average follows its own worker, so it differs between workers even after a round.
+    """
+    rank = _state.rank
+    if rank is None or rank.comm.rejoining:
+        return
+    with _clock.pause_timing():
+        models = [
+            _select_dense(_trained(optimizer))
+            for optimizer in rank.optimizers
+            if optimizer._stepper.differs_between_ranks and optimizer._replica.timing.steps
+        ]
+        if models and any(_has_other_weights(saved, models) for saved in _group_tensors(value)):
+            rank.doubts[f"{calling_line()} {SAVED_COPY}"] = None
+
+
+def _group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]:
+    """Yield the tensors of each module and container in a value, without optimizers' states."""
+    if isinstance(value, torch.nn.Module):
+        value = [*value.parameters(), *value.buffers()]
+    elif isinstance(value, Mapping) and "param_groups" not in value:
+        value = [*value.values()]
+    if depth and isinstance(value, (list, tuple)):
+        if tensors := _select_dense(x for x in value if isinstance(x, torch.Tensor)):
+            yield tensors
+        for item in value:
+            yield from _group_tensors(item, depth - 1)
+
+
+def _has_other_weights(saved: list[torch.Tensor], models: list[list[torch.Tensor]]) -> bool:
+    """Return whether some tensors have all shapes of a model, but the weights of none."""
+    saved = [x for x in saved if x.is_floating_point()]
+    shapes = Counter(x.shape for x in saved)
+    for model in models:
+        # Any data may have the shape of a single tensor.
+        if len(model) > 1 and Counter(p.shape for p in model) <= shapes:
+            largest = max(model, key=torch.numel).shape
+            weights = [p.detach() for other in models for p in other if p.shape == largest]
+            candidates = [x for x in saved if x.shape == largest]
+            if not any(torch.equal(x, p.to(x)) for x in candidates for p in weights):
+                return True
+    return False
+
+
+def _select_dense(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+    """Return the dense tensors, or shards of them, that have data."""
     plain = (x for x in map(local, tensors) if type(x.data) is torch.Tensor)
-    return {x.data_ptr() for x in plain if x.layout is torch.strided} - {0}
+    return [x for x in plain if x.layout is torch.strided and x.data_ptr()]
+
+
+def _find_addresses(tensors: Iterable[torch.Tensor]) -> set[int]:
+    return {x.data_ptr() for x in _select_dense(tensors)}

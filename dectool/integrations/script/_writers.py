@@ -54,6 +54,7 @@ def _watch(module: ModuleType, name: str) -> None:
             for argument in (*args[1:2], named.get("f"), named.get("filename")):
                 _workspace.active.before_write(argument, keep=False)
         _saving.note_save([args, named])
+        _saving.note_other_weights([args, named])
         return save(*args, **named)
 
 

@@ -3,6 +3,7 @@
 The strategy has rounds of four steps. A comment marks each line that a warning must name.
 """
 
+import copy
 import sys
 
 import torch
@@ -170,6 +171,34 @@ def save_copies_within_a_round():
     train(model, optimizer, 2)
     if rank == 0:
         torch.save({k: v.half() for k, v in model.state_dict().items()}, "half.pt")  # save
+
+
+def save_moving_averages():
+    model = create()
+    optimizer = adam(model)
+    average = torch.optim.swa_utils.AveragedModel(model.module)
+    for _ in range(4):
+        train(model, optimizer, 1)
+        average.update_parameters(model.module)
+    if rank == 0:
+        torch.save([model.state_dict(), average.state_dict()], "last.pt")  # state
+        torch.save({"average": copy.deepcopy(average).half()}, "last.pt")  # module
+        torch.save([p.clone() for p in average.parameters()], "last.pt")  # list
+        torch.save([copy.deepcopy(model.module).half(), optimizer.state_dict()], "last.pt")
+
+
+def sum_shard_norms():
+    model = shard(0)
+    optimizer = adam(model)
+    for _ in range(4):
+        backward(model)
+        square = model.weight.grad.to_local().square().sum()
+        dist.all_reduce(square)  # norm
+        dist.all_reduce(square, group=model.weight.device_mesh.get_group())
+        dist.all_reduce(square)  # dectool: metric
+        optimizer.step()
+        optimizer.zero_grad()
+        dist.all_reduce(square)
 
 
 def change_a_buffer_at_the_end():

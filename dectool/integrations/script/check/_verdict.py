@@ -23,7 +23,7 @@ from dectool._runtime._nodes import Nodes
 from dectool.backends._jobs._forkserver import preload_libraries
 from dectool.backends._jobs._workers import WorkerPool, record_runtime_warnings
 from dectool.integrations.script import _source
-from dectool.integrations.script._findings import is_about_speed
+from dectool.integrations.script._findings import is_note
 from dectool.integrations.script._launch import build_strategy, count_ranks, launch
 from dectool.integrations.script._report import ScriptReport
 from dectool.integrations.script._state import Options, RunIsolation, Trial
@@ -235,10 +235,10 @@ class _Checker:
                 "divide FSDP's ranks with --ranks-per-worker"
             )
         # A fault fails the check: replicas that drift apart, or a finding of the report that is not
-        # about speed. A doubt leaves it undecided: with equal batches, averaging shows nothing. A
+        # a mere note. A doubt leaves it undecided: with equal batches, averaging shows nothing. A
         # note only informs.
         for text in dict.fromkeys(run.warned):
-            if _DRIFT in text or (text in report.warnings and not is_about_speed(text)):
+            if _DRIFT in text or (text in report.warnings and not is_note(text)):
                 result.faults.append(text)
             elif _SAME_BATCH in text:
                 result.doubts.append(text)

@@ -12,7 +12,8 @@ from dectool._utils._tensors import find_tensors
 from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
 from dectool.errors import ContractError
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import read_marker
+from dectool.integrations.script._findings import SUMMED_SHARDS
+from dectool.integrations.script._lines import is_in_source, read_marker
 from dectool.integrations.script.updates._reduction import ASK, own
 from dectool.integrations.script.updates._workers import list_worker_ranks
 from dectool.optim._ddp._module import wrapped_modules
@@ -25,6 +26,8 @@ _REPEATS = 3
 
 _streaks: dict[tuple[str, bool], tuple[int, int]] = {}
 """By line and certainty, the last step in which it sent the model, and the steps in a row."""
+
+_checked_for_norms = set[tuple[str, str]]()
 
 
 @final
@@ -72,6 +75,10 @@ def note_call(
     rank.crossing_bytes[site] += sum(x.numel() * x.element_size() for x in tensors)
     if read_marker() == "metric":
         return
+    if _window.is_open and rank.sharded is not None and site not in _checked_for_norms:
+        _checked_for_norms.add(site)
+        if _may_sum_shard_norms(rank, site[0], ranks, tensors):
+            rank.doubts[f"{site[1]} {SUMMED_SHARDS}"] = None
     # `own` follows the script's own gradient reduction. If it finds none for some parameters, it
     # checks whether calls like this one could have carried their gradients.
     if own.is_watching and not own.holds_gradients(tensors):
@@ -81,6 +88,18 @@ def note_call(
         step = rank.optimizers[-1]._replica.timing.steps
         if step < _CHECKED_STEPS and any(x.is_floating_point() for x in tensors):
             _check(rank, site, step, find_tensors(args))
+
+
+def _may_sum_shard_norms(
+    rank: _state.RankContext, operation: str, ranks: Collection[int], tensors: list[torch.Tensor]
+) -> bool:
+    """Return whether a call combines numbers of several shards, in code that reads gradients."""
+    return (
+        ("reduce" in operation or "gather" in operation)
+        and len(set(list_worker_ranks(rank)).intersection(ranks)) > 1
+        and all(x.is_floating_point() and x.ndim <= 1 for x in tensors)
+        and is_in_source(r"\.grad\b")
+    )
 
 
 def _check(
