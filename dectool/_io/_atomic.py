@@ -87,9 +87,12 @@ def move_file(source: Path, target: Path) -> None:
 
     A copy that fails is undone. If that fails too, the error says where the earlier content is.
     """
-    with suppress_refusal():
+    try:
         source.replace(target)
         return
+    except OSError as error:
+        if error.errno not in _REFUSALS:
+            raise
     earlier = Path(tempfile.mkdtemp(prefix="dectool-"), target.name)
     is_intact = True
     try:

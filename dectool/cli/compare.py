@@ -451,6 +451,9 @@ def _show(comparison: Comparison, directory: Path, *, as_json: bool) -> None:
     for note in comparison.about.get("assumptions", ()):
         if note.startswith("Warning: "):
             print_message("Warning", note.removeprefix("Warning: "), "bold yellow")
+    if not os.access(directory, os.W_OK):
+        print_message("Warning", f"{directory} is read-only, so no report is saved", "bold yellow")
+        return
     comparison.save(directory / "comparison.json")
     comparison.to_csv(directory / "runs.csv")
     save_table(ranking.to_records(), directory / "ranking.csv")

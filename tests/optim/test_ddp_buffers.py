@@ -44,7 +44,7 @@ def read_state(model):
 
 @pytest.mark.parametrize("survives", [False, True])
 @pytest.mark.parametrize("parts", ["norm", "norm shift", "norm running shift", "shift"])
-def test_a_step_has_one_broadcast_and_one_average(parts, survives, monkeypatch):
+def test_a_step_has_one_broadcast_for_each_kind_of_buffer(parts, survives, monkeypatch):
     calls = []
     among_survivors = Communicator._among_survivors
 
@@ -66,8 +66,22 @@ def test_a_step_has_one_broadcast_and_one_average(parts, survives, monkeypatch):
         return dectool.run(program, n=2, args=(parts,)).values[0]
 
     monkeypatch.setattr(Communicator, "_among_survivors", record)
-    probes = [k in (1, 2, 4) and "shift" in parts for k in range(1, 8)]
-    assert (count(parts) - count("")).tolist() == [1 + probe for probe in probes]
+    probes = [k in (1, 2, 4) and parts == "shift" for k in range(1, 8)]
+    kinds = ("norm" in parts) + ("shift" in parts)
+    assert (count(parts) - count("")).tolist() == [kinds + probe for probe in probes]
+
+
+@pytest.mark.parametrize("parts", ["shift", "norm shift"])
+def test_a_single_change_on_another_rank_never_reaches_the_weights(parts):
+    def program(comm, changed_step):
+        model, optimizer = wrap(comm, parts)
+        for k in range(7):
+            model.module.shift += comm.rank * (k == changed_step)
+            step(model, optimizer, comm.rank)
+        return read_state(model)
+
+    changed, unchanged = (dectool.run(program, n=2, args=(k,)).values for k in (5, None))
+    assert changed == unchanged
 
 
 @pytest.mark.parametrize("parts", ["norm shift", "running shift"])

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from dectool._experiments.studies._earlier_runs import EarlierRuns
     from dectool._experiments.studies._execution import Outcome, Trial
 
-RESULTS = 2
+RESULTS = 1
 """Rises when a run with the same key would give another result; see CONTRIBUTING.md."""
 
 MARKER = ".dectool-runs"

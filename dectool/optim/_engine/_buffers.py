@@ -2,8 +2,8 @@
 
 PyTorch's DDP broadcasts before a forward pass, also that of an evaluation. Here a rank may evaluate
 alone, so what a pass writes must arrive with the average, and what the program writes before the
-next training pass. Most models need only one of the two broadcasts: the first with running
-statistics, and the second without. The other starts once a probe finds that buffers differ there.
+next training pass. Running statistics need only the first of these broadcasts. Other buffers always
+get the second, and the first once a probe finds that passes change them.
 
 Invariant: between two averages, all ranks issue the same collectives, whatever their modes.
 """
@@ -102,20 +102,17 @@ class BufferSync:
             return
         self._has_fetched = True
         with torch.no_grad(), stepper.r.timing.strategy():
-            if self._statistics and not self._probe():
-                return
             fetched = stepper.model.exchange_buffers([*buffers.values()], "first")
             for (name, buffer), values in zip(buffers.items(), fetched, strict=True):
                 _overwrite_unless_changed(buffer, values, evaluated.get(name))
 
     def _find_due(self) -> dict[str, torch.Tensor]:
-        """Return the buffers that must be broadcast or probed before the next average."""
+        """Return the buffers that must be broadcast before the next average."""
         stepper = self._stepper
         # Inside join(), idle ranks take part only in the average.
         if self._has_fetched or stepper.r.passes.joining or stepper.lifecycle.overlap.paused:
             return {}
-        is_due = not self._statistics or self._needs_both or self._is_probe_due()
-        return self._find_inputs() if is_due else {}
+        return self._find_inputs()
 
     def _find_inputs(self) -> dict[str, torch.Tensor]:
         """Return the buffers on which a training pass may depend."""
