@@ -74,7 +74,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual test-cuda bytecode etcd resolve oldest oldest-torch lint docs bench gpu clean
+.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual test-cuda bytecode etcd resolve oldest oldest-torch lint docs notebooks pages bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -104,11 +104,9 @@ test-parallel: $(VENV)/.dev
 test-timed: $(VENV)/.dev
 	$(TIMED)
 
-# Checks the outputs of the manual's build, instead of running the same code again. The notebooks
-# have tests of their own, so the build executes them only if nothing is sampled.
-test-manual: SPHINX = $(if $(UNSAMPLED),,-D nb_execution_mode=off)
+# Builds the manual, and runs its pages with figures.
 test-manual: $(VENV)/.dev docs
-	DECTOOL_BUILT_MANUAL=$(CURDIR)/docs/_build $(call tests,manual,manual) $(call marked,manual)
+	$(call tests,manual,manual) $(call marked,manual)
 
 test-cuda: BIN = $(CUDA)/bin
 test-cuda: $(CUDA)/.tests  ## the GPU path on PyTorch's newest CUDA build and CuPy, over a stub; needs no GPU
@@ -143,6 +141,12 @@ lint: $(VENV)/.dev  ## style, types, and import contracts
 docs: $(VENV)/.docs  ## the documentation, into docs/_build
 	$(STARTUP) $(BIN)/sphinx-build -W --keep-going --quiet $(SPHINX) -b html docs docs/_build/html
 	@echo "docs/_build/html/index.html"
+
+notebooks: $(VENV)/.dev  ## execute the notebooks and store their outputs; NOTEBOOKS=first_steps selects some
+	OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m docs._ext.refresh_notebooks $(NOTEBOOKS)
+
+pages: $(VENV)/.dev  ## store the manual's figures and generated tables; PAGES=docs/plots.md selects some
+	OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m docs._ext.refresh_pages $(PAGES)
 
 bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.simulation

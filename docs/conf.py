@@ -16,6 +16,7 @@ extensions = [
     "options",
     "patches",
     "pictures",
+    "plain_markdown",
     "search_words",
     "sphinx.ext.autodoc",
     "sphinx.ext.mathjax",
@@ -26,15 +27,12 @@ extensions = [
     "reference",
 ]
 # The gallery offers its scripts as notebooks too.
-exclude_patterns = ["_build", "gallery/*.ipynb"]
+exclude_patterns = ["_build", "gallery/*.ipynb", "notebooks/README.md"]
 
 myst_enable_extensions = ["dollarmath"]
 myst_heading_anchors = 3
-# Notebooks are stored without outputs.
-nb_execution_mode = "force"
-nb_execution_timeout = 250
-nb_execution_raise_on_error = True
-nb_merge_streams = True
+# make notebooks stores the outputs.
+nb_execution_mode = "off"
 nb_render_markdown_format = "myst"  # proofs have formulas and tables
 
 autodoc_default_options = {

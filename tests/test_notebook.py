@@ -100,16 +100,6 @@ def outputs(cell: Any, kind: str) -> list[str]:
     return [*(texts if kind == "text/plain" else []), *shown]
 
 
-@pytest.mark.parametrize("path", NOTEBOOKS, ids=lambda path: path.stem)
-def test_a_notebook_is_kept_without_outputs(path: Path) -> None:
-    notebook = nbformat.read(path, as_version=nbformat.NO_CONVERT)
-    nbformat.validate(notebook)
-    assert notebook.metadata.kernelspec.name == "python3"
-    for cell in notebook.cells:
-        assert not cell.get("outputs")
-        assert cell.get("execution_count") is None
-
-
 def with_outputs(name: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Execute one of our notebooks; a cell that raises fails the test."""
     (path,) = (path for path in NOTEBOOKS if path.stem == name)

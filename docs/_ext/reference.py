@@ -13,6 +13,7 @@ import functools
 import importlib
 import inspect
 import itertools
+import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
@@ -366,6 +367,19 @@ def tables(module: str) -> str:
     pages = "\n".join(entries)
     parts.append(f".. toctree::\n   :hidden:\n\n{pages}")
     return "\n\n".join(parts) + "\n"
+
+
+def format_main_table(module: str) -> str:
+    """Return the first table of a module in Markdown, without links."""
+    _, table = next(_TABLES[module](exports(module)))
+    lines = []
+    for title, rows in table.families.items():
+        lines += ["", f"**{title}**", ""]
+        for row in (table.columns, ["---"] * len(table.columns), *rows):
+            cells = " | ".join(cell.replace("|", r"\|") for cell in row)
+            lines.append(f"| {cells} |")
+    text = re.sub(r":math:`(.+?)`", r"$\1$", "\n".join(lines).strip())
+    return re.sub(r":\w+:`~?|``", "`", text)
 
 
 def _breakable(name: str) -> str:

@@ -8,7 +8,7 @@ above a block changes what happens to it:
 - ``<!-- file: NAME -->`` writes a Python block to that file instead of running it;
 - ``<!-- run -->`` runs a ``console`` block, which has one ``dectool`` command and what it prints.
 
-``tests/docs/test_snippets.py`` runs all pages, and ``pictures.py`` draws the figures of the manual.
+``tests/docs/test_snippets.py`` runs all pages, and ``refresh_pages.py`` draws their figures.
 """
 
 from __future__ import annotations

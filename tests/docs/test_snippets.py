@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import doctest
-import importlib.util
-import json
-import os
 import re
-import sys
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -15,6 +11,9 @@ from typing import Any
 import matplotlib as mpl
 import pytest
 from matplotlib import pyplot
+
+from docs._ext import snippets as reader
+from docs._ext.refresh_pages import find_figures
 
 mpl.use("Agg")
 
@@ -25,32 +24,13 @@ PAGES = [
 ]
 
 
-def load_reader() -> Any:
-    """Import docs/_ext/snippets.py, which stands in no package."""
-    spec = importlib.util.spec_from_file_location(
-        "snippets", ROOT / "docs" / "_ext" / "snippets.py"
-    )
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module
-    spec.loader.exec_module(module)
-    return module
-
-
-reader = load_reader()
 SNIPPETS = {page: reader.snippets(page.read_text(encoding="utf-8")) for page in PAGES}
-
-
-def has_picture(page: Path) -> bool:
-    """Return whether the manual's build runs the blocks of a page."""
-    return "```{picture}" in page.read_text(encoding="utf-8")
 
 
 def marked(page: Path) -> Any:
     """Return a page as a parameter; one that starts processes runs alone."""
     mpi = re.compile("""backend="mpi"|'--backend', 'mpi'""")
-    marks = [pytest.mark.manual] if has_picture(page) else []
+    marks = [pytest.mark.manual] if find_figures(page) else []
     if any(mpi.search(s.code) for s in SNIPPETS[page] if not s.not_run):
         marks.append(pytest.mark.processes)
     if page.name == "scripts.md":  # it runs scripts, as quickstart.md does
@@ -59,11 +39,7 @@ def marked(page: Path) -> Any:
 
 
 def collect_outputs(page: Path) -> dict[int, str]:
-    """Return what each block prints, by its line: from the manual's build, or by running it."""
-    if (built := os.environ.get("DECTOOL_BUILT_MANUAL")) and has_picture(page):
-        name = page.relative_to(ROOT / "docs").with_suffix(".json")
-        saved = json.loads(Path(built, "html/.doctrees/outputs", name).read_text(encoding="utf-8"))
-        return {int(line): printed for line, printed in saved.items()}
+    """Return what each block prints, by its line."""
     module = ModuleType("__main__")
     try:
         with reader.script(module):
