@@ -62,7 +62,7 @@ class FaultReport:
         slow: Ranks that had slow periods.
         messages: Number of messages sent by all ranks.
         bytes: Payload bytes sent by all ranks.
-        outages: On the elastic backend, when and why ranks were away. To replay them in the
+        outages: On the elastic backend, when and why ranks were away. To reproduce them in the
             simulator, pass the report as ``faults=``; see also :meth:`in_steps`.
         stalls: There, the (start, stop) times [s] in which a rank of this site waited because of a
             failure or a rejoin.
@@ -93,7 +93,7 @@ class FaultReport:
     def in_steps(self) -> Self:
         """Return the report on a clock on which every step takes one second.
 
-        Replayed with ``compute=sim.Constant(1.0)`` and no network model, ranks are lost and rejoin
+        With ``compute=sim.Constant(1.0)`` and no network model, ranks are lost and rejoin
         after the same steps as in the real run. With k backward passes per step, let each take 1/k
         seconds.
 

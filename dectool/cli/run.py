@@ -237,7 +237,7 @@ def run(
         console().print(str(result.faults), soft_wrap=True)
         if result.faults.outages:
             replay = _elastic.format_replay(result.faults)
-            console().print(f"to replay it in the simulator: {replay}", soft_wrap=True)
+            console().print(f"to reproduce it in the simulator: {replay}", soft_wrap=True)
     if written is not None:
         console().print(f"trace: {written} (open it in ui.perfetto.dev)", soft_wrap=True)
     _script.check_complete(report)
