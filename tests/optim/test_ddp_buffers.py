@@ -147,3 +147,16 @@ def test_ranks_may_run_out_of_batches():
 
     first, second = dectool.run(program, n=2).values
     assert first == second
+
+
+@pytest.mark.parametrize("backend", ["sim", "mpi"])
+def test_rank_0_may_end_with_a_pass_of_its_own(backend, cluster):
+    def program(comm):
+        model, optimizer = wrap(comm, "shift")
+        step(model, optimizer, comm.rank)
+        if comm.rank == 0:
+            model(torch.ones(3, 2))
+        return comm.broadcast(torch.tensor(comm.rank + 5.0)).item()
+
+    result = dectool.run(program, n=3, backend=cluster if backend == "mpi" else backend)
+    assert result.values == [5.0] * 3

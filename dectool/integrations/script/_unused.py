@@ -19,10 +19,11 @@ from dectool._utils import _torch_compat
 class UnusedParameters:
     """Gives a wrapper's reducer zeros for the gradients that it still waits for."""
 
-    def __init__(self, wrapper: Any, parameters: Sequence[torch.Tensor]) -> None:
+    def __init__(self, wrapper: Any, parameters: Sequence[Any]) -> None:
         self._wrapper = weakref.ref(wrapper)
         self._parameters = parameters
-        self._reached = reached = set[int]()
+        reached = set[int]()  # the hooks must not refer to self
+        self._reached = reached
         self._late_hooks: list[RemovableHandle] = []
         for parameter in parameters:
             hook = parameter.register_post_accumulate_grad_hook(lambda p: reached.add(id(p)))

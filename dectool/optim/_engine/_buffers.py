@@ -12,12 +12,16 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping
+from functools import cached_property
 from typing import TYPE_CHECKING, final
 
 import torch
 
 from dectool._utils._torch_compat import graph_task_id
+from dectool.communicator import Communicator
+from dectool.communicator._report import EARLY
 from dectool.communicator.arrays._devices import device_arrays
+from dectool.optim._engine._model import exchange_buffers
 from dectool.optim._params._collectives import find_differing
 from dectool.optim._params._passes import BEFORE_FLUSH
 
@@ -102,9 +106,18 @@ class BufferSync:
             return
         self._has_fetched = True
         with torch.no_grad(), stepper.r.timing.strategy():
-            fetched = stepper.model.exchange_buffers([*buffers.values()], "first")
+            fetched = exchange_buffers(self._comm, [*buffers.values()], "first")
             for (name, buffer), values in zip(buffers.items(), fetched, strict=True):
                 _overwrite_unless_changed(buffer, values, evaluated.get(name))
+
+    @cached_property
+    def _comm(self) -> Communicator:
+        """A communicator on which rank 0 may end with a broadcast that nobody receives."""
+        r = self._stepper.r
+        # Neither NCCL nor the agreement of survivors can leave a collective open.
+        if r.on_device or r.comm._operations.survives:
+            return r.comm
+        return r.comm._dup("buffers", r.number)._dup(EARLY, 0)
 
     def _find_due(self) -> dict[str, torch.Tensor]:
         """Return the buffers that must be broadcast before the next average."""

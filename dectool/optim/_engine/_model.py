@@ -144,17 +144,20 @@ class ModelTensors:
         if policy == "own":
             return
         chosen = [b for b in self.buffers() if integers or b.is_floating_point() or b.is_complex()]
-        for buffer, values in zip(chosen, self.exchange_buffers(chosen, policy), strict=True):
+        for buffer, values in zip(chosen, exchange_buffers(self.comm, chosen, policy), strict=True):
             # Through .data, since a graph that is still to be differentiated may hold it.
             buffer.data.copy_(values)
 
-    def exchange_buffers(self, buffers: list[torch.Tensor], policy: str) -> list[torch.Tensor]:
-        """Return the mean ("mean") or rank 0's values ("first") of some buffers; collective."""
-        if not buffers:
-            return []
-        copies = [buffer.clone() for buffer in buffers]  # sending a buffer would fix its size
-        shared: list[torch.Tensor] = run_among_survivors(
-            self.comm,
-            lambda group: (group.allreduce if policy == "mean" else group.broadcast)(copies),
-        )
-        return shared
+
+def exchange_buffers(
+    comm: Communicator, buffers: list[torch.Tensor], policy: str
+) -> list[torch.Tensor]:
+    """Return the mean ("mean") or rank 0's values ("first") of some buffers; collective."""
+    if not buffers:
+        return []
+    copies = [buffer.clone() for buffer in buffers]  # sending a buffer would fix its size
+    shared: list[torch.Tensor] = run_among_survivors(
+        comm,
+        lambda group: (group.allreduce if policy == "mean" else group.broadcast)(copies),
+    )
+    return shared
