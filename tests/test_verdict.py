@@ -347,3 +347,13 @@ def test_the_name_of_a_single_final_value_tells_its_direction(name, is_higher_be
 
     ranking = rank(base=[*map(keep_last, runs("ddp", [2.0, 2.1, 1.9], 10.0))], metric=name)
     assert ranking.maximize == is_higher_better
+
+
+def test_a_metric_that_hides_the_seeds_is_blamed_instead_of_the_training():
+    def add_loss(run):
+        return replace(run, records={**run.records, "loss": run.records["val"] + run.seed})
+
+    base = runs("ddp", [2.0] * 3, 10.0)
+    others = runs("local", [2.0] * 3, 4.0)
+    assert "depend on the seed" in rank(others, base=base).verdict
+    assert "--metric loss" in rank(map(add_loss, others), base=map(add_loss, base)).verdict

@@ -112,14 +112,17 @@ def print_cost(probe: Comparison, runs: int) -> None:
     text = f"{duration(seconds)} a step on this CPU, in about {runs} run{'s' * (runs > 1)}"
     given_steps = probe.runs[0].length  # the option --steps
     if steps := script["probe"]["run_steps"] or given_steps:
-        text += f" of {steps:,} steps: {duration(seconds * steps * runs)} in all"
+        text += f" of {steps:,} steps: {duration(seconds * steps * runs)} of training"
     else:
         text += f": {duration(seconds * 1000 * runs)} for every 1,000 steps of the script"
     typer.echo(format_row("cost", text))
+    if steps == count_steps(probe):  # the probe was a whole run
+        return
     if given_steps:
         advice = f"lower --steps {given_steps}"
     elif length := script["length"]:
         advice = f"lower the script's {length['option']} {length['value']}"
     else:
         advice = "let the script train for fewer steps"
-    typer.echo(format_row("", f"to shorten it, {advice}, or shrink the model", "--as-model"))
+    typer.echo(format_row("", f"to shorten it, {advice},"))
+    typer.echo(format_row("", "or train a smaller model, timed as this one", "--as-model"))

@@ -109,7 +109,10 @@ class WholeRunJudge(Judge):
             return Verdict(UNCLEAR, sentence, advice="repair them; the notes have the error")
         if self._seeds > 1 and not self._has_noise():
             sentence = f"{lead} ({result}), but all seeds give the same values."
-            return Verdict(UNCLEAR, sentence, advice="make the training depend on the seed")
+            advice = "make the training depend on the seed"
+            if count_samples(self._base.runs, "loss") > 1:  # it does, but the metric is too coarse
+                advice = "evaluate on more data, or rank by a finer metric, as with --metric loss"
+            return Verdict(UNCLEAR, sentence, advice=advice)
         if standing.quality != WORSE:
             doubt = (
                 "it may end worse" if standing.quality == UNDECIDED else "its lead is within noise"
