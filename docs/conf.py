@@ -15,7 +15,6 @@ extensions = [
     "myst_nb",
     "options",
     "patches",
-    "pictures",
     "plain_markdown",
     "search_words",
     "sphinx.ext.autodoc",
