@@ -28,7 +28,9 @@ UNSAMPLED = $(filter all,$(SAMPLE))
 # NIGHTLY=1 includes the tests marked nightly or large.
 NIGHTLY ?=
 # --no-compile: most installed modules are never imported.
-PIP := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
+PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile $(VERSIONS)
+# Some pinned versions have no wheels for Intel Macs.
+VERSIONS := $(if $(findstring Darwin x86_64,$(shell uname -sm)),--prefer-binary,-c constraints.txt)
 INSTALL_NVRTC := $(PIP) --only-binary :all: nvidia-cuda-nvrtc-cu12 2> /dev/null \
   || echo "no wheel of nvidia-cuda-nvrtc-cu12 installs here: the tests that compile for CUDA are skipped"
 # Makes garbage collection rare, also in subprocesses. Benchmarks and test-all run without it.
@@ -74,13 +76,15 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo test test-slow test-all test-parallel test-timed test-manual test-cuda bytecode etcd resolve oldest oldest-torch lint docs notebooks pages bench gpu clean
+.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda bytecode etcd resolve oldest oldest-torch lint docs notebooks pages bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
 
-demo: $(VENV)/.demo  ## proved, predicted and measured rates of algorithms, then a verdict on a DDP script
+demo: $(VENV)/.demo  ## algorithms on real data: simulated with a straggler, proved, and run on MPI
 	$(BIN)/python -m examples.demo
+
+demo-training: $(VENV)/.training  ## a verdict on a DDP script; installs PyTorch
 	$(BIN)/dectool compare examples/train_lm.py --network 100Mbps --compute constant:10ms --seeds 3 \
 	  --strategy ddp --strategy ddp:compressor=minmax8 --strategy awc@one_peer_exponential --strategy localsgd:5 \
 	  -- --steps 40 --eval-every 5 --non-iid
@@ -218,7 +222,11 @@ $(VENV)/bin/python:
 
 # A stamp file records each installation, so that the next run skips it.
 $(VENV)/.demo: $(VENV)/bin/python $(FILES)
-	$(PIP) -e '.[data,$(EXTRA),opt,plot,torch]'
+	$(PIP) -e '.[data,$(EXTRA),opt,plot]'
+	@touch $@
+
+$(VENV)/.training: $(VENV)/bin/python $(FILES)
+	$(PIP) -e '.[data,$(EXTRA),plot,torch]'
 	@touch $@
 
 $(VENV)/.dev: $(VENV)/bin/python $(FILES)

@@ -1,5 +1,6 @@
 """The C extensions, which are optional: without a compiler, NumPy does the same, slower."""
 
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -27,7 +28,8 @@ class BuildWithThreads(build_ext):
 
     def build_extension(self, ext: Extension) -> None:
         """Try with threads first."""
-        if ext.name != "dectool.kernels._native":
+        # On macOS, a second OpenMP runtime beside PyTorch's aborts the process.
+        if ext.name != "dectool.kernels._native" or sys.platform == "darwin":
             super().build_extension(ext)
             return
         plain = ext.extra_compile_args, ext.extra_link_args
@@ -60,6 +62,7 @@ setup(
                 "backends/mpi/memory/_native_rendezvous.c"
             ),
         }.items()
+        if sys.platform != "win32"  # they are written for GCC and Clang on POSIX
     ],
     options={"bdist_wheel": {"py_limited_api": "cp311"}} if STABLE else {},
 )

@@ -24,6 +24,10 @@ MACOS = "14.0"
 """The oldest version for which PyTorch has wheels."""
 TARGETS = (("dev", "docs", "mpi", "nvrtc"), ("dev", "openmpi"), ("all",))
 """Extras that are installed together with the pins."""
+LAPTOPS = ("x86_64-pc-windows-msvc", "x86_64-apple-darwin")
+"""Further platforms, on which only the research toolkit must install."""
+RESEARCH = ("notebooks", "opt", "mpi")
+"""The extras of the README's first command."""
 
 
 class Installation(NamedTuple):
@@ -43,7 +47,10 @@ def list_installations(constraints: Path, seed: str) -> Iterator[Installation]:
     """Yield what must resolve, for the oldest and the newest Python among the classifiers."""
     prefix = "Programming Language :: Python :: 3."
     minors = [int(c.removeprefix(prefix)) for c in PROJECT["classifiers"] if c.startswith(prefix)]
-    machines = list(itertools.product(PLATFORMS, (f"3.{min(minors)}", f"3.{max(minors)}")))
+    pythons = f"3.{min(minors)}", f"3.{max(minors)}"
+    for platform, python in itertools.product((*PLATFORMS, *LAPTOPS), pythons):
+        yield Installation(platform, python, RESEARCH)
+    machines = list(itertools.product(PLATFORMS, pythons))
     for index, (platform, python) in enumerate(machines):
         for extras in TARGETS:
             yield Installation(platform, python, extras, constraints)

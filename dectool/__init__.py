@@ -10,8 +10,15 @@ of a paper.
 from __future__ import annotations
 
 import importlib as _importlib
+import os as _os
 import sys as _sys
+from importlib.util import find_spec as _find_spec
 from types import ModuleType as _ModuleType
+from typing import TYPE_CHECKING
+
+# Without symbolic links, Git checks out dectool/sim and dectool/backends as text files.
+if _os.path.isfile(_os.path.join(__path__[0], "sim")):
+    __path__.append(_os.path.dirname(__path__[0]))
 
 from dectool import topology
 from dectool._experiments._compare import compare
@@ -29,6 +36,26 @@ from dectool.history import History
 from dectool.integrations.script import run_script
 from dectool.planning._planner import plan
 from dectool.planning.calibration._calibrate import calibrate
+
+if TYPE_CHECKING:  # for editors; __getattr__ imports them when a program runs
+    from dectool import (
+        algorithms as algorithms,
+        backends as backends,
+        compat as compat,
+        compression as compression,
+        errors as errors,
+        fusion as fusion,
+        integrations as integrations,
+        metrics as metrics,
+        optim as optim,
+        planning as planning,
+        plotting as plotting,
+        problems as problems,
+        sim as sim,
+        testing as testing,
+        theory as theory,
+    )
+del TYPE_CHECKING
 
 __version__ = "0.5.0"
 
@@ -79,13 +106,21 @@ _LAZY = frozenset(
         "compression",
         "fusion",
         "integrations",
+        "metrics",
         "optim",
+        "plotting",
         "problems",
         "sim",
         "testing",
         "theory",
     }
 )
+
+
+def __dir__() -> list[str]:
+    # Tools such as help() get each listed attribute, and optim cannot be imported without PyTorch.
+    has_torch = _sys.modules.get("torch") or _find_spec("torch")
+    return sorted({*globals(), *(_LAZY if has_torch else _LAZY - {"optim"})})
 
 
 def __getattr__(name: str) -> _ModuleType:

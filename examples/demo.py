@@ -1,7 +1,8 @@
-"""The convergence rates of four algorithms on real data: proved, predicted and measured.
+"""Four algorithms on real data: simulated with a straggler, proved, and repeated on MPI processes.
 
 Eight ranks on a ring train a logistic regression on scikit-learn's breast cancer dataset. The proof
-is derived from each algorithm's own ``step``, and needs the ``opt`` extra.
+is derived from each algorithm's own ``step``. It needs the extras ``data``, ``plot`` and ``opt``,
+and ``mpi`` for the last part.
 
     python -m examples.demo [--output DIRECTORY]
 """
@@ -9,16 +10,23 @@ is derived from each algorithm's own ``step``, and needs the ``opt`` extra.
 from __future__ import annotations
 
 import argparse
+import sys
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from matplotlib.figure import Figure
 
 import dectool
-from dectool import algorithms, problems, theory, topology
+from dectool import algorithms, problems, sim, theory, topology
 
 RANKS = 8
 STEPS = 2500
+REAL_STEPS = 200
+TOLERANCE = 1e-6
+NETWORK = sim.AlphaBeta(latency=1e-4, bandwidth=125e6)
+HEALTHY = sim.Exponential(1e-3)
+STRAGGLER = sim.PerRank({0: 10.0}, HEALTHY)
 ALGORITHMS = (
     algorithms.DGD(lr=0.1),
     algorithms.ATCGradientTracking(lr=0.1),
@@ -33,13 +41,14 @@ measured   dectool.solve: the slope at the end of a run"""
 
 
 class Row(NamedTuple):
-    """The rates of one algorithm; its history has the measured one."""
+    """The rates of one algorithm; its histories, with and without a straggler, measure one."""
 
     algorithm: algorithms.Algorithm
     proved: float
     is_exact: bool
     predicted: float
     history: dectool.History
+    healthy: dectool.History
 
 
 def analyze(
@@ -48,10 +57,46 @@ def analyze(
     """Prove and predict the rate of an algorithm, and run it until its iterates are at rest."""
     proof = theory.certify(algorithm, problem=problem, topology=graph)
     predicted = theory.rate(algorithm, problem, graph)
-    history = dectool.solve(
-        algorithm, problem, topology=graph, steps=STEPS, record_every=1, stop={"change": 1e-10}
+    simulate = partial(
+        dectool.solve,
+        algorithm,
+        problem,
+        topology=graph,
+        network=NETWORK,
+        steps=STEPS,
+        record_every=1,
+        stop={"change": 1e-10},
     )
-    return Row(algorithm, proof.rate, proof.exact, predicted, history)
+    histories = simulate(compute=STRAGGLER), simulate(compute=HEALTHY)
+    return Row(algorithm, proof.rate, proof.exact, predicted, *histories)
+
+
+def format_times(rows: list[Row]) -> str:
+    """Return the simulated time in which each algorithm gets close to the optimum."""
+
+    def format_time(history: dectool.History) -> str:
+        times = history["time"][history["distance"] <= TOLERANCE]
+        return f"{times[0]:.2f} s" if len(times) else "never"
+
+    lines = [
+        f"Simulated time to a distance of {TOLERANCE:g}, at 1 Gbit/s and about 1 ms per gradient:",
+        f"{'':<31} equal ranks  rank 0 ten times slower",
+    ]
+    for row in rows:
+        times = f"{format_time(row.healthy):>11}  {format_time(row.history):>23}"
+        lines.append(f"  {row.algorithm!r:<29} {times}")
+    return "\n".join(lines)
+
+
+def repeat_on_mpi(problem: problems.Problem, graph: topology.Topology) -> str:
+    """Run each algorithm on one process per rank, and compare the iterates with simulated ones."""
+    solve = partial(dectool.solve, problem=problem, topology=graph, steps=REAL_STEPS)
+    with dectool.Cluster(RANKS) as cluster:
+        are_equal = all(
+            (solve(algorithm, backend=cluster).x == solve(algorithm, backend="sim").x).all()
+            for algorithm in ALGORITHMS
+        )
+    return f"{REAL_STEPS} steps on {RANKS} MPI processes; bitwise identical: {are_equal}"
 
 
 def format_table(rows: list[Row]) -> str:
@@ -66,11 +111,11 @@ def format_table(rows: list[Row]) -> str:
 
 
 def draw(rows: list[Row], title: str, target: Path) -> None:
-    """Plot the distance from the optimum against steps."""
+    """Plot the distance from the optimum against the simulated time with a straggler."""
     figure = Figure(figsize=(7, 4.2), layout="constrained")
     axes = figure.add_subplot()
     for row in rows:
-        row.history.plot(y="distance", ax=axes, label=repr(row.algorithm))
+        row.history.plot(y="distance", x="time", ax=axes, label=repr(row.algorithm))
     axes.set_title(title)
     figure.savefig(target, dpi=140)
 
@@ -87,9 +132,13 @@ def main() -> None:
     title = f"Logistic regression on the breast cancer data, on a {graph.name}"
     print(f"{title}; mu = {problem.mu_min:.3g}, L = {problem.L_max:.3g}\n")
     rows = [analyze(algorithm, problem, graph) for algorithm in ALGORITHMS]
-    print(f"{format_table(rows)}\n\n{LEGEND}\n")
+    print(f"{format_table(rows)}\n\n{LEGEND}\n\n{format_times(rows)}\n")
     draw(rows, title, output / "demo.png")
-    print(f"Figure: {output / 'demo.png'}\n")
+    print(f"Figure: {output / 'demo.png'}\n", flush=True)
+    if sys.platform == "win32":
+        print("The last part, on MPI processes, needs WSL on Windows.")
+    else:
+        print(repeat_on_mpi(problem, graph))
 
 
 if __name__ == "__main__":

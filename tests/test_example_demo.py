@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 pytest.importorskip("cvxpy", reason="needs the extra opt")
 pytest.importorskip("matplotlib", reason="needs the extra plot")
@@ -25,3 +25,7 @@ def test_it_prints_three_rates_that_agree(tmp_path, monkeypatch, capsys):
         assert 1 > proved >= predicted >= measured > predicted - 0.005
         assert ("(proved)" in row) == (algorithm.name != "DGD")
     assert (tmp_path / "demo.png").stat().st_size > 10_000
+    assert lines[-1].endswith("8 MPI processes; bitwise identical: True")
+    (times,) = [line for line in lines if line.startswith("  EXTRA")]
+    healthy, straggling = map(float, times.split()[1::2])
+    assert healthy < straggling <= 10 * healthy

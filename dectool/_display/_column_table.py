@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -17,6 +17,11 @@ if TYPE_CHECKING:
 
 Column = np.ndarray[Any, Any]
 
+_UsualColumn = Literal[
+    "step", "time", "bytes", "objective", "gap", "distance", "grad_norm", "consensus_error"
+]
+"""What an editor offers without running the code; IPython offers the actual columns."""
+
 
 class ColumnTable:
     """Metrics by name in ``records``, each with one entry per recorded step."""
@@ -26,7 +31,7 @@ class ColumnTable:
     def __len__(self) -> int:
         return len(self["step"])
 
-    def __getitem__(self, column: str) -> Column:
+    def __getitem__(self, column: _UsualColumn | str) -> Column:
         """Return one column.
 
         Raises:
@@ -34,6 +39,9 @@ class ColumnTable:
         """
         self._check_column(column, self.records)
         return self.records[column]
+
+    def _ipython_key_completions_(self) -> list[str]:
+        return list(self.records)
 
     def to_pandas(self) -> pd.DataFrame:
         """Return the records as a DataFrame with one row per recorded step.

@@ -70,7 +70,7 @@ def html(comparison: Comparison) -> str:
     title = repr(comparison).strip("<>")
     notes = []
     seeds = len({run.seed for run in comparison.runs})
-    costs = [head for name, head in _SHOWN.items() if name in REACHED and head in names]
+    costs = [head for name, head in _SHOWN.items() if name in REACHED and head in (*names, *same)]
     if costs:
         limits = [f"{k} ≤ {limit:g}" for k, limit in comparison.about.get("tolerance", {}).items()]
         notes.append(f"{', '.join(costs)}: until {' and '.join(limits)}; other columns: at the end")
