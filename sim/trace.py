@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 from dectool._display._html import display, panel, picture_of, table_of
 from dectool._io._atomic import written_whole
+from dectool._io._paths import expand_home
 from dectool._utils._text import format_table
 from dectool.errors import ArgumentError
 from dectool.sim._breakdown import intervals
@@ -237,6 +238,7 @@ class Trace:
 
     def to_chrome(self, path: str | os.PathLike[str]) -> Path:
         """Write the trace for Perfetto or chrome://tracing (microseconds); return the path."""
+        path = expand_home(path)
         events: list[dict[str, Any]] = [
             {
                 "name": span.label,

@@ -23,6 +23,7 @@ from dectool._experiments.studies._arguments import (
     named,
     placeholders,
 )
+from dectool._io._paths import expand_home
 from dectool._runtime._arguments import checked_model, default_backend
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._pool import BaseCluster
@@ -233,6 +234,9 @@ def compare(
     """
     from dectool._experiments.studies._execution import Execution
 
+    resume = expand_home(resume)
+    checkpoint = expand_home(checkpoint)
+    directory = expand_home(directory)
     execution = Execution(processes, executor, progress, directory)
     places = {
         "topologies": _dimension("topologies", topologies, "topology", settings, "ring"),

@@ -9,6 +9,7 @@ from typing import Any
 from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._arguments import check_seeds
 from dectool._experiments.studies._grids import check_across, check_tune
+from dectool._io._paths import expand_home
 from dectool._utils._checks import check_int
 from dectool.comparison import Comparison
 from dectool.errors import ArgumentTypeError
@@ -75,6 +76,7 @@ def study(
     from dectool._experiments.studies._execution import Execution
     from dectool._experiments.studies._experiment import run_experiment
 
+    directory = expand_home(directory)
     if not callable(experiment):
         raise ArgumentTypeError(
             f"experiment is {experiment!r:.60}; pass a function experiment(method, seed, ...) that "

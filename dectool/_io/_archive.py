@@ -15,6 +15,7 @@ import numpy as np
 
 from dectool._io._atomic import written_whole
 from dectool._io._lookup import wrap_read_error
+from dectool._io._paths import expand_home
 from dectool.errors import DataError
 
 
@@ -22,6 +23,7 @@ def write_archive(
     path: str | os.PathLike[str], version: int, head: Mapping[str, Any], arrays: Mapping[str, Any]
 ) -> Path:
     """Write a header and arrays atomically; return the path."""
+    path = expand_home(path)
     encoded = np.frombuffer(json.dumps({"format": version, **head}).encode(), np.uint8)
     with written_whole(path) as temporary, temporary.open("wb") as stream:
         np.savez(stream, allow_pickle=False, **arrays, head=encoded)
@@ -42,6 +44,7 @@ def read_archive(
     Raises:
         DataError: The file is unreadable, corrupt, of another kind, or has a newer format.
     """
+    path = expand_home(path)
     try:
         # Given a file name, np.load leaves a broken file open.
         with open(path, "rb") as stream, np.load(stream, allow_pickle=False) as archive:

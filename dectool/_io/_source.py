@@ -17,6 +17,7 @@ from functools import cached_property
 from pathlib import PurePath
 from typing import IO, Any, TypeAlias, cast
 
+from dectool._io._paths import expand_home
 from dectool.errors import ArgumentError, DataError
 
 FilePath: TypeAlias = str | os.PathLike[str]
@@ -74,7 +75,7 @@ class Source:
     """
 
     def __init__(self, path: FilePath, encoding: str | None = None) -> None:
-        self._path = os.fspath(path)
+        self._path = os.fspath(expand_home(path))
         self._content: bytes | None = None
         self.name = self._path
         if self._path == "-":

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Self, final
 
+from dectool._io._paths import expand_home
 from dectool._io._run_directory import Command
 from dectool._runtime._arguments import check_timeout
 from dectool._runtime._command import describe_call
@@ -141,7 +142,7 @@ class Elastic(BaseCluster):
             check_int("max_restarts", max_restarts, 0),
             check_int("queue_bytes", queue_bytes, 1),
             CheckpointOptions(
-                os.path.abspath(checkpoint_dir),
+                os.path.abspath(expand_home(checkpoint_dir)),
                 name,
                 check_timeout("checkpoint_every", checkpoint_every),
                 "force" if resume == "force" else "auto" if resume else "never",

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
-from typing import Annotated
+from pathlib import Path
+from typing import Annotated, Any
 
 import typer
 
 import dectool
+from dectool._io._paths import expand_home
 from dectool.cli import _errors, _options as options, _script
 from dectool.cli.calibrate import calibrate
 from dectool.cli.compare import _share_imports, compare
@@ -18,6 +21,20 @@ from dectool.cli.run import run
 from dectool.cli.solve import solve
 from dectool.cli.status import status
 from dectool.cli.topology import topology
+
+
+def _expand_paths(command: Callable[..., None]) -> Callable[..., None]:
+    """Wrap a command so that it expands ``~``, which shells keep in quotes and after ``=``."""
+
+    @functools.wraps(command)
+    def wrapped(**arguments: Any) -> None:
+        for name, value in arguments.items():
+            if isinstance(value, Path) or name in ("file", "problem"):
+                arguments[name] = expand_home(value)
+        command(**arguments)
+
+    return wrapped
+
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -43,7 +60,7 @@ for _command, _summary in _COMMANDS.items():
     _reporting = _errors.report_errors(_command)
     # In this order, the runs of a study do not inherit the command's handling of warnings.
     app.command(short_help=_summary)(
-        _share_imports(_reporting) if _command is compare else _reporting
+        _expand_paths(_share_imports(_reporting) if _command is compare else _reporting)
     )
 
 

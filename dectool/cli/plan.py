@@ -11,6 +11,7 @@ import typer
 
 import dectool
 from dectool import sim
+from dectool._io._paths import expand_home
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool._utils._units import seconds
@@ -317,7 +318,7 @@ def _parse_fabric(text: str, ranks: int | None, per_node: int | None) -> sim.Fab
 def _load_function(text: str, default: str, stack: ExitStack) -> Any:
     """Import FILE:FUNCTION; its directory stays on ``sys.path`` until ``stack`` closes."""
     file, name = (text, default) if text.endswith(".py") else text.rpartition(":")[::2]
-    path = Path(file or text)
+    path = Path(expand_home(file or text))
     parse(path)
     stack.enter_context(_extend_path(path))
     functions = {key: one for key, one in vars(_import_file(path)).items() if callable(one)}

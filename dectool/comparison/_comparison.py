@@ -17,6 +17,7 @@ import numpy as np
 from dectool._display._html import display
 from dectool._io._atomic import written_whole
 from dectool._io._csv import write_csv
+from dectool._io._paths import expand_home
 from dectool._utils import _columns
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
@@ -419,6 +420,7 @@ class Comparison:
             >>> path.read_text().splitlines()[1][:31]
             'DGD,ring,ideal,none,0,refused,,'
         """
+        path = expand_home(path)
         if not self.runs:
             raise ArgumentError(
                 "a comparison without runs has no rows to write; select at least one run"
@@ -603,6 +605,7 @@ class Comparison:
         Raises:
             MissingDependencyError: matplotlib is not installed.
         """
+        path = expand_home(path)
         text = _report.html(self, self.ranking())
         with written_whole(path) as temporary:
             temporary.write_text(text, encoding="utf-8", errors="replace")
@@ -610,6 +613,7 @@ class Comparison:
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Atomically save the comparison to a JSON file; return the path."""
+        path = expand_home(path)
         content = {
             "format": _FORMAT if any(run.across or run.x is not None for run in self) else 2,
             "about": self.about,
@@ -634,6 +638,7 @@ class Comparison:
         Raises:
             DataError: The file is not a comparison, or has a newer format version.
         """
+        path = expand_home(path)
         try:
             content = json.loads(Path(path).read_text(encoding="utf-8"))
             if content["format"] > _FORMAT:

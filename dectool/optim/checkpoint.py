@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dectool._io._lookup import UnreadableError, exists
+from dectool._io._paths import expand_home
 from dectool._io._run_directory import RunDirectory
 from dectool._replay import _file_routes
 from dectool._replay._earlier_versions import versions
@@ -323,7 +324,7 @@ def _check_path(path: Any) -> Path:
             f"path={text!r} is a URL, but checkpoints are saved only on file systems; pass a local "
             "or mounted directory, and copy it afterwards"
         )
-    return Path(text).expanduser()
+    return Path(expand_home(text))
 
 
 def _check_optimizers(optimizer: Any, others: dict[str, Any]) -> list[DistributedOptimizer]:

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from numbers import Integral, Real
 from typing import TYPE_CHECKING, Any
 
+from dectool._io._paths import expand_home
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning import _sites
@@ -54,7 +55,7 @@ def fabric(network: Any, gpu: Any) -> Fabric:
     if network is None:
         network = Fabric(1)
     if isinstance(network, (str, os.PathLike)):
-        text = os.fspath(network)
+        text = os.fspath(expand_home(network))
         is_file = os.path.isfile(text) or text.lower().endswith(".toml") or os.sep in text
         network = Fabric.load(text) if is_file else Fabric.preset(text)
     if not isinstance(network, Fabric):

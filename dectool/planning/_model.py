@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, final
 
 import torch
 
+from dectool._io._paths import expand_home
 from dectool._utils._tensors import map_tensors
 from dectool._utils._text import nearest
 from dectool._utils._torch_compat import unwrap_compiled
@@ -222,7 +223,7 @@ def _look_up(text: str) -> Any:
     for name in ARCHITECTURES:
         if key(name) == key(text):
             return name
-    path = Path(text).expanduser()
+    path = Path(expand_home(text))
     if path.is_dir() or path.suffix == ".json":
         return _configs.read_config(path / "config.json" if path.is_dir() else path)
     if _configs.HUB_NAME.fullmatch(text) and not path.exists():

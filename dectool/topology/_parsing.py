@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from dectool import topology as graphs
+from dectool._io._paths import expand_home
 from dectool._utils._checks import check_index
 from dectool._utils._spec import (
     Convert,
@@ -85,6 +86,7 @@ def _find_file(text: str) -> _GraphFile | None:
     Raises:
         ArgumentError: ``text`` looks like a path, but the file does not exist.
     """
+    text = expand_home(text)
     form = plain(text.partition(":")[0]) in TOPOLOGIES
     ending = os.path.splitext(text)[1].lower()
     if _is_file_or_pipe(text) and (not form or ending in _ENDINGS):

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._display._html import display, panel, picture_of, table_of
+from dectool._io._paths import expand_home
 from dectool._utils._fields import OPTIONAL
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import _values as values
@@ -257,6 +258,7 @@ class Fabric(NetworkModel):
         Warns:
             RuntimeWarning: A number is so implausible that its unit was probably forgotten.
         """
+        path = expand_home(path)
         try:
             arguments, doubts = _file.read(path, _DEFAULTS)
             fabric = cls(**_apply_changes(arguments, changes))
@@ -268,6 +270,7 @@ class Fabric(NetworkModel):
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write a cluster file (TOML) from which :meth:`load` restores an equal fabric."""
+        path = expand_home(path)
         _file.write(path, self._arguments())
         return Path(path)
 

@@ -24,6 +24,7 @@ import numpy as np
 
 from dectool._experiments.solving._among import Judged
 from dectool._io._lookup import exists, is_directory
+from dectool._io._paths import expand_home
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.history import History
@@ -81,7 +82,7 @@ def _check_path(name: str, path: Any) -> Path:
             f"{name} is a {type(path).__name__}; expected a file path, such as 'run.npz'"
         )
     # Processes of other backends may have another working directory.
-    file = Path(path).absolute()
+    file = Path(expand_home(path)).absolute()
     return file / NAME if is_directory(file) else file
 
 

@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from dectool._io._paths import expand_home
 from dectool._runtime._arguments import checked_size
 from dectool._runtime._command import describe_script
 from dectool._runtime._elastic import Elastic
@@ -110,6 +111,7 @@ def checked_options(
     worker_topology: Topology | Schedule | Callable[[int], Topology | Schedule] | None = None,
 ) -> Options:
     """Return the options of these arguments of :func:`run_script`."""
+    script = expand_home(script)
     if isinstance(args, (str, bytes)):
         raise ArgumentTypeError(f"args={args!r} must be a list, such as ['--lr', '0.1']")
     if not module and not Path(script).is_file():

@@ -21,6 +21,7 @@ from typing import Any, NoReturn, final
 import numpy as np
 
 from dectool._io._atomic import written_whole
+from dectool._io._paths import expand_home
 from dectool.algorithms import Algorithm
 from dectool.errors import UnsupportedOperation
 from dectool.theory._arguments import Floats
@@ -129,6 +130,7 @@ class Script:
 
     def write(self, path: str | os.PathLike[str]) -> Path:
         """Write the script atomically."""
+        path = expand_home(path)
         statements = map(_exact_statement.state, self._theorems)
         theorems = [dict(theorem) for theorem in self._theorems]
         certificates = [theorem.pop("certificate") for theorem in theorems]

@@ -7,6 +7,7 @@ import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool._io._paths import expand_home
 from dectool._io._source import FilePath, Source
 from dectool.errors import TopologyError
 from dectool.topology._edges import Edges, of_graph
@@ -82,6 +83,7 @@ def load(
         >>> load(file)
         <Topology: line, 2 edges, metropolis_hastings, doubly stochastic>
     """
+    path = expand_home(path)
     directed = None if directed is None else bool(directed)
     found, title = _read(os.fspath(path), key)
     name = title if name is None else name

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import networkx as nx
 from scipy import sparse
 
+from dectool._io._paths import expand_home
 from dectool._utils._training_events import BackwardPass, subscribe_to_backward
 from dectool.communicator import Communicator, Request, _ambient
 from dectool.compat.bluefog.common.topology_util import GetRecvWeights
@@ -102,6 +103,7 @@ class BlueFogSession:
 
     def begin_timeline(self, path: str) -> None:
         """Create a file in Chrome's trace format."""
+        path = expand_home(path)
         self.timeline = os.path.abspath(path)
         about = {"name": "process_name", "ph": "M", "pid": 0, "args": {"name": path}}
         with open(path, "w", encoding="utf-8") as file:
