@@ -155,6 +155,7 @@ pages: $(VENV)/.dev  ## store the manual's figures and generated tables; PAGES=d
 bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.simulation
 	$(BIN)/python -m benchmarks.fabric
+	$(BIN)/python -m benchmarks.shards
 	$(BIN)/python -m benchmarks.stacked
 	$(BIN)/python -m benchmarks.own_methods
 	$(BIN)/python -m benchmarks.solve_speed

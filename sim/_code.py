@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dis
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from types import CodeType
 
@@ -18,6 +18,10 @@ _HARMLESS = {
     "bool", "round",
 }  # fmt: skip
 """Functions and methods that never change their arguments."""
+
+_LOADS = ("LOAD_FAST", "LOAD_GLOBAL", "LOAD_DEREF", "LOAD_CONST", "LOAD_SMALL_INT")
+_EXPRESSIONS = ("LOAD_", "BINARY_", "UNARY_", "BUILD_", "FORMAT_", "PUSH_NULL", "PRECALL", "CALL")
+"""Prefixes of the instructions that only push values, and of those that can compute a key."""
 
 
 def may_change(codes: Iterable[CodeType]) -> bool:
@@ -43,6 +47,52 @@ def _is_harmless(code: CodeType) -> bool:
         if name == "BINARY_OP" and one.argrepr.endswith("="):
             return False
     return all(_is_harmless(part) for part in code.co_consts if isinstance(part, CodeType))
+
+
+@lru_cache(4096)
+def is_only_indexed(code: CodeType, name: str) -> bool:
+    """Return whether code uses a variable in no other way than ``name[key]`` and ``len(name)``.
+
+    Example:
+        >>> is_only_indexed((lambda xs, i: xs[i % len(xs)].sort()).__code__, "xs")
+        True
+        >>> is_only_indexed((lambda xs, i: xs.sort()[i]).__code__, "xs")
+        False
+    """
+    if not {"eval", "exec", "globals", "locals"}.isdisjoint(globals_in(code)):
+        return False
+    instructions = [*dis.get_instructions(code)]
+    for index, instruction in enumerate(instructions):
+        # Since Python 3.13, one instruction can have two variables.
+        names = instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
+        if instruction.opname in ("LOAD_CONST", "LOAD_CLOSURE", "MAKE_CELL") or name not in names:
+            continue
+        opname = instruction.opname
+        if opname == "STORE_FAST_LOAD_FAST" and names[0] != name:
+            opname = "LOAD_FAST"
+        if names.count(name) > 1 or not opname.startswith(_LOADS):
+            return False
+        before = instructions[index - 1]
+        after = instructions[index + 1 :]
+        is_length = (before.opname, before.argval) == ("LOAD_GLOBAL", "len") and len(names) == 1
+        if is_length and after[0].opname in ("PRECALL", "CALL") and after[0].arg == 1:
+            continue
+        if not _is_subscript(after, len(names) - 1 - names.index(name)):
+            return False
+    return all(is_only_indexed(part, name) for part in code.co_consts if isinstance(part, CodeType))
+
+
+def _is_subscript(instructions: Sequence[dis.Instruction], depth: int) -> bool:
+    """Return whether instructions read an item of the value that lies below ``depth`` others."""
+    for instruction in instructions:
+        if depth == 1 and (instruction.opname == "BINARY_SUBSCR" or instruction.argrepr == "[]"):
+            return True
+        if not instruction.opname.startswith(_EXPRESSIONS if depth else _LOADS):
+            return False
+        depth += dis.stack_effect(instruction.opcode, instruction.arg)
+        if depth < 1:
+            return False
+    return False
 
 
 def is_dectool(module: str | None) -> bool:

@@ -57,6 +57,33 @@ def rebuild(value: Any, copied: Callable[[Any], Any], memo: dict[int, Any]) -> A
     return made
 
 
+class LazyCopy:
+    """A rank's copy of a list, tuple or dict, for code that only reads its items and its length.
+
+    The arguments are those of :func:`rebuild`.
+    """
+
+    __slots__ = ("_copied", "_memo", "_original")
+
+    def __init__(self, original: Any, copied: Callable[[Any], Any], memo: dict[int, Any]) -> None:
+        self._original = original
+        self._copied = copied
+        self._memo = memo
+
+    def __len__(self) -> int:
+        return len(self._memo.get(id(self._original), self._original))
+
+    def __getitem__(self, key: Any) -> Any:
+        # Under another name, the rank may have a complete copy, and may have changed it.
+        if id(self._original) in self._memo:
+            return self._memo[id(self._original)][key]
+        item = self._original[key]
+        return type(item)(map(self._copied, item)) if type(key) is slice else self._copied(item)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self._original), (self._copied(self._original),)
+
+
 class Collected:
     """A rank's copy of a list or dict; what the rank adds is passed on to the caller's.
 

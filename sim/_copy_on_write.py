@@ -1,99 +1,90 @@
-"""Copy-on-write copies of large arrays: private mappings of one unlinked file.
+"""Copy-on-write copies of arrays: private mappings of one unlinked file.
 
 A dataset that 10,000 ranks only read is held in memory once.
 """
 
 from __future__ import annotations
 
-import ctypes
 import mmap
-import os
-import tempfile
-from typing import Any
+import weakref
+from collections.abc import Hashable, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 
-_LIBRARY = ctypes.CDLL(None, use_errno=True)
-_LIBRARY.mmap.restype = ctypes.c_void_p
-_LIBRARY.mmap.argtypes = [
-    ctypes.c_void_p,
-    ctypes.c_size_t,
-    ctypes.c_int,
-    ctypes.c_int,
-    ctypes.c_int,
-    ctypes.c_long,
-]
-_LIBRARY.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-_FAILED = ctypes.c_void_p(-1).value
+from dectool._utils._mapping import map_privately, open_memory_file
+
+_Array = np.ndarray[Any, Any]
+
 _MOST = 30_000
 """Maximum number of live mappings; Linux allows 65,530 per process, shared with other code."""
+_MOST_SEPARATE = 8
+"""Arrays that a rank maps one by one, before it maps the whole file. Windows reserves memory for
+all of a private mapping, so a rank that reads only its shard must not map those of the others."""
+_ALIGNMENT = 64
+
+_live = weakref.WeakValueDictionary[int, _Array]()
 
 
-class _PrivateMapping:
-    """A private mapping of a file, unmapped when its last array is freed.
+class _Entry(NamedTuple):
+    """Where an array lies in the file; offset and size are in bytes."""
 
-    Not ``mmap.mmap``, which keeps a file descriptor open for each mapping.
-    """
+    offset: int
+    size: int
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    strides: tuple[int, ...]
 
-    __slots__ = ("__array_interface__", "_address", "_size")
-
-    count = 0
-
-    def __init__(self, file: int, size: int) -> None:
-        self._size = size
-        self._address = _LIBRARY.mmap(
-            None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE, file, 0
-        )
-        if self._address == _FAILED:
-            self._address = None
-            number = ctypes.get_errno()
-            raise OSError(number, os.strerror(number))
-        type(self).count += 1
-        self.__array_interface__ = {
-            "data": (self._address, False),
-            "shape": (size,),
-            "typestr": "|u1",
-            "version": 3,
-        }
-
-    def __del__(self, munmap: Any = _LIBRARY.munmap) -> None:
-        if self._address is not None:
-            munmap(self._address, self._size)
-            type(self).count -= 1
+    def view(self, memory: Any, start: int = 0) -> _Array:
+        """Return the array in a mapping that begins at byte ``start`` of the file."""
+        return np.ndarray(self.shape, self.dtype, memory, self.offset - start, self.strides)
 
 
 class Pages:
-    """The contents of an array, from which any number of copies are made.
+    """The contents of some arrays, of which each rank gets one copy.
 
     Args:
-        x: The array; its dtype holds no Python objects.
+        arrays: By any key; none is empty, and their dtypes hold no Python objects.
+        ranks: Number of ranks.
     """
 
-    def __init__(self, x: np.ndarray[Any, Any]) -> None:
-        like = np.empty_like(x, subok=False)
-        self._shape, self._dtype, self._strides = x.shape, x.dtype, like.strides
-        self._size = x.nbytes
-        if hasattr(os, "memfd_create"):
-            self._file = os.memfd_create("dectool")
-        else:
-            with tempfile.TemporaryFile() as file:
-                self._file = os.dup(file.fileno())
-        os.truncate(self._file, self._size)
-        with mmap.mmap(self._file, self._size) as shared:
-            there = np.ndarray(self._shape, self._dtype, shared, strides=self._strides)
-            there[...] = x
-            del there
-        self._first = self._map()
+    def __init__(self, arrays: Mapping[Hashable, _Array], ranks: int) -> None:
+        self._entries: dict[Hashable, _Entry] = {}
+        self._size = 0
+        for key, x in arrays.items():
+            strides = np.empty_like(x).strides
+            self._entries[key] = _Entry(self._size, x.nbytes, x.shape, x.dtype, strides)
+            self._size += x.nbytes + -x.nbytes % _ALIGNMENT
+        # By rank: how many more arrays it may map separately, and its mapping of the whole file.
+        self._separate = [min(_MOST_SEPARATE, _MOST // ranks - 1)] * ranks
+        self._whole = weakref.WeakValueDictionary[int, _Array]()
+        if arrays:
+            self._file = open_memory_file(self._size)
+            weakref.finalize(self, self._file.close)
+            with mmap.mmap(self._file.fileno(), self._size) as shared:
+                for key, x in arrays.items():
+                    self._entries[key].view(shared)[...] = x
+            self._original = self._map(0, self._size)
 
-    def __del__(self, close: Any = os.close) -> None:
-        close(self._file)
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._entries
 
-    def copy(self) -> np.ndarray[Any, Any]:
-        """Return an independent, writable copy of the array."""
-        return self._map() if _PrivateMapping.count < _MOST else self._first.copy(order="K")
+    def copy(self, key: Hashable, rank: int) -> _Array:
+        """Return a rank's writable copy of an array; call it once for each array and rank."""
+        entry = self._entries[key]
+        if (memory := self._whole.get(rank)) is not None:
+            return entry.view(memory)
+        if len(_live) >= _MOST:
+            return entry.view(self._original).copy(order="K")
+        if self._separate[rank] > 0:
+            self._separate[rank] -= 1
+            start = entry.offset - entry.offset % mmap.ALLOCATIONGRANULARITY
+            return entry.view(self._map(start, entry.offset + entry.size), start)
+        memory = self._map(0, self._size)
+        self._whole[rank] = memory
+        return entry.view(memory)
 
-    def _map(self) -> np.ndarray[Any, Any]:
-        memory = _PrivateMapping(self._file, self._size)
-        there = np.asarray(memory)
-        del memory.__array_interface__  # read once; thousands would burden the garbage collector
-        return np.ndarray(self._shape, self._dtype, there, strides=self._strides)
+    def _map(self, start: int, stop: int) -> _Array:
+        memory = map_privately(self._file.fileno(), start, stop - start)
+        _live[id(memory)] = memory
+        return memory

@@ -12,19 +12,21 @@ the caller's, so that ranks can collect results in it. Entries that ranks add to
 dict are passed on to the caller's, except within the object whose method is the program.
 
 Read-only arrays (``x.flags.writeable = False``) are not copied, and large copies share memory pages
-until they are written (:mod:`dectool.sim._copy_on_write`). The problem and the algorithm of
-``solve`` are shared: they are never changed.
+until they are written (:mod:`dectool.sim._shared_data`). Of a long list that the code only indexes,
+as in ``shards[comm.rank]``, a rank copies just the items that it reads. The problem and the
+algorithm of ``solve`` are shared: they are never changed.
 """
 
 from __future__ import annotations
 
 import argparse
 import copy
+import gc
 import random
 import sys
 from collections import UserDict, UserList
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import cached_property, partial
 from types import (
     BuiltinMethodType,
     CellType,
@@ -43,6 +45,7 @@ from dectool.sim._code import (
     assigned_in,
     globals_in,
     is_dectool,
+    is_only_indexed,
     is_user_module,
     may_change,
     names_in,
@@ -50,13 +53,14 @@ from dectool.sim._code import (
 from dectool.sim._containers import (
     BUILTIN,
     Collected,
+    LazyCopy,
     attributes_of,
     is_container,
     items_of,
     rebuild,
 )
-from dectool.sim._copy_on_write import Pages
 from dectool.sim._global_rng import PYTHON
+from dectool.sim._shared_data import SharedData, is_data, list_data
 
 _PLAIN = frozenset(
     {type(None), bool, int, float, complex, str, bytes, range, slice, type(...), np.dtype}
@@ -66,8 +70,8 @@ _GENERATORS = (np.random.Generator, np.random.RandomState, np.random.BitGenerato
 _MODELS = ("pandas.core.", "scipy.sparse.", "sklearn.", "torch.")
 """Modules whose objects hold mutable numeric data."""
 _CONSTANTS = frozenset({"Size", "device", "dtype", "layout", "memory_format"})
-_LARGE = 1 << 14
-"""Arrays of at least this many bytes are copied on write: ranks share pages until they change."""
+_LONG = 32
+"""Length from which the items of a container are copied on first use, where that cannot show."""
 _MAX_NESTED = 1000
 """A longer container in an object counts as a dataset: its rows without arrays stay shared."""
 _MISSING = object()
@@ -102,7 +106,9 @@ class Isolation:
         self._codes: set[CodeType] = set()
         self._places: dict[tuple[int, str], _RankVariable] = {}
         self._rebound: set[str] = set()
-        self._pages: dict[int, Pages] = {}
+        # By the id of an object that is copied with deepcopy, its arrays and tensors.
+        self._contents: dict[int, list[Any]] = {}
+        self._only_indexed: dict[tuple[int, str], bool] = {}
         self._kinds: set[type] = set()
         self._assigned: set[int] = set()
         self._knows_all = True
@@ -190,6 +196,7 @@ class Isolation:
             return False
         if _is_model(value):
             self._look_into(kind)
+            self._contents[id(value)] = list_data(value)
             return True
         if kind not in _NAMESPACES and not is_user_module(kind.__module__):
             return False
@@ -253,10 +260,13 @@ class Isolation:
         program = self._copy(self._program, memo, own)
         if not isinstance(program, (FunctionType, partial)):
             own.collected.clear()  # the program's own object is private to the rank
-        args = self._copy(self._args, memo, own)
+        args = [
+            self._copy_variable(_find_parameter(self._program, position), value, memo, own)
+            for position, value in enumerate(self._args, 1)
+        ]
         by_holder: dict[int, dict[str, Any]] = {}
         for place, value in zip(self._places.values(), self._callers, strict=True):
-            mine = self._copy(value, memo, own)
+            mine = self._copy_variable(place, value, memo, own)
             if type(place.holder) is not dict or place.name in self._rebound:
                 own.others.append((place, mine))
             elif id(place.holder) in by_holder:
@@ -265,6 +275,39 @@ class Isolation:
                 by_holder[id(place.holder)] = {place.name: mine}
                 own.names.append((place.holder, by_holder[id(place.holder)]))
         return program, args, own
+
+    @cached_property
+    def _data(self) -> SharedData:
+        values = [value for value in self._alive if is_data(value) and self._owned.get(id(value))]
+        values += [value for contents in self._contents.values() for value in contents]
+        return SharedData(values, self._size)
+
+    def _copy_variable(
+        self, variable: _RankVariable | None, value: Any, memo: dict[int, Any], own: Own
+    ) -> Any:
+        """Return a rank's value of a variable; n copies of n shards would be n² objects."""
+        is_long = type(value) in (list, tuple, dict) and len(value) >= _LONG
+        if is_long and variable and self._owned.get(id(value)) and self._is_only_indexed(variable):
+            own.is_lazy = True
+            return LazyCopy(value, partial(self._copy, memo=memo, own=own), memo)
+        return self._copy(value, memo, own)
+
+    def _is_only_indexed(self, variable: _RankVariable) -> bool:
+        key = id(variable.holder), variable.name
+        if key not in self._only_indexed:
+            codes = [*self._codes]
+            is_global = type(variable.holder) is dict
+            if is_global:
+                # Any function of the module can read a global, also one that only a library holds.
+                users = gc.get_referrers(variable.holder)
+                codes += [user.__code__ for user in users if type(user) is FunctionType]
+            is_attribute = isinstance(variable.holder, type)
+            self._only_indexed[key] = not is_attribute and all(
+                is_only_indexed(code, variable.name)
+                for code in codes
+                if not is_global or variable.name in names_in(code)
+            )
+        return self._only_indexed[key]
 
     def _copy(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
         key = id(value)
@@ -276,17 +319,11 @@ class Isolation:
         return memo[key]
 
     def _make_copy(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
-        kind = type(value)
-
         def copied(one: Any) -> Any:
             return self._copy(one, memo, own)
 
-        if kind is np.ndarray and not value.dtype.hasobject:
-            if value.nbytes < _LARGE:
-                return value.copy(order="K")
-            if id(value) not in self._pages:
-                self._pages[id(value)] = Pages(value)
-            return self._pages[id(value)].copy()
+        if is_data(value):
+            return self._data.copy(value, own.rank, memo)
         if is_container(value):
             made = rebuild(value, copied, memo)
             if isinstance(made, (list, dict)):
@@ -304,17 +341,12 @@ class Isolation:
             return getattr(PYTHON, value.__name__)
         if not _is_model(value) and not isinstance(value, (np.ndarray, *_GENERATORS)):
             return rebuild(value, copied, memo)
-        return self._deeply(value, memo)
+        return self._deeply(value, memo, own)
 
-    def _deeply(self, value: Any, memo: dict[int, Any]) -> Any:
-        torch = sys.modules.get("torch")
-        if torch is not None:
-            if isinstance(value, torch.Tensor):
-                return self._tensor(torch, value, memo)
-            if isinstance(value, torch.nn.Module):
-                for tensor in (*value.parameters(), *value.buffers()):
-                    if id(tensor) not in memo:
-                        memo[id(tensor)] = self._tensor(torch, tensor, memo)
+    def _deeply(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
+        for data in self._contents.get(id(value), ()):
+            if id(data) not in memo:
+                memo[id(data)] = self._data.copy(data, own.rank, memo)
         try:
             return copy.deepcopy(value, memo)
         except Exception as error:
@@ -322,28 +354,6 @@ class Isolation:
                 f"a {type(value).__name__} used by the program cannot be copied for each rank: "
                 f"{type(error).__name__}: {error}; create it inside the program"
             ) from error
-
-    def _tensor(self, torch: Any, tensor: Any, memo: dict[int, Any]) -> Any:
-        if not tensor.is_leaf:
-            return tensor.detach().clone().requires_grad_()
-        plain = type(tensor) in (torch.Tensor, torch.nn.Parameter) and not tensor.__dict__
-        if (
-            not plain
-            or tensor.device.type != "cpu"
-            or tensor.layout is not torch.strided
-            or tensor.nbytes < _LARGE
-            or not tensor.is_contiguous()
-            or tensor.grad is not None
-        ):
-            return copy.deepcopy(tensor, memo)
-        if id(tensor) not in self._pages:
-            content = tensor.detach().reshape(-1).view(torch.uint8).numpy()
-            self._pages[id(tensor)] = Pages(content)
-        made = torch.from_numpy(self._pages[id(tensor)].copy()).view(tensor.dtype)
-        made = made.reshape(tensor.shape)
-        if type(tensor) is torch.nn.Parameter:
-            return torch.nn.Parameter(made, requires_grad=tensor.requires_grad)
-        return made.requires_grad_(tensor.requires_grad)
 
     def _function(self, function: FunctionType, memo: dict[int, Any], own: Own) -> FunctionType:
         cells = []
@@ -364,9 +374,11 @@ class Isolation:
         if function.__kwdefaults__ is not None:
             words = function.__kwdefaults__.items()
             made.__kwdefaults__ = {name: self._copy(x, memo, own) for name, x in words}
-        for cell, mine in zip(function.__closure__ or (), cells, strict=True):
+        names = function.__code__.co_freevars
+        for name, cell, mine in zip(names, function.__closure__ or (), cells, strict=True):
             if mine is not cell and _content(mine) is _MISSING and _content(cell) is not _MISSING:
-                mine.cell_contents = self._copy(cell.cell_contents, memo, own)
+                variable = _RankVariable(cell, name)
+                mine.cell_contents = self._copy_variable(variable, cell.cell_contents, memo, own)
         return made
 
     # -- names that are exchanged --------------------------------------------------------------
@@ -437,9 +449,10 @@ class Own:
         names: Pairs of a namespace and this rank's values in it.
         others: Values of names whose holder is not a plain dict, or that may be missing.
         collected: This rank's copies of shared containers that hold arrays.
+        is_lazy: Whether it makes further copies while it runs.
     """
 
-    __slots__ = ("_isolation", "collected", "names", "others", "rank")
+    __slots__ = ("_isolation", "collected", "is_lazy", "names", "others", "rank")
 
     def __init__(self, rank: int, isolation: Isolation) -> None:
         self._isolation = isolation
@@ -447,6 +460,7 @@ class Own:
         self.names: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self.others: list[tuple[_RankVariable, Any]] = []
         self.collected: list[Collected] = []
+        self.is_lazy = False
 
     def turn(self) -> None:
         """Swap in this rank's variables."""
@@ -455,7 +469,15 @@ class Own:
     @property
     def exchanged(self) -> bool:
         """Whether any variable must be swapped at a context switch."""
-        return bool(self.names or self.others or self.collected)
+        return bool(self.names or self.others or self.collected or self.is_lazy)
+
+
+def _find_parameter(program: Callable[..., Any], position: int) -> _RankVariable | None:
+    """Return the parameter that receives an argument, if the program is a function of the user."""
+    if type(program) is not FunctionType or not is_user_module(program.__globals__.get("__name__")):
+        return None
+    code = program.__code__
+    return _RankVariable(code, code.co_varnames[position]) if position < code.co_argcount else None
 
 
 def _value_of(place: _RankVariable) -> Any:
