@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from dectool._utils._system import require_posix
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 
@@ -49,6 +50,7 @@ class Backend:
         """Run ``program(comm, *args)`` on all ranks."""
         if not isinstance(self.starter, str):
             return self.starter(program, args, settings)
+        check_system(self.name)
         module, _, name = self.starter.partition(":")
         outcome: Outcome = getattr(importlib.import_module(module), name)(program, args, settings)
         return outcome
@@ -76,7 +78,14 @@ class Backend:
 
 
 _BACKENDS: dict[str, Backend] = {}
+_POSIX_ONLY = ("mpi", "elastic", "sim-processes")
 _RESERVED = {"nccl": "'mpi' uses NCCL for arrays on GPUs"}
+
+
+def check_system(name: str) -> None:
+    """Raise a ``BackendError`` if a backend cannot run on this operating system."""
+    if name in _POSIX_ONLY:
+        require_posix(f"backend={name!r}")
 
 
 def register(

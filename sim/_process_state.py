@@ -32,6 +32,9 @@ _WARNING = [
 _MOVES = [name for name in ("chdir", "fchdir", "putenv", "unsetenv") if hasattr(os, name)]
 """Functions that change the working directory or environment variables."""
 
+_Variables = dict[bytes | str, bytes | str]
+"""The environment as Python stores it, which is faster to copy: text on Windows, else bytes."""
+
 
 @dataclass(eq=False, repr=False, slots=True)
 class _SavedState:
@@ -41,7 +44,7 @@ class _SavedState:
     warnings: list[Any] | None = None
     folder: str | None = None
     accumulation: dict[str, Any] | None = None
-    variables: dict[bytes, bytes] | None = None
+    variables: _Variables | None = None
     torch: SavedTorchState | None = None
 
 
@@ -195,17 +198,17 @@ def _go(folder: str | None) -> None:
         os.chdir(folder)
 
 
-def _variables() -> dict[bytes, bytes]:
-    return dict(os.environb._data)  # type: ignore[attr-defined]
+def _variables() -> _Variables:
+    return dict(os.environ._data)  # type: ignore[attr-defined]
 
 
-def _put_variables(variables: dict[bytes, bytes]) -> None:
+def _put_variables(variables: _Variables) -> None:
     now = _variables()
     for name in now.keys() - variables.keys():
-        del os.environb[name]
+        del os.environ[os.fsdecode(name)]
     for name, value in variables.items():
         if now.get(name) != value:
-            os.environb[name] = value
+            os.environ[os.fsdecode(name)] = os.fsdecode(value)
 
 
 class _ProcessWatch:

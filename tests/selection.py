@@ -13,6 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from importlib import metadata
 
+import psutil
 import pytest
 
 SLOW_DOCTESTS = ("dectool/algorithms/", "dectool/theory/claims/")
@@ -37,7 +38,7 @@ def has_cuda_build() -> bool:
 
 
 def has_large_memory() -> bool:
-    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") >= 14 << 30
+    return psutil.virtual_memory().total >= 14 << 30
 
 
 REQUIREMENTS = {

@@ -1,7 +1,11 @@
-"""Limits of memory, read from mocks of /proc and /sys/fs/cgroup."""
+"""Limits of memory, read from mocks of psutil, /proc and /sys/fs/cgroup."""
 
 import resource
+from collections import namedtuple
+from types import SimpleNamespace
+from unittest.mock import Mock
 
+import psutil
 import pytest
 
 from dectool import problems, topology
@@ -15,23 +19,23 @@ MB = 10**6
 def machine(tmp_path, monkeypatch):
     """Return a function that sets up the files and resource limits of a machine with 1,000 MB."""
 
-    def set_up(files, limits=()):
+    def set_up(files, limits=(), available=1000 * MB):
         for name, text in files.items():
             (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / name).write_text(f"{text}\n")
+        monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=available))
         soft = dict(limits)
         unlimited = resource.RLIM_INFINITY
         monkeypatch.setattr(resource, "getrlimit", lambda k: (soft.get(k, unlimited), unlimited))
 
     monkeypatch.setattr(_memory, "_PROC", tmp_path / "proc")
     monkeypatch.setattr(_memory, "_CGROUPS", tmp_path / "cgroup")
-    monkeypatch.setattr(_memory, "_physical_bytes", lambda: 1000 * MB)
+    monkeypatch.setattr(_memory, "count_physical_bytes", lambda: 1000 * MB)
     return set_up
 
 
 MACHINES = {
     "no files": ({}, 1000, 1000),
-    "other processes": ({"proc/meminfo": "MemFree: 1 kB\nMemAvailable:  500000 kB"}, 1000, 512),
     "v2 job": (
         {
             "proc/self/cgroup": "0::/job/step",
@@ -70,10 +74,18 @@ def test_the_tightest_cgroup_counts(name, machine):
     assert (_memory.memory_limit(), _memory.available_bytes()) == (limit * MB, available * MB)
 
 
+def test_other_processes_count_if_the_system_reports_them(machine, monkeypatch):
+    machine({}, available=512 * MB)
+    assert (_memory.memory_limit(), _memory.available_bytes()) == (1000 * MB, 512 * MB)
+    monkeypatch.setattr(psutil, "virtual_memory", Mock(side_effect=FileNotFoundError))
+    assert _memory.available_bytes() == 1000 * MB
+
+
 @pytest.mark.parametrize(("kind", "left"), [(resource.RLIMIT_AS, 44), (resource.RLIMIT_DATA, 172)])
-def test_size_checks_respect_what_a_resource_limit_leaves(kind, left, machine):
-    status = "Name:\tpython\nVmSize:\t  250000 kB\nVmData:\t  125000 kB\nGroups:"
-    machine({"proc/self/status": status}, {kind: 300 * MB})
+def test_size_checks_respect_what_a_resource_limit_leaves(kind, left, machine, monkeypatch):
+    used = namedtuple("Memory", "vms data")(256 * MB, 128 * MB)
+    monkeypatch.setattr(psutil.Process, "memory_info", lambda self: used)
+    machine({}, {kind: 300 * MB})
     assert (_memory.memory_limit(), _memory.available_bytes()) == (left * MB, 1000 * MB)
     with pytest.raises(ArgumentError, match=r"would take 0\.2 GB of memory"):
         topology.ring(1_100_000)

@@ -35,6 +35,23 @@ jobs:
           name: ${{ matrix.name }}
           arguments: ${{ matrix.make }}
 
+  # Observed to pass only under Wine, so it does not block a merge.
+  windows:
+    runs-on: windows-latest
+    timeout-minutes: 40
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: python -m pip install --constraint constraints.txt uv
+      - run: >-
+          uv pip install --system --constraint constraints.txt --requirement pyproject.toml
+          --extra data --extra opt --extra plot --extra torch
+          hypothesis ipykernel nbclient pytest pytest-timeout pytest-xdist setuptools
+      - run: python .ci/windows.py
+
   # Not yet observed to pass, so it does not block a merge.
   macos:
     runs-on: macos-latest

@@ -17,10 +17,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [checks, manual, cuda-1, cuda-2, timed, tests-1, tests-2, tests-3, tests-4, tests-5,
-               tests-6, tests-7, tests-8, tests-9, tests-10, tests-11, tests-12]
+        part: [checks, manual, cuda-1, cuda-2, timed, windows, tests-1, tests-2, tests-3, tests-4,
+               tests-5, tests-6, tests-7, tests-8, tests-9, tests-10, tests-11, tests-12]
     steps:
       - uses: actions/checkout@v4
+      - if: matrix.part == 'windows'
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends wine wine64
+      - if: matrix.part == 'windows'
+        uses: mamba-org/setup-micromamba@v2
       - uses: ./.github/make
         with:
           name: ${{ matrix.part }}

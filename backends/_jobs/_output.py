@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import codecs
 import os
-import select
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TextIO
+
+from dectool._utils._system import wait_readable
+from dectool._utils._text import make_printable
 
 _QUIET = 200
 """Silence after which a pipe that a daemon keeps open is abandoned [ms]."""
@@ -44,17 +46,15 @@ def forward_output() -> Iterator[list[int]]:
 def _copy(source: int, stream: TextIO, is_over: threading.Event) -> None:
     """Copy a pipe to a stream until it is closed, or falls silent after ``is_over`` is set."""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
-    poll = select.poll()
-    poll.register(source, select.POLLIN)
     while True:
         # The flag is read before the poll. Otherwise output that arrives between the poll's timeout
         # and the setting of the flag would be lost.
         was_over = is_over.is_set()
-        if poll.poll(_QUIET):
+        if wait_readable(source, _QUIET):
             if not (data := os.read(source, 1 << 16)):
                 break
             with suppress(OSError, ValueError):  # children must not block on a closed stream
-                stream.write(decoder.decode(data))
+                stream.write(make_printable(decoder.decode(data), stream))
                 stream.flush()
         elif was_over:
             break

@@ -1,4 +1,4 @@
-"""Calls functions in worker processes, which are forked from a server.
+"""Calls functions in worker processes, which are forked from a server, or spawned on Windows.
 
 A worker has one job at a time, and stays until the caller closes its connection. So the end of a
 connection always means that the worker has died. No process outlives the caller.
@@ -6,11 +6,13 @@ connection always means that the worker has died. No process outlives the caller
 
 from __future__ import annotations
 
+import abc
 import logging
 import os
 import pickle
 import signal
 import socket
+import subprocess
 import sys
 import threading
 import time
@@ -19,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from multiprocessing.connection import Connection, wait
+from multiprocessing.connection import Connection, Pipe, wait
 from typing import Any, NamedTuple, TypeVar, final
 
 import cloudpickle
@@ -28,8 +30,9 @@ from dectool._display._tracebacks import chain
 from dectool._display._users_traceback import UsersTraceback
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
-from dectool._utils._processes import exit_like_an_interpreter
+from dectool._utils._processes import build_command, exit_like_an_interpreter
 from dectool._utils._script_patches import RECORDED_WARNINGS
+from dectool._utils._system import IS_WINDOWS, MOST_CONNECTIONS, adopt_connection, share_connection
 from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
@@ -106,7 +109,7 @@ class WorkerPool:
         self.is_single_use = is_single_use
         self._server: ForkServer | None = None
         # The worker that was started last, to which signals are passed on.
-        self._latest: _WorkerHandle | None = None
+        self._latest: _ForkedWorker | None = None
 
     def close(self) -> None:
         """End the server."""
@@ -128,6 +131,7 @@ class WorkerPool:
             count: Most jobs at a time, which share the cores of simulations.
             pack: Pickles the list of jobs, with :func:`pack_code`.
         """
+        count = min(count, MOST_CONNECTIONS)
         packed = pack(list(jobs))
         waiting = deque(range(len(jobs)))
         idle = list[_WorkerHandle]()
@@ -174,10 +178,12 @@ class WorkerPool:
 
     def _start(self, jobs: bytes, output: Sequence[int]) -> _WorkerHandle:
         """Return a new worker, after starting the server if it is not running."""
+        if IS_WINDOWS:
+            return _SpawnedWorker(jobs, output)
         if self._server is None or not self._server.is_alive():
             self.close()
             self._server = ForkServer({}, defaults={})  # jobs see what the caller does
-        self._latest = _WorkerHandle(self._server, self._preload, jobs, output)
+        self._latest = _ForkedWorker(self._server, self._preload, jobs, output)
         return self._latest
 
     def send_signal(self, number: int) -> None:
@@ -217,43 +223,15 @@ def _lacks_memory(error: BaseException | None) -> bool:
     return isinstance(error, MemoryError) or hasattr(error, "bytes_needed")
 
 
-@final
-class _WorkerHandle:
-    """The caller's handle of a worker."""
+class _WorkerHandle(abc.ABC):
+    """The caller's handle of a worker for the pickled batch ``jobs``."""
 
-    def __init__(
-        self, server: ForkServer, preload: Preload | None, jobs: bytes, output: Sequence[int]
-    ) -> None:
-        """Have the server start a worker process for the pickled batch ``jobs``.
-
-        ``output`` has the descriptors for its standard output and standard error.
-        """
-        self._server = server
-        self._is_busy = False
-        # Its exit code, or the negated number of a signal; valid once `has_ended` is set.
-        self.code = 0
+    def __init__(self, connection: Connection, jobs: bytes) -> None:
+        self.connection = connection
         self.has_ended = threading.Event()
-        self._socket, worker_end = socket.socketpair()
-        self.connection = Connection(os.dup(self._socket.fileno()))
-        with worker_end:
-            descriptors = [worker_end.fileno(), *output]
-            # The number by which the server knows this worker.
-            self._handle = server.fork(_serve, preload, descriptors, self._record_exit)
+        self._is_busy = False
         # The pickled batch is sent with the first submission, and the worker keeps it.
         self._unsent_jobs: bytes | None = jobs
-
-    def _record_exit(self, code: int) -> None:
-        self.code = code
-        self.has_ended.set()
-        self._disconnect()  # a process that the worker has forked may still have the other end
-
-    def send_signal(self, number: int) -> None:
-        """Send the worker a signal, unless it has ended."""
-        self._server.send_signal(self._handle, number)
-
-    def _disconnect(self) -> None:
-        with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
 
     def submit(self, number: int, cores: int) -> None:
         """Start job ``number`` of the batch, with this many cores for its simulations."""
@@ -272,13 +250,92 @@ class _WorkerHandle:
         try:
             data = self.connection.recv_bytes()
         except (EOFError, OSError):
-            self.has_ended.wait(_GRACE)
-            text = f"a worker process of {owner} died with exit code {self.code}"
-            if self.code == -signal.SIGKILL:
-                text += ", possibly out of memory; use fewer ranks, or DECTOOL_CORES=1"
+            text = f"a worker process of {owner} died with {self._describe_death()}"
             return _JobResult(error=BackendError(text))
         outcome: _JobResult = unpickle_result(data, "parent or child")
         return outcome
+
+    @abc.abstractmethod
+    def _describe_death(self) -> str:
+        """Wait for a worker whose connection has ended, and return its exit code as text."""
+
+    @abc.abstractmethod
+    def close(self) -> None:
+        """End the worker, even if it has a job."""
+
+
+@final
+class _SpawnedWorker(_WorkerHandle):
+    """A new interpreter that is the caller's own child, and needs neither signals nor a server."""
+
+    def __init__(self, jobs: bytes, output: Sequence[int]) -> None:
+        connection, worker_end = Pipe()
+        super().__init__(connection, jobs)
+        with worker_end:
+            self._process = subprocess.Popen(
+                build_command(_serve_parent, worker_end.fileno(), os.getpid()),
+                stdin=subprocess.DEVNULL,
+                stdout=output[0],
+                stderr=output[1],
+                **share_connection(worker_end.fileno()),
+            )
+
+    def _describe_death(self) -> str:
+        self.close()
+        return f"exit code {self._process.returncode}"
+
+    def close(self) -> None:
+        """Kill the worker, unless it is idle and exits within the grace period."""
+        self.connection.close()
+        try:
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(0 if self._is_busy else _GRACE)
+        finally:
+            self._process.kill()
+            self._process.wait()
+            self.has_ended.set()
+
+
+@final
+class _ForkedWorker(_WorkerHandle):
+    """A child of the fork server."""
+
+    def __init__(
+        self, server: ForkServer, preload: Preload | None, jobs: bytes, output: Sequence[int]
+    ) -> None:
+        """Have the server start a worker process for the pickled batch ``jobs``.
+
+        ``output`` has the descriptors for its standard output and standard error.
+        """
+        self._server = server
+        # Its exit code, or the negated number of a signal; valid once `has_ended` is set.
+        self.code = 0
+        self._socket, worker_end = socket.socketpair()
+        super().__init__(Connection(os.dup(self._socket.fileno())), jobs)
+        with worker_end:
+            descriptors = [worker_end.fileno(), *output]
+            # The number by which the server knows this worker.
+            self._handle = server.fork(_serve, preload, descriptors, self._record_exit)
+
+    def _record_exit(self, code: int) -> None:
+        self.code = code
+        self.has_ended.set()
+        self._disconnect()  # a process that the worker has forked may still have the other end
+
+    def send_signal(self, number: int) -> None:
+        """Send the worker a signal, unless it has ended."""
+        self._server.send_signal(self._handle, number)
+
+    def _disconnect(self) -> None:
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def _describe_death(self) -> str:
+        self.has_ended.wait(_GRACE)
+        text = f"exit code {self.code}"
+        if self.code == -signal.SIGKILL:
+            text += ", possibly out of memory; use fewer ranks, or DECTOOL_CORES=1"
+        return text
 
     def close(self) -> None:
         """End the worker, by SIGKILL if it has not exited within the grace period."""
@@ -322,6 +379,22 @@ def record_runtime_warnings() -> Iterator[list[str]]:
         yield texts
     finally:
         warnings.showwarning = show
+
+
+def _serve_parent(handle: int, parent: int) -> None:
+    """Run a spawned worker, whose connection to the process ``parent`` is ``handle``."""
+    import psutil
+
+    def exit_with_parent() -> None:
+        with suppress(psutil.NoSuchProcess):
+            psutil.Process(parent).wait()
+        os._exit(1)
+
+    threading.Thread(target=exit_with_parent, daemon=True).start()
+    for stream in (sys.stdout, sys.stderr):
+        # The caller's streams choose the encoding and the line endings.
+        stream.reconfigure(encoding="utf-8", newline="\n", line_buffering=True)  # type: ignore[union-attr]
+    _serve(adopt_connection(handle))
 
 
 def _serve(caller: Connection) -> None:

@@ -30,7 +30,9 @@ from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import DETECTION, run
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
+from dectool._utils._system import require_posix
 from dectool._utils._text import listing, nearest
+from dectool.backends._table import check_system
 from dectool.comparison import Comparison as Comparison
 from dectool.comparison._ranking import check_margin
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -399,7 +401,6 @@ def _study(
     from dectool.integrations.script._launch import checked_options, count_ranks
     from dectool.integrations.script._length import lengthen
     from dectool.integrations.script._metrics import Metrics as Printed
-    from dectool.integrations.script._study import ScriptRunner
     from dectool.optim._parsing import parse_candidate
 
     known = inspect.signature(run).parameters.keys() - {"program", "seed", "args", "trace"}
@@ -409,6 +410,9 @@ def _study(
     if callable(subject):
         trainer: Any = TrainingFunction(subject)
     else:
+        require_posix("running a script")
+        from dectool.integrations.script._study import ScriptRunner
+
         given = {name: settings.pop(name) for name in _OF_SCRIPTS if name in settings}
         trainer, found = ScriptRunner.of(checked_options(subject, **given)), Printed(metrics)
         metrics = found.names
@@ -480,6 +484,7 @@ def _train(
     from dectool.backends import backend_of
 
     backend, target = backend_of(settings["backend"]).name, judging["target"]
+    check_system(backend)
     if backend == "stacked":
         raise ArgumentError("training needs backend='sim' or 'mpi'; 'stacked' runs only algorithms")
     if not (target is None or (isinstance(target, Real) and math.isfinite(target))):

@@ -9,8 +9,6 @@ processes at once. Launchers use this module, so it does not import PyTorch.
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import hashlib
 import json
 import os
@@ -25,6 +23,7 @@ from typing import Any, NamedTuple, final
 
 from dectool._io._atomic import written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
+from dectool._utils._system import try_lock
 from dectool.errors import ArgumentError, DataError
 
 FORMAT = 2
@@ -303,11 +302,7 @@ class RunDirectory:
         create_directory(self.path)
         if self._lock is None:
             self._lock = os.open(self.path / _LOCK, os.O_RDWR | os.O_CREAT, 0o666)
-        try:
-            fcntl.lockf(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, rank)
-        except OSError as error:  # some network file systems have no locks
-            return error.errno not in (errno.EACCES, errno.EAGAIN)
-        return True
+        return try_lock(self._lock, rank)
 
     def unlock(self) -> None:
         """Release the lock, if this process has it."""

@@ -17,6 +17,7 @@ from dectool._runtime._pool import STALL_TIMEOUT as STALL_TIMEOUT, TIMEOUT as TI
 from dectool._runtime._run import Result, run
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
+from dectool._utils._system import require_posix
 from dectool.backends import backend_of, names
 from dectool.backends._hosts import check_slots, checked_hosts, checked_launcher, slots_of
 from dectool.communicator import Outcome, Settings
@@ -72,6 +73,7 @@ class Cluster(BaseCluster):
         launcher: str | Sequence[str] | None = None,
     ) -> None:
         backend_of(backend).require("cluster", f"Cluster(backend={backend!r})")
+        require_posix("dectool.Cluster")
         self._hosts = checked_hosts(hosts)
         self._launcher = checked_launcher(launcher, self._hosts)
         if n is None and self._hosts:

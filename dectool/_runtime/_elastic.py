@@ -15,6 +15,7 @@ from dectool._runtime._command import describe_call
 from dectool._runtime._pool import BaseCluster
 from dectool._utils._checks import check_flag, check_float, check_int
 from dectool._utils._optional import require
+from dectool._utils._system import count_physical_bytes, require_posix
 from dectool.backends.elastic._options import ElasticOptions, check_port_count, parse_join
 from dectool.communicator import Outcome, Settings
 from dectool.communicator.operations._site import CheckpointOptions
@@ -106,6 +107,7 @@ class Elastic(BaseCluster):
         resume: bool | Literal["force"] = True,
         name: str | None = None,
     ) -> None:
+        require_posix("backend='elastic'")
         for option, text in (("join", join), ("address", address), ("bind", bind), ("name", name)):
             if not isinstance(text, str | None):
                 raise ArgumentTypeError(f"{option}={text!r} must be a string")
@@ -124,7 +126,7 @@ class Elastic(BaseCluster):
         if progress_timeout is not None:
             progress_timeout = check_timeout("progress_timeout", progress_timeout)
         if queue_bytes is None:
-            queue_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 4
+            queue_bytes = count_physical_bytes() // 4
         collective_timeout = _check_silence("collective_timeout", collective_timeout)
         self._server: ForkServer | None = None
         self._keeps_server = False

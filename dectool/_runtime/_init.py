@@ -20,6 +20,7 @@ from dectool._runtime._pool import STALL_TIMEOUT
 from dectool._runtime._port import reserve_port
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
+from dectool._utils._system import require_posix
 from dectool.communicator import Communicator, Settings, _ambient
 from dectool.communicator.operations._missing import checked_policy
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError
@@ -82,6 +83,7 @@ def init(
         raise ArgumentError("missing= and min_workers= require backend='elastic'")
     comm, is_new = _ambient.program.get(), _ambient.script is None
     if comm is None:
+        require_posix("dectool.init() in a script")
         if _ambient.script is None and backend != "mpi":
             settings = _create_settings(seed, timeout)._replace(
                 missing=checked_policy(missing or "self"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import site
+import sys
 import sysconfig
 from functools import cache
 from pathlib import Path
@@ -14,7 +15,10 @@ _SITE_DIRECTORIES = ("site-packages", "dist-packages")
 @cache
 def _find_roots() -> set[Path]:
     paths = [sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")]
-    return {Path(root).resolve() for root in (*paths, *site.getsitepackages())}
+    # Windows has the standard extension modules in DLLs, and lists the whole environment as a site.
+    paths.append(f"{sys.base_prefix}/DLLs")
+    paths += [path for path in site.getsitepackages() if path != sys.prefix]
+    return {Path(root).resolve() for root in paths}
 
 
 @cache

@@ -1,14 +1,16 @@
-"""Memory of this machine, its limits, and the memory of processes."""
+"""Memory of this machine, its limits, and the memory of processes.
+
+psutil is imported on use, since most programs never need it.
+"""
 
 from __future__ import annotations
 
-import mmap
 import os
-import resource
-import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+
+from dectool._utils._system import count_physical_bytes, read_resource_limits
 
 ALWAYS_FITS = 2**24
 """Size up to which an allocation is not checked, since reading the limits takes longer [byte]."""
@@ -22,21 +24,22 @@ def memory_limit() -> int:
     It is the smallest of the physical memory, the limits of the process's cgroups, and what its
     resource limits (``ulimit -v`` and ``-d``) leave. It does not depend on other processes.
     """
-    limits = [_physical_bytes(), *(limit for limit, _ in _cgroup_limits())]
-    for kind, used in ((resource.RLIMIT_AS, "VmSize"), (resource.RLIMIT_DATA, "VmData")):
-        if (limit := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
-            limits.append(limit - 1024 * _read_counts(_PROC / "self/status").get(used, 0))
+    limits = [count_physical_bytes(), *(limit for limit, _ in _cgroup_limits())]
+    for kind, limit in read_resource_limits().items():
+        limits.append(limit - _measure_process(os.getpid()).get(kind, 0))
     return max(0, min(limits))
 
 
 def available_bytes() -> float:
-    """Return the memory that new processes can use; without ``/proc``, all physical memory.
+    """Return the memory that new processes can use [byte].
 
     Resource limits do not count, because each process has its own.
     """
-    limits = [_physical_bytes()]
-    if (free := _read_counts(_PROC / "meminfo").get("MemAvailable")) is not None:
-        limits.append(1024 * free)
+    import psutil
+
+    limits = [count_physical_bytes()]
+    with suppress(OSError):  # Linux without /proc
+        limits.append(psutil.virtual_memory().available)
     for limit, directory in _cgroup_limits():
         # A cgroup's other memory is mostly the page cache, which the kernel can reclaim.
         used = _read_counts(directory / "memory.stat")
@@ -46,21 +49,19 @@ def available_bytes() -> float:
 
 
 def resident_bytes(pid: int) -> int:
-    """Return the resident memory of a process; 0 if unknown.
-
-    Without ``/proc`` it includes mapped files, and the call takes milliseconds.
-    """
-    with suppress(OSError):
-        _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
-        return (resident - shared) * mmap.PAGESIZE
-    with suppress(OSError, ValueError):
-        command = ["ps", "-o", "rss=", "-p", str(pid)]
-        return 1024 * int(subprocess.run(command, capture_output=True, check=False).stdout)
-    return 0
+    """Return the resident memory of a process, on Linux without mapped files; 0 if unknown."""
+    sizes = _measure_process(pid)
+    return sizes.get("rss", 0) - sizes.get("shared", 0)
 
 
-def _physical_bytes() -> int:
-    return os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
+def _measure_process(pid: int) -> dict[str, int]:
+    """Return the fields of psutil's ``memory_info``, which depend on the system, or none."""
+    import psutil
+
+    try:
+        return psutil.Process(pid).memory_info()._asdict()
+    except (psutil.Error, OSError):
+        return {}
 
 
 def _cgroup_limits() -> Iterator[tuple[int, Path]]:
@@ -89,4 +90,4 @@ def _read_counts(file: Path) -> dict[str, int]:
         rows = [line.split() for line in file.read_text(errors="replace").splitlines()]
     except OSError:
         return {}
-    return {row[0].rstrip(":"): int(row[1]) for row in rows if row[1:] and row[1].isdecimal()}
+    return {row[0]: int(row[1]) for row in rows if row[1:] and row[1].isdecimal()}

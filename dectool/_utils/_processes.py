@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
+from dectool._utils._system import IS_WINDOWS
 from dectool.errors import ArgumentError
 
 ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
@@ -34,11 +35,13 @@ _FILES = {
 def start_method() -> str:
     """Return "fork" if a process that has imported frameworks may fork, and else "spawn".
 
-    On macOS it may not: system libraries abort a forked child that uses them.
+    On macOS it may not: system libraries abort a forked child that uses them. Windows has no fork.
 
     Raises:
         ArgumentError: ``DECTOOL_START_METHOD`` has another value.
     """
+    if IS_WINDOWS:
+        return "spawn"
     default = "spawn" if sys.platform == "darwin" else "fork"
     if (name := os.environ.get("DECTOOL_START_METHOD") or default) not in ("fork", "spawn"):
         raise ArgumentError(f"DECTOOL_START_METHOD={name} is unknown; choose fork or spawn")

@@ -13,6 +13,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from dectool._utils import _units as units
+from dectool._utils._system import split_path
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
 
@@ -171,7 +172,7 @@ def parse_spec(
         ArgumentError: The name or a parameter is unknown, missing or invalid, or a comma may be a
             decimal mark.
     """
-    name, _, rest = text.partition(":")
+    name, rest = split_path(text)  # the name may be that of a file
     form = forms.get(plain(name))
     if form is None:
         raise ArgumentError(f"{what} {name!r} is unknown; {nearest(plain(name), forms)}")

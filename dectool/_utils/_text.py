@@ -3,8 +3,29 @@
 from __future__ import annotations
 
 import difflib
+import locale
+import sys
+import unicodedata
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
+from typing import TextIO
+
+_SPELLINGS = {"‖": "||", "≤": "<=", "≥": ">=", "²": "^2", "ᵢ": "_i", "⊥": "is orthogonal to"}
+
+
+def make_printable(text: str, stream: TextIO | None = None) -> str:
+    """Return a text with ASCII in place of the characters that a stream cannot encode.
+
+    By default it suits both standard output and a file in the default encoding, such as cp1252.
+    """
+    encodings = [getattr(stream or sys.stdout, "encoding", None) or "utf-8"]
+    if stream is None:
+        encodings.append(locale.getpreferredencoding(False))
+    for character in set(text):
+        if not all(character.encode(encoding, "ignore") for encoding in encodings):
+            unaccented = unicodedata.normalize("NFD", character).encode("ascii", "ignore").decode()
+            text = text.replace(character, _SPELLINGS.get(character, unaccented or "?"))
+    return text
 
 
 def nearest(name: str, known: Iterable[str]) -> str:

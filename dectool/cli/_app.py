@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import io
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any
@@ -88,4 +90,6 @@ def _entry(
 def main() -> None:
     """Run the ``dectool`` command."""
     _script.owns_process = True
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")  # names may have any characters
     app(prog_name="dectool")

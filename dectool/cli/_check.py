@@ -9,6 +9,7 @@ import typer
 
 from dectool._runtime._nodes import Nodes
 from dectool._utils._optional import require
+from dectool._utils._system import require_posix
 from dectool._utils._text import format_size, format_table
 from dectool.cli._errors import FAILED
 from dectool.cli._output import console, print_verdict
@@ -34,6 +35,7 @@ def refuse_outputs(**options: object) -> None:
 
 def check(script: Options, settings: dict[str, Any], backend: str, *, as_json: bool) -> None:
     """Check a script and print the answer; the command fails unless the script is safe."""
+    require_posix("running a script")
     require("torch", extra="torch", purpose="--check")
     from dectool.integrations.script.check._verdict import check_script
 

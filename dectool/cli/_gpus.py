@@ -10,8 +10,8 @@ from importlib.util import find_spec
 import numpy as np
 
 import dectool
+from dectool._utils._system import IS_WINDOWS, NEEDS_POSIX
 from dectool.backends import devices
-from dectool.backends.mpi.job import _libfabric
 from dectool.cli._errors import describe
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import ON_DEVICE, on_device
@@ -62,6 +62,10 @@ def find_usable_libraries() -> list[str]:
 
 def describe_libfabric() -> str | None:
     """Return a warning if the MPICH wheel is used on a cluster with its own libfabric."""
+    if IS_WINDOWS:
+        return None
+    from dectool.backends.mpi.job import _libfabric
+
     own = _libfabric.find_site_library()
     if own is None or _libfabric.find_wheel() is None:
         return None
@@ -74,6 +78,8 @@ def describe_libfabric() -> str | None:
 
 def describe_gpus() -> str:
     """Describe the GPUs and the transport between each pair of ranks, or what is missing."""
+    if IS_WINDOWS:
+        return f"communication between GPUs {NEEDS_POSIX}"
     count, faults = len(devices.visible(os.environ)), diagnose_installation()
     if faults:
         return f"{count}, but {'; also, '.join(faults)}"

@@ -8,6 +8,7 @@ from typing import Any
 
 import dectool
 from dectool._runtime._pool import TIMEOUT
+from dectool._utils._system import require_posix
 from dectool.cli._options import split_hosts
 
 
@@ -31,6 +32,7 @@ def run_on_cluster(
         launcher: The value of ``--launcher``.
         timeout: See :func:`dectool.run`.
     """
+    require_posix("measuring a cluster")
     from dectool.backends.devices import visible
 
     names, size = split_hosts(hosts, _get_launcher_size() or max(2, len(visible(os.environ))))

@@ -21,6 +21,7 @@ from dectool._utils._spec import (
     parse_value as parse_value,
     plain as plain,
 )
+from dectool._utils._system import has_directory, split_path
 from dectool.errors import ArgumentError
 from dectool.problems import partition as cuts
 from dectool.sim.fabric._sites import MAX_SITES
@@ -97,13 +98,13 @@ def parse_network(
     )
     if re.match(r"[\d.]+(e\d+)?\s*[a-z/]*(ps|/s)\s*(,|$)", text, re.IGNORECASE):
         text = f"ethernet:{text}"
-    name = text.partition(":")[0]
+    name, _ = split_path(text)
     if plain(name) not in forms:
         if os.path.isfile(text):
             name, text = text, "file"
-        if os.path.isfile(name) or name.lower().endswith(".toml") or os.sep in name:
+        if os.path.isfile(name) or name.lower().endswith(".toml") or has_directory(name):
             load = partial(_load_cluster_file, name, n, ranks_per_node)
-            forms = {plain(text.partition(":")[0]): Form(load, _SHAPE, f"{name}:nodes=4")}
+            forms = {plain(split_path(text)[0]): Form(load, _SHAPE, f"{name}:nodes=4")}
     model: sim.NetworkModel = parse_spec("network", text, forms)
     return model
 

@@ -35,7 +35,7 @@ def may_use_gpu(script: Options) -> bool:
     texts = [" ".join(script.args)]
     for path in (file, *file.parent.glob("*.py"), *file.parent.glob("*/*.py")):
         with suppress(OSError):
-            texts.append(path.read_text(errors="replace"))
+            texts.append(path.read_text(encoding="utf-8", errors="replace"))
     return any(map(_GPU_WORDS.search, texts))
 
 
@@ -110,7 +110,7 @@ def _check_once(script: Options, settings: Mapping[str, Any], file: Path) -> dic
     except (OSError, ValueError):
         result = dataclasses.asdict(check_script(script, settings["topology"].size, settings))
         with written_whole(file) as temporary:
-            temporary.write_text(json.dumps(result))
+            temporary.write_text(json.dumps(result), encoding="utf-8")
     return result
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import importlib
 import itertools
@@ -21,6 +20,7 @@ import typer
 from dectool._runtime._run import DETECTION
 from dectool._utils._optional import require
 from dectool._utils._processes import pause_collection, start_method
+from dectool._utils._system import require_posix, try_lock
 from dectool.backends._jobs._fingerprint import Fingerprint
 from dectool.cli import _options as options, _recipe, _script, _specs as specs
 from dectool.cli._errors import FAILED, describe, print_message
@@ -240,6 +240,8 @@ def compare(
         "batch": batch,
         "recipe": recipe,
     }
+    if ".py:" not in file:
+        require_posix("running a script")
     with ExitStack() as stack:
         if json:  # the user's code may print
             stack.enter_context(redirect_stdout(sys.stderr))
@@ -396,21 +398,16 @@ def _claim_default_directory(stack: ExitStack) -> Path:
         try:
             directory.mkdir(exist_ok=True)
             # Git ignores a directory whose own .gitignore excludes everything.
-            lock = stack.enter_context((directory / ".gitignore").open("w", buffering=1))
-            lock.write("*\n")
+            lock = stack.enter_context((directory / ".gitignore").open("wb", buffering=0))
+            lock.write(b"*\n")
         except OSError as error:
             directory = Path(tempfile.mkdtemp(prefix=f"{_DIRECTORY}-"))
             print_message(
                 "Warning", f"{describe(error)}; the study is kept in {directory}", "bold yellow"
             )
             break
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            continue
-        except OSError:  # some network file systems have no locks
-            pass
-        break
+        if try_lock(lock.fileno()):
+            break
     return directory
 
 

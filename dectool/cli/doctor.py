@@ -16,10 +16,10 @@ import typer
 import dectool
 from dectool._runtime._arguments import check_timeout
 from dectool._utils._checks import check_int
+from dectool._utils._system import IS_WINDOWS, NEEDS_POSIX, require_posix
 from dectool._utils._units import seconds
 from dectool.backends import names
 from dectool.cli import _options as options
-from dectool.cli._cluster_check import check_cluster
 from dectool.cli._errors import FAILED, describe
 from dectool.cli._gpus import describe_gpus, describe_libfabric
 from dectool.cli._link_check import SiteBackend, check_site
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from dectool import Communicator
 
 _CORE = ("stacked", "sim")
+_REAL = ("mpi", "elastic")
 _RANKS = 4
 _SECONDS = 60
 _SITES, _WAIT = 2, 120.0
@@ -59,6 +60,7 @@ PACKAGES = (
     Package("simpy", "simpy", None, "simulation"),
     Package("greenlet", "greenlet", None, "simulation"),
     Package("cloudpickle", "cloudpickle", None, "programs in other processes"),
+    Package("psutil", "psutil", None, "memory of processes"),
     Package("typer", "typer", None, "this command"),
     Package("rich", "rich.console", None, "tables and progress bars"),
     Package("scikit-learn", "sklearn.datasets", "data", "breast_cancer, digits, libsvm files"),
@@ -129,14 +131,21 @@ def doctor(
     if (backend, sites, wait) != (None, None, None):
         raise ArgumentError("--backend, --sites and --wait describe a site to check; add --join")
     if cluster:
+        require_posix("--cluster")
+        from dectool.cli._cluster_check import check_cluster
+
         if not check_cluster(n, hosts, launcher, as_json):
             raise typer.Exit(FAILED)
         return
     if n or hosts or launcher:
         raise ArgumentError("-n, --hosts and --launcher describe a job to check; add --cluster")
+    unsupported = _REAL if IS_WINDOWS else ()
+    packages = [package for package in PACKAGES if package.extra not in unsupported]
     with ThreadPoolExecutor(4) as pool:
-        faults = dict(zip(PACKAGES, pool.map(fault, PACKAGES), strict=True))
-    backends = backend_faults([name for name in names() if name in _CORE or _is_installed(name)])
+        faults = dict(zip(packages, pool.map(fault, packages), strict=True))
+    present = [name for name in names() if name in _CORE or _is_installed(name)]
+    backends = backend_faults([name for name in present if name not in unsupported])
+    backends |= dict.fromkeys(unsupported, NEEDS_POSIX)
     broken = any(wrong and package.extra is None for package, wrong in faults.items())
     broken = broken or any(backends[name] for name in _CORE)
     if as_json:
@@ -229,6 +238,7 @@ def fault(package: Package) -> str | None:
             [sys.executable, "-c", code],
             capture_output=True,
             text=True,
+            errors="replace",
             timeout=_SECONDS,
             check=False,
         )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 import dectool
-from dectool._utils._text import format_size, nearest
+from dectool._utils._text import format_size, make_printable, nearest
 from dectool.cli import _options as options, _specs as specs
 from dectool.cli._errors import print_message
 from dectool.cli._measures import ITEM, Row, measure, weights_of
@@ -240,7 +240,7 @@ def _format_cell(row: Row, column: str) -> str:
         return "no mean" if math.isnan(row.rounds) else "never"
     about = ""
     if row.factor == "bound" and column in _BOUNDS:
-        about = _BOUNDS[column]
+        about = make_printable(_BOUNDS[column])
     elif row.sampled and (column in _MEANS or (row.factor == "sample" and column in _FACTORS)):
         about = "~"
     if column in _BYTES:

@@ -26,9 +26,10 @@ from typing import Protocol, final
 import greenlet
 
 from dectool._utils._processes import flush_files
+from dectool._utils._system import USER_SIGNALS, register_at_fork
 from dectool.errors import DeadlockError, MessageLostError
 
-WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
+WARNINGS = USER_SIGNALS
 """The signals with which job schedulers announce the end of a job."""
 
 _SIGNALS = (signal.SIGTERM, *WARNINGS)
@@ -319,6 +320,6 @@ def _after_fork_in_child() -> None:
     _after_fork()
 
 
-os.register_at_fork(
+register_at_fork(
     before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork_in_child
 )

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from dectool._io._paths import expand_home
 from dectool._utils._checks import check_int
+from dectool._utils._system import has_directory
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning import _sites
 from dectool.planning._goodput import Failures
@@ -56,7 +57,7 @@ def fabric(network: Any, gpu: Any) -> Fabric:
         network = Fabric(1)
     if isinstance(network, (str, os.PathLike)):
         text = os.fspath(expand_home(network))
-        is_file = os.path.isfile(text) or text.lower().endswith(".toml") or os.sep in text
+        is_file = os.path.isfile(text) or text.lower().endswith(".toml") or has_directory(text)
         network = Fabric.load(text) if is_file else Fabric.preset(text)
     if not isinstance(network, Fabric):
         raise ArgumentTypeError(

@@ -16,6 +16,7 @@ from typing import Any, Literal, final
 
 import numpy as np
 
+from dectool._utils._text import make_printable
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.history import History
@@ -100,7 +101,7 @@ class Bound:
     def __str__(self) -> str:
         """Return the statement, its source, and one line per assumption."""
         lines = [f"{self.statement} ({self.source})", *(str(one) for one in self.assumptions)]
-        return "\n".join(lines)
+        return make_printable("\n".join(lines))
 
     def envelope(self, history: History) -> Floats:
         """Return the upper bound on ``column`` at each record, shape (K,).

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Literal, final
 
 import numpy as np
 
+from dectool._utils._text import make_printable
 from dectool.errors import ArgumentError
 from dectool.theory._arguments import Floats
 
@@ -147,7 +148,7 @@ class Verdict:
         """Combine checks into a verdict whose text is ``head`` followed by one line per check."""
         found = list(checks)
         lines = [f"{mark(check, conclusive):4} {check}" for check in found]
-        return cls(conclusive and all(found), "\n".join([head, *lines]), conclusive)
+        return cls(conclusive and all(found), make_printable("\n".join([head, *lines])), conclusive)
 
     def __bool__(self) -> bool:
         """Whether all checks pass."""

@@ -21,6 +21,7 @@ from dectool._utils._spec import (
     parse_spec,
     plain,
 )
+from dectool._utils._system import has_directory
 from dectool.errors import ArgumentError
 
 Graph = graphs.Topology | graphs.Schedule
@@ -94,7 +95,7 @@ def _find_file(text: str) -> _GraphFile | None:
     path, colon, key = text.rpartition(":")
     if colon and not form and _is_file_or_pipe(path):
         return _GraphFile(path, key)
-    if not form and (ending in _ENDINGS or os.sep in text):
+    if not form and (ending in _ENDINGS or has_directory(text)):
         raise ArgumentError(f"topology {text!r}: there is no such file")
     return None
 

@@ -40,6 +40,7 @@ from dectool._utils._checks import check_int, check_seconds
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
 from dectool.backends import backend_of
+from dectool.backends._table import check_system
 from dectool.comparison import Comparison, Run
 from dectool.comparison._tuning import TOLERANCE
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
@@ -70,6 +71,7 @@ def compare_algorithms(
     """
     backend = options["backend"]
     backend = backend_of(backend.backend if isinstance(backend, BaseCluster) else backend).name
+    check_system(backend)
     if tolerance is not None and not tolerance:
         raise ArgumentError("tolerance is empty; specify a metric, such as {'gap': 1e-6}")
     sizes = _sizes(sweep, problem, places["topologies"])

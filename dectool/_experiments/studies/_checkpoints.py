@@ -10,6 +10,7 @@ from typing import Any
 
 from dectool._experiments.studies._earlier_runs import fingerprint_earlier
 from dectool._io._lookup import exists, list_names
+from dectool._utils._system import avoid_device_name
 from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._manifest import find_used
 from dectool.comparison import Run
@@ -38,6 +39,7 @@ def with_files(
     if own.keys().isdisjoint(_DIRECTORIES):
         return own
     words = re.sub(r"[^A-Za-z0-9.=]+", "-", ", ".join([*run.key, f"seed={run.seed}"]))[:80]
+    words = avoid_device_name(words)
     deciding = {name: own[name] for name in sorted(own.keys() - {*_MAY_CHANGE, *derived})}
     file = f"{words}-{fingerprint((run.key, solved, deciding))[:16]}.npz"
     own |= {name: own[name] / file for name in _DIRECTORIES if name in own}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import os
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING, final
 
 from dectool._io._atomic import suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
+from dectool._utils._system import avoid_device_name, try_lock
 from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._hashing import move_path
 from dectool.backends._jobs._manifest import find_used
@@ -65,16 +65,13 @@ def lock_directory(root: Path) -> Iterator[Path]:
     with ExitStack() as stack:
         marker = None
         with suppress_refusal():  # a read-only disk still serves the stored runs
-            marker = stack.enter_context((root / MARKER).open("a"))
-        try:
-            marker = marker or stack.enter_context((root / MARKER).open())
-            fcntl.flock(marker, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+            marker = stack.enter_context((root / MARKER).open("ab"))
+        with suppress(OSError):
+            marker = marker or stack.enter_context((root / MARKER).open("rb"))
+        if marker is not None and not try_lock(marker.fileno()):
             raise ArgumentError(
                 f"another study is running in {root.parent}; wait for it, or use another directory"
-            ) from None
-        except OSError:  # some network file systems have no locks
-            pass
+            )
         yield root
 
 
@@ -88,7 +85,8 @@ def find_place(root: Path, trial: Trial) -> Path:
 
 
 def _name(run: Run, detail: str) -> str:
-    return re.sub(r"[^A-Za-z0-9.=]+", "-", f"{detail} {label(run)}").strip("-.")[:80]
+    name = re.sub(r"[^A-Za-z0-9.=]+", "-", f"{detail} {label(run)}").strip("-.")[:80]
+    return avoid_device_name(name)
 
 
 def save(place: Path, outcome: Outcome) -> None:
@@ -103,7 +101,7 @@ def save(place: Path, outcome: Outcome) -> None:
     try:
         create_directory(place)  # the worker may have another file system
         with written_whole(place / "result.json") as temporary:
-            temporary.write_text(json.dumps(content))
+            temporary.write_text(json.dumps(content), encoding="utf-8")
     except OSError as error:
         warnings.warn(
             f"a run is not stored, so a later study will repeat it: {error}",
@@ -166,7 +164,9 @@ class Reader:
                 if path not in self._digests:
                     self._digests[path] = _read_digest(path) if expected else digest(path)
                 if self._digests[path] != expected:
-                    return f"{os.path.relpath(path)} has changed"
+                    with suppress(ValueError):  # it is on another drive
+                        path = os.path.relpath(path)
+                    return f"{path} has changed"
             if not is_earlier and content["results"] != RESULTS:
                 return "this version of dectool computes other results; see its changelog"
             if trial and not content.get("is_verified"):

@@ -23,6 +23,7 @@ from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
 from dectool._utils._checks import check_int
 from dectool._utils._processes import pause_collection, start_method
+from dectool._utils._system import require_posix
 from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _source
@@ -133,6 +134,7 @@ def launch(
     That keeps the patches out of the caller's process. ``last`` says that the caller's process ends
     after this run, so it can be patched itself.
     """
+    require_posix("running a script")
     if last and options.strategy is not None:
         with pause_collection():
             importlib.import_module("dectool.optim")  # to parse the strategy

@@ -132,7 +132,7 @@ class ScriptRunner(Trainable):
             except Exception as error:
                 # Read the output before the directory is removed; the run may not have written any.
                 with suppress(OSError):
-                    text = (run / "rank-0.log").read_text(errors="replace")
+                    text = (run / "rank-0.log").read_text("utf-8", "replace")
                     vars(error)["output"] = shorten(text)
                     if lines := text.strip().splitlines():
                         error.add_note(f"the last line of rank 0 was: {lines[-1][-200:]}")

@@ -15,6 +15,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._display._html import display
+from dectool._utils._text import make_printable
 from dectool.algorithms import Algorithm
 from dectool.problems import Quadratic
 from dectool.theory._bound import Bound
@@ -152,11 +153,14 @@ class Proof:
 
     def __repr__(self) -> str:
         if not self:
-            return f"<No proof for {self.algorithm!r}. {self.reason}>"
+            return make_printable(f"<No proof for {self.algorithm!r}. {self.reason}>")
         return f"<Proof that {self.algorithm!r} converges with rate {_round_up(self.rate)}>"
 
     def __str__(self) -> str:
         """Return the statement, or the reason that there is none."""
+        return make_printable(self._state())
+
+    def _state(self) -> str:
         if not self:
             return "\n".join(
                 [f"No {self._missing} for {self.algorithm!r}.", self.reason, *self._state_floor()]

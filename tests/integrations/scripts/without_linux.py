@@ -9,6 +9,7 @@ import os
 import select
 import signal
 import socket
+import sys
 import time
 
 ABSENT = {
@@ -30,7 +31,9 @@ for module, names in ABSENT.items():
 
 def hiding(function):
     def call(path, *args, **named):
-        if str(path).startswith(("/proc/", "/sys/", "/dev/shm")):
+        # psutil has other sources on macOS.
+        is_psutil = sys._getframe(1).f_globals.get("__package__") == "psutil"
+        if str(path).startswith(("/proc/", "/sys/", "/dev/shm")) and not is_psutil:
             raise FileNotFoundError(2, "No such file or directory", str(path))
         return function(path, *args, **named)
 

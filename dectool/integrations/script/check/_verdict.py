@@ -273,7 +273,7 @@ class _Checker:
                 text = f"{type(error).__name__}: {error}" + (f" ({notes})" if notes else "")
                 reasons.append(f"the script fails {how}: {text}".replace(str(work), str(origin)))
                 with suppress(OSError):
-                    lines = Path(run, "rank-0.log").read_text(errors="replace").splitlines()
+                    lines = Path(run, "rank-0.log").read_text("utf-8", "replace").splitlines()
                     self.result.output = "\n".join(lines[-_SHOWN_LINES:])
                 return None
         return finished

@@ -203,7 +203,7 @@ class _Memory:
 
     def current(self, device: object = None) -> int:
         """Return the growth of the resident memory, at least 1 MiB, and update the peak."""
-        # Without /proc a reading takes milliseconds, which a GPU's does not.
+        # A reading takes system calls, which a GPU's does not.
         with _clock.pause_timing():
             now = max(1 << 20, resident_bytes(os.getpid()) - self._inherited)
         self._peak = max(self._peak, now)
