@@ -29,6 +29,9 @@ _PRECISION = 1e-4
 
 _MOST_ITERATIONS = 40
 
+LIBRARY_CLOCK = "an installed library reads the clock"
+"""A doubt for which a study trains again on each network, but that is too weak for a verdict."""
+
 
 class Speedups(NamedTuple):
     """The speedups on one network, with other bandwidths.
@@ -70,7 +73,7 @@ class Bandwidths:
     def add(self, run: Run, job: Callable[[float], Any], doubt: str) -> None:
         """Add a run."""
         self.jobs[_name(run)] = job
-        if doubt:
+        if doubt and not doubt.startswith(LIBRARY_CLOCK):
             self.doubts[_name(run)] = doubt
 
     def __or__(self, other: Bandwidths) -> Bandwidths:

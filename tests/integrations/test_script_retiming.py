@@ -201,3 +201,11 @@ def test_any_other_use_of_a_time_may_act_on_it():
     assert [source for source in ESCAPES if find_patterns(source) is not None] == []
     assert find_patterns("t = now()") == []
     assert find_patterns("t = now()", is_main=False) is None  # another file may import it
+
+
+@pytest.mark.nightly
+def test_the_clock_of_a_library_repeats_runs_but_stays_out_of_the_verdict(tmp_path, monkeypatch):
+    more = "__import__('email.utils').utils.formatdate()"
+    comparison = study_on_links(tmp_path, monkeypatch, more)
+    assert count_trainings(comparison) == 2
+    assert comparison.ranking()._bandwidths.doubts == {}

@@ -11,7 +11,7 @@ import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, final
+from typing import IO, TYPE_CHECKING, final
 
 from dectool._io._atomic import suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
@@ -63,11 +63,12 @@ def lock_directory(root: Path) -> Iterator[Path]:
     """Create a directory of runs, and keep other studies out of it."""
     create_directory(root)
     with ExitStack() as stack:
-        marker = None
+        marker: IO[bytes] | None = None
         with suppress_refusal():  # a read-only disk still serves the stored runs
             marker = stack.enter_context((root / MARKER).open("ab"))
-        with suppress(OSError):
-            marker = marker or stack.enter_context((root / MARKER).open("rb"))
+        if marker is None:
+            with suppress(OSError):
+                marker = stack.enter_context((root / MARKER).open("rb"))
         if marker is not None and not try_lock(marker.fileno()):
             raise ArgumentError(
                 f"another study is running in {root.parent}; wait for it, or use another directory"

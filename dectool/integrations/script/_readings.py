@@ -14,7 +14,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import NamedTuple, final
 
+from dectool._utils._installed import is_installed
 from dectool.communicator import Clock
+from dectool.comparison._bandwidths import LIBRARY_CLOCK
 from dectool.integrations.script._flow import find_printed
 from dectool.integrations.script._lines import is_scripts
 
@@ -119,6 +121,7 @@ class ClockWatch:
         sources = {file: "".join(linecache.getlines(file)) for file in sorted(files)}
         obstacle = self._obstacle
         doubts = []
+        library_doubt = ""
         printed: list[str] = []
         # Each place is an instruction that has read a quantity (`what`). An obstacle rules out
         # another timing, a doubt may do so, and `printed` has patterns for the times in the output.
@@ -139,9 +142,12 @@ class ClockWatch:
                 patterns = find_printed(source, end, is_main=module == "__main__")
                 # A method that is named like a logger's may be the script's own.
                 if patterns is None or _search(_OWN_DISPLAYS, sources):
-                    doubts.append(f"{line} reads {what}, and may act on it")
+                    if is_installed(code.co_filename) and module != "__main__":
+                        library_doubt = f"{LIBRARY_CLOCK} ({module}), and may act on it"
+                    else:
+                        doubts.append(f"{line} reads {what}, and may act on it")
                 printed += patterns or ()
-        doubt = next(iter(doubts), self._doubt)
+        doubt = next(iter(doubts), self._doubt or library_doubt)
         return Readings(obstacle, doubt, [*dict.fromkeys(filter(None, printed))])
 
 
