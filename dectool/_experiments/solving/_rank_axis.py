@@ -11,6 +11,7 @@ import re
 import sys
 import traceback
 import warnings
+from types import CodeType
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -36,7 +37,7 @@ def may_lack_rank_axis(error: Exception, algorithm: Algorithm) -> bool:
     if not isinstance(error, kinds) or isinstance(error, ArgumentTypeError):
         return False
     message = str(error)
-    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    *_, (frame, line) = traceback.walk_tb(error.__traceback__)
     if message == "tuple index out of range":
         return "shape" in frame.f_code.co_names
     if (bounds := _OUT_OF_BOUNDS.match(message)) is None:
@@ -45,9 +46,18 @@ def may_lack_rank_axis(error: Exception, algorithm: Algorithm) -> bool:
     names = set().union(*map(list_names, find_reachable(algorithm)))
     if names & {"neighbor_allgather", "ineighbor_allgather"}:
         return False
+    if _is_in_inlined_comprehension(frame.f_code, line):
+        return True
     has_loop = any(step.opname == "FOR_ITER" for step in dis.get_instructions(frame.f_code))
     integers = [value for value in frame.f_locals.values() if isinstance(value, int | np.integer)]
     return (has_loop and int(bounds[1]) in integers) or "arange" in frame.f_code.co_names
+
+
+def _is_in_inlined_comprehension(code: CodeType, line: int) -> bool:
+    """Return whether a line has a loop whose variable an error erases, as from Python 3.12 on."""
+    steps = dis.get_instructions(code)
+    spans = [step.positions for step in steps if step.opname == "LOAD_FAST_AND_CLEAR"]
+    return any(span and (span.lineno or 0) <= line <= (span.end_lineno or 0) for span in spans)
 
 
 def note_rank_axis(error: Exception, algorithm: Algorithm) -> None:
