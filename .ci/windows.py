@@ -5,6 +5,7 @@ installs. Everything is written to build/windows.
 """
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -53,10 +54,11 @@ def main() -> int:
 
     suite = copy(SUITE, BUILD / "suite")
     pytest = [PYTHON, "-m", "pytest", "--sample=0"]
+    fast = shlex.split((suite / "tests/windows/fast.txt").read_text("utf-8"), comments=True)
     commands = [
         [PYTHON, "-m", "tests.windows.exchange", "save", BUILD],
         [*pytest, "tests/windows/research.py", "tests/sim/test_shards.py"],
-        [*pytest, "-m", "not slow and not large", "@tests/windows/fast.txt"],
+        [*pytest, "-m", "not slow and not large", *fast],
     ]
     if sys.argv[1:]:
         commands[1:] = [[*pytest, *sys.argv[1:]]]

@@ -49,7 +49,7 @@ jobs:
       - run: >-
           uv pip install --system --constraint constraints.txt --requirement pyproject.toml
           --extra data --extra opt --extra plot --extra torch
-          hypothesis ipykernel nbclient pytest pytest-timeout pytest-xdist setuptools
+          hypothesis ipykernel ml-dtypes nbclient pytest pytest-timeout pytest-xdist setuptools
       - run: python .ci/windows.py
 
   # Not yet observed to pass, so it does not block a merge.

@@ -221,6 +221,29 @@ def test_strategies_are_compared_on_a_training_function(tmp_path):
 
 
 @pytest.mark.nightly
+def test_training_replaces_the_checkpoint_that_it_has_resumed():
+    import torch
+
+    from dectool import optim
+
+    def train(comm, directory, steps):
+        x = torch.nn.Parameter(torch.zeros(3))
+        optimizer = optim.DistributedOptimizer(torch.optim.Adam([x]), comm, optim.LocalSGD(2))
+        if optim.has_checkpoint(directory, comm):
+            optim.load(directory, optimizer)
+        for _ in range(steps):
+            (x - comm.rank).square().sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        optim.save(directory, optimizer)
+        return x.tolist()
+
+    *_, resumed = (dectool.run(train, n=2, args=("parts", 3)) for _ in range(3))
+    assert resumed.values == dectool.run(train, n=2, args=("whole", 9)).values
+    assert len(os.listdir("parts")) == len(os.listdir("whole"))
+
+
+@pytest.mark.nightly
 def test_a_plan_predicts_step_times():
     from dectool import optim
 
