@@ -193,13 +193,15 @@ def test_the_first_example_of_the_readme_prints_what_it_shows():
 
 
 @pytest.mark.nightly
-def test_the_first_notebook_ends_by_naming_wsl():
-    notebook = ROOT / "notebooks" / "first_steps.ipynb"
-    code = "from nbclient.cli import main; main()"
-    Path("steps.ipynb").write_bytes(notebook.read_bytes())
-    subprocess.run([sys.executable, "-c", code, "--inplace", "steps.ipynb"], check=True)
-    cells = json.loads(Path("steps.ipynb").read_bytes())["cells"]
-    outputs = str([cell.get("outputs") for cell in cells])
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Proactor event loop")
+def test_the_first_notebook_ends_by_naming_wsl(monkeypatch):
+    import nbclient
+    import nbformat
+
+    monkeypatch.delenv("MPLBACKEND", raising=False)  # so that the kernel embeds figures
+    notebook = nbformat.read(ROOT / "notebooks" / "first_steps.ipynb", as_version=4)
+    nbclient.NotebookClient(notebook, kernel_name="python3").execute()
+    outputs = str([cell.get("outputs") for cell in notebook.cells])
     for part in ("30 runs (30 completed)", "image/png", "WSL"):
         assert part in outputs
 
