@@ -1,10 +1,10 @@
-"""Communication-efficient data parallel training and decentralized optimization.
+"""Decentralized optimization and training: write an algorithm once, simulate, prove and run it.
 
-:func:`run_script` runs an unchanged PyTorch script with a strategy of :mod:`dectool.optim`,
-:func:`run` a function of a :class:`Communicator`, and :func:`solve` an algorithm on a problem. Each
-runs on a simulated cluster, on MPI processes or on elastic ones, which survive failures.
-:func:`compare` and :func:`plan` help to choose a strategy, and :func:`study` runs the experiments
-of a paper.
+:func:`solve` runs an algorithm on a problem, :mod:`dectool.theory` predicts and proves its rate,
+and :func:`compare` and :func:`study` run the experiments of a paper. :func:`run` runs any function
+of a :class:`Communicator`, and :func:`run_script` an unchanged PyTorch script with a strategy of
+:mod:`dectool.optim`, which :func:`plan` helps to choose. The ranks are simulated, MPI processes, or
+elastic processes, which survive failures.
 """
 
 from __future__ import annotations
