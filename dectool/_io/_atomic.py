@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dectool._io._lookup import ABSENT, exists, list_names
 
-_REFUSALS = (
+REFUSALS = (
     errno.EACCES,
     errno.EBUSY,
     errno.EINVAL,
@@ -34,7 +34,7 @@ def suppress_refusal() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno not in _REFUSALS:
+        if error.errno not in REFUSALS:
             raise
 
 
@@ -91,7 +91,7 @@ def move_file(source: Path, target: Path) -> None:
         source.replace(target)
         return
     except OSError as error:
-        if error.errno not in _REFUSALS:
+        if error.errno not in REFUSALS:
             raise
     earlier = Path(tempfile.mkdtemp(prefix="dectool-"), target.name)
     is_intact = True
@@ -162,7 +162,7 @@ def _create_draft(target: Path, suffix: str, *, is_new: bool) -> Path:
             errno.ENOENT, "the output directory does not exist", str(target.parent)
         ) from None
     except OSError as error:
-        if is_new or error.errno not in _REFUSALS:
+        if is_new or error.errno not in REFUSALS:
             error.filename = str(target)
             raise
         draft = Path(tempfile.gettempdir(), draft.name)

@@ -132,7 +132,7 @@ def test_writing_again_changes_only_what_differs(reference, files, monkeypatch, 
 
 def test_the_page_that_compares_strategies_has_all():
     text = (SOURCE.parent.parent / "strategies.md").read_text(encoding="utf-8")
-    compared = set(re.findall(r"^\| \{class\}`~dectool\.optim\.(\w+)`", text, re.MULTILINE))
+    compared = set(re.findall(r"^\| `optim\.(\w+)`", text, re.MULTILINE))
     known = {
         name
         for name, value in vars(optim).items()

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, final
 
-from dectool._io._atomic import suppress_refusal, written_whole
+from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
 from dectool._utils._system import avoid_device_name, try_lock
 from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
@@ -58,18 +58,26 @@ def _read_digest(path: str) -> str:
         return ""
 
 
+def _open_marker(root: Path) -> IO[bytes] | None:
+    """Open the file to lock, if possible; a read-only disk still serves the stored runs."""
+    try:
+        return (root / MARKER).open("ab")
+    except OSError as error:
+        if error.errno not in REFUSALS:
+            raise
+    try:
+        return (root / MARKER).open("rb")
+    except OSError:
+        return None
+
+
 @contextmanager
 def lock_directory(root: Path) -> Iterator[Path]:
     """Create a directory of runs, and keep other studies out of it."""
     create_directory(root)
     with ExitStack() as stack:
-        marker: IO[bytes] | None = None
-        with suppress_refusal():  # a read-only disk still serves the stored runs
-            marker = stack.enter_context((root / MARKER).open("ab"))
-        if marker is None:
-            with suppress(OSError):
-                marker = stack.enter_context((root / MARKER).open("rb"))
-        if marker is not None and not try_lock(marker.fileno()):
+        marker = _open_marker(root)
+        if marker is not None and not try_lock(stack.enter_context(marker).fileno()):
             raise ArgumentError(
                 f"another study is running in {root.parent}; wait for it, or use another directory"
             )

@@ -6,7 +6,7 @@ import pytest
 
 from tests.integrations.launch import call, torchrun
 from tests.optim.differential.optimizers import OPTIMIZERS
-from tests.optim.differential.programs import EVENTS, LOOPS, MODULES, PARTS, Program
+from tests.optim.differential.programs import BUFFER_EVENTS, EVENTS, LOOPS, MODULES, PARTS, Program
 
 COUNT, BATCH = 60, 20
 
@@ -16,7 +16,7 @@ def test_the_programs_of_this_test_have_every_ingredient():
     for program in map(Program.draw, range(COUNT)):
         used |= {program.optimizer, program.part, *program.modules, *program.loop}
         used = used.union(*program.events)
-    assert used == {*OPTIMIZERS, *PARTS, *MODULES, *LOOPS, *EVENTS}
+    assert used == {*OPTIMIZERS, *PARTS, *MODULES, *LOOPS, *EVENTS, *BUFFER_EVENTS}
 
 
 @pytest.mark.nightly
