@@ -59,8 +59,8 @@ def job() -> None:
 @contextmanager
 def without_checks() -> Iterator[None]:
     """Remove all that the checks do in a step."""
-    from dectool._utils import _training_events as events
-    from dectool.integrations.script import _saving, _step_counts
+    from dectool._training import _training_events as events
+    from dectool.integrations.script.findings import _saving, _step_counts
 
     with ExitStack() as stack:
         # A builtin, since a call of a Mock takes as long as a check.
@@ -77,7 +77,8 @@ def without_checks() -> Iterator[None]:
 
 def checks_job() -> None:
     """Print the CPU times of steps with and without the checks [s], in paired rounds."""
-    from dectool.integrations.script import _state, _step_counts
+    from dectool.integrations.script import _state
+    from dectool.integrations.script.findings import _step_counts
 
     torch.distributed.init_process_group("gloo")
     layers = torch.nn.Sequential(*(torch.nn.Linear(512, 512) for _ in range(8)))

@@ -28,6 +28,7 @@ from dectool._runtime._cluster import Cluster
 from dectool._runtime._elastic import Elastic
 from dectool._runtime._init import init
 from dectool._runtime._run import Result, run
+from dectool._utils._moved import MovedModuleFinder as _MovedModuleFinder
 from dectool.communicator import Communicator, Request, Window
 from dectool.comparison import Comparison
 from dectool.errors import DeadlockError, DectoolError
@@ -97,6 +98,7 @@ _MOVED = {
 _sys.modules.update(
     {f"dectool.{old}": _sys.modules[f"dectool.{new}"] for old, new in _MOVED.items()}
 )
+_sys.meta_path.append(_MovedModuleFinder())
 
 _LAZY = frozenset(
     {

@@ -21,8 +21,8 @@ from dectool.sim.retiming._replay import replay
 
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
-from dectool._experiments.studies._function import TrainingFunction  # noqa: E402
-from dectool._experiments.studies._training import Study  # noqa: E402
+from dectool._experiments.training._function import TrainingFunction  # noqa: E402
+from dectool._experiments.training._training import Study  # noqa: E402
 from dectool.optim._params import _spans  # noqa: E402
 from dectool.optim._traits import ASYNCHRONY  # noqa: E402
 from dectool.testing.strategies import builtin_cases  # noqa: E402

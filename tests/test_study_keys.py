@@ -174,7 +174,7 @@ def test_an_earlier_run_of_training_holds_if_its_buckets_do(tmp_path, monkeypatc
 def test_a_script_has_the_key_of_version_0_4():
     pytest.importorskip("torch")
     from dectool.integrations.script._state import Options
-    from dectool.integrations.script._study import ScriptRunner
+    from dectool.integrations.script.study._study import ScriptRunner
 
     runner = ScriptRunner(Options("train.py", ("--lr", "1")), "origin", "digest")
     job = partial(runner.run, dectool.optim.LocalSGD(5), {}, {"network": sim.AlphaBeta(1e-4, 1e7)})

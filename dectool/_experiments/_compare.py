@@ -44,7 +44,7 @@ from dectool.topology.io._argument import convert_topology
 if TYPE_CHECKING:
     import numpy as np
 
-    from dectool._experiments.studies._training import Study
+    from dectool._experiments.training._training import Study
     from dectool.sim import ComputeModel, Fault, NetworkModel
 
 Graph = Topology | Schedule | Callable[..., Topology | Schedule]
@@ -395,12 +395,12 @@ def _study(
 ) -> Study:
     """Return what is to be trained; leave the arguments of ``run`` in ``settings``, with ``n``."""
     from dectool._experiments.studies._execution import Execution
-    from dectool._experiments.studies._function import TrainingFunction
-    from dectool._experiments.studies._strategies import entries
-    from dectool._experiments.studies._training import Study
+    from dectool._experiments.training._function import TrainingFunction
+    from dectool._experiments.training._strategies import entries
+    from dectool._experiments.training._training import Study
     from dectool.integrations.script._launch import checked_options, count_ranks
-    from dectool.integrations.script._length import lengthen
-    from dectool.integrations.script._metrics import Metrics as Printed
+    from dectool.integrations.script.study._length import lengthen
+    from dectool.integrations.script.study._metrics import Metrics as Printed
     from dectool.optim._parsing import parse_candidate
 
     known = inspect.signature(run).parameters.keys() - {"program", "seed", "args", "trace"}
@@ -411,7 +411,7 @@ def _study(
         trainer: Any = TrainingFunction(subject)
     else:
         require_posix("running a script")
-        from dectool.integrations.script._study import ScriptRunner
+        from dectool.integrations.script.study._study import ScriptRunner
 
         given = {name: settings.pop(name) for name in _OF_SCRIPTS if name in settings}
         trainer, found = ScriptRunner.of(checked_options(subject, **given)), Printed(metrics)
@@ -478,9 +478,9 @@ def _train(
     execute: Callable[..., Comparison],
 ) -> Comparison:
     """Train in all places, and note what their times rest on."""
-    from dectool._experiments.studies._assumptions import list_assumptions, list_premises
-    from dectool._experiments.studies._function import TrainingFunction
-    from dectool._experiments.studies._training import RunEnvironment
+    from dectool._experiments.training._assumptions import list_assumptions, list_premises
+    from dectool._experiments.training._function import TrainingFunction
+    from dectool._experiments.training._training import RunEnvironment
     from dectool.backends import backend_of
 
     backend, target = backend_of(settings["backend"]).name, judging["target"]

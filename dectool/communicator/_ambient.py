@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class CountsSteps(Protocol):
-    """What backends ask of ``RankSteps``, in `integrations/script/_unequal_steps.py`."""
+    """What backends ask of ``RankSteps``, in `integrations/script/findings/`."""
 
     final_count: int | None
 

@@ -18,6 +18,7 @@ _OWN = [
         "communicator",
         "optim",
         "_utils",
+        "_training",
         "testing/devices",
         "integrations/script",
     )

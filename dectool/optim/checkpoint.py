@@ -13,8 +13,8 @@ from typing import Any
 from dectool._io._lookup import UnreadableError, exists
 from dectool._io._paths import expand_home
 from dectool._io._run_directory import RunDirectory
-from dectool._replay import _file_routes
-from dectool._replay._earlier_versions import versions
+from dectool._training.replay import _file_routes
+from dectool._training.replay._earlier_versions import versions
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from dectool.optim._checkpoint import _format1, _manifest, _non_finite, _state, _storage

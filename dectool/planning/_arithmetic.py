@@ -17,7 +17,7 @@ import torch
 
 from dectool import optim, sim
 from dectool._runtime._run import run
-from dectool._utils._meter import Meter
+from dectool._training.cost._meter import Meter
 from dectool._utils._work import Operator
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, final
 import torch
 
 from dectool._io._paths import expand_home
-from dectool._utils._tensors import map_tensors
+from dectool._training._tensors import map_tensors
 from dectool._utils._text import nearest
 from dectool._utils._torch_compat import unwrap_compiled
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError

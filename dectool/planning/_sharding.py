@@ -14,9 +14,9 @@ import torch
 
 from dectool.communicator import Communicator, Settings
 from dectool.errors import ContractError, DeadlockError
+from dectool.planning._mirror import is_uniform, one_rail, run_timed
 from dectool.planning._model import Layer, ModelSpec
 from dectool.sim import Fabric
-from dectool.sim._mirror import is_uniform, one_rail, run_timed
 
 INTERFERENCE = 0.15
 """Share of a GPU that collectives within a worker take (calculon-ai/calculon 4f81f02, A100)."""

@@ -26,12 +26,12 @@ from dectool.optim.strategies._from_algorithm import as_strategy
 from dectool.planning import _costs, _goodput, _held, _memory, _ranges
 from dectool.planning._arithmetic import TrafficPeriod, accepted_optimizer, find_traffic_period
 from dectool.planning._candidates import Candidate, steps_of
+from dectool.planning._mirror import is_uniform, one_per_group, one_rail, run_timed
 from dectool.planning._model import ModelSpec, Source
 from dectool.planning._recipe import Factory, Recipe
 from dectool.planning._result import Prediction
 from dectool.planning._sharding import Collectives
 from dectool.planning._step import Step, Update, record_update, step_without_values, time_steps
-from dectool.sim._mirror import is_uniform, one_per_group, one_rail, run_timed
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.gpu._gpu import OnGPUs
 from dectool.topology import Schedule

@@ -11,8 +11,8 @@ import torch
 import dectool
 from dectool import compression, optim
 from dectool.backends.devices import _module
-from dectool.communicator import _stages
 from dectool.errors import BackendError
+from dectool.optim._pipeline import _stages
 from tests.cuda.checks import checked, natively
 from tests.integrations.hook_checks import CHECKS, run_check
 from tests.optim.test_momentum_overlap import EDITS, STRATEGIES, train

@@ -12,7 +12,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from dectool._replay._earlier_versions import is_version, versions
+from dectool._training.replay._earlier_versions import is_version, versions
 from tests.integrations.launch import DECTOOL, call, written
 from tests.integrations.test_replay import contents, rank as rank
 

@@ -117,7 +117,7 @@ def test_small_steps_take_the_time_of_the_host(tmp_path):
 @pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
 @pytest.mark.parametrize("name", ["linear", "conv1d", "scaled_dot_product_attention"])
 def test_half_precision_runs_in_float32_and_is_timed_in_16_bits(name, dtype, monkeypatch):
-    from dectool._utils import _meter, _widening
+    from dectool._training.cost import _meter, _widening
 
     monkeypatch.setattr(_widening, "has_native_products", lambda dtype: False)
     monkeypatch.setattr(_widening, "_is_slow", _widening._is_slow.__wrapped__)

@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 import pytest
 
-from dectool.integrations.script import _findings
-from dectool.integrations.script._readings import ClockWatch
+from dectool.integrations.script.clock._readings import ClockWatch
+from dectool.integrations.script.findings import _findings
 
 
 class Site(NamedTuple):

@@ -19,9 +19,9 @@ import safetensors.torch
 import torch
 from torch.utils.data import DataLoader
 
-from dectool._replay import _dry_batches, _dry_files, _file_routes
-from dectool._replay._cached_forward import CachedForward
-from dectool._replay._earlier_versions import versions
+from dectool._training.replay import _dry_batches, _dry_files, _file_routes
+from dectool._training.replay._cached_forward import CachedForward
+from dectool._training.replay._earlier_versions import versions
 from dectool.integrations.script._lines import is_in_source
 from tests.integrations.launch import DECTOOL, SCRIPTS, call
 

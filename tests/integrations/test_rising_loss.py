@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from dectool import optim
-from dectool.integrations.script._rising_loss import LossTrend, _LossWatch
+from dectool.integrations.script.findings._rising_loss import LossTrend, _LossWatch
 from tests.integrations.launch import DECTOOL, call, written
 
 pytestmark = pytest.mark.slow

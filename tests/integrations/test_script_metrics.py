@@ -11,11 +11,11 @@ from dectool import sim
 from dectool._experiments.studies._storage import Reader
 from dectool.errors import ArgumentError
 from dectool.integrations.script._launch import checked_options
-from dectool.integrations.script._length import find_length, lengthen
-from dectool.integrations.script._metrics import Metrics
-from dectool.integrations.script._pairs import find_pairs, to_plain
-from dectool.integrations.script._readings import _HARMLESS
-from dectool.integrations.script._study import ScriptRunner
+from dectool.integrations.script.clock._readings import _HARMLESS
+from dectool.integrations.script.study._length import find_length, lengthen
+from dectool.integrations.script.study._metrics import Metrics
+from dectool.integrations.script.study._pairs import find_pairs, to_plain
+from dectool.integrations.script.study._study import ScriptRunner
 from tests.integrations.launch import written
 
 pytest.importorskip("torch")

@@ -10,8 +10,12 @@ FIND_UNLISTED = """
 import multiprocessing.spawn, shutil, timeit
 import safetensors.torch, torch._dynamo, torch.distributed.fsdp, torch.utils.cpp_extension
 from dectool import optim
-from dectool._replay import _file_routes
-from dectool.integrations.script import _clock, _rank, _sharding, _state, _training
+from dectool._training.replay import _file_routes
+from dectool.integrations.script.clock import _clock
+from dectool.integrations.script import _rank
+from dectool.integrations.script import _sharding
+from dectool.integrations.script import _state
+from dectool.integrations.script import _training
 from tests.patches import Snapshot, _patches, _script_patches, find_rows, list_rows
 
 def find_unlisted():

@@ -12,13 +12,13 @@ import dectool
 from dectool import sim
 from dectool._experiments.studies._families import Families
 from dectool._experiments.studies._storage import Reader
-from dectool.integrations.script._flow import find_printed
+from dectool.integrations.script.clock._flow import find_printed
 from dectool.sim.retiming._bandwidth import slow_down
 from tests.integrations.launch import written
 
 pytest.importorskip("torch")
-from dectool.integrations.script._metrics import Metrics
-from dectool.integrations.script._study import ScriptRunner
+from dectool.integrations.script.study._metrics import Metrics
+from dectool.integrations.script.study._study import ScriptRunner
 from tests.test_retiming import SYNCHRONOUS, assert_same, list_networks
 
 compare = functools.partial(dectool.compare, processes=1)

@@ -14,7 +14,7 @@ from dectool import sim
 from dectool._utils._processes import start_method
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _workspace
-from dectool.integrations.script._metrics import Metrics
+from dectool.integrations.script.study._metrics import Metrics
 from tests.integrations.launch import DECTOOL, ENV, call, written
 
 pytest.importorskip("torch")

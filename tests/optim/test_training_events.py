@@ -7,7 +7,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.checkpoint import checkpoint
 
-from dectool._utils import _training_events as events
+from dectool._training import _training_events as events
 
 
 @pytest.fixture

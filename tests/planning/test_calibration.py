@@ -347,7 +347,7 @@ def test_limits_of_logs(write, monkeypatch):
 
 def test_a_gpu_is_measured_by_products_a_sum_and_launches():
     torch = pytest.importorskip("torch", reason="needs the extra torch")
-    from dectool._utils._meter import Meter
+    from dectool._training.cost._meter import Meter
     from dectool.planning.calibration._gpu import measure_gpu
 
     truth = sim.GPU.preset("a100", compute_efficiency=0.8, memory_efficiency=0.9, launch=4e-6)

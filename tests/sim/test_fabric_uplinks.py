@@ -9,8 +9,8 @@ import pytest
 from dectool._experiments.studies._earlier_runs import fingerprint_earlier
 from dectool.cli._specs import parse_network
 from dectool.errors import ArgumentError, DectoolError
+from dectool.planning._mirror import one_per_group, one_rail
 from dectool.sim import Fabric, Link
-from dectool.sim._mirror import one_per_group, one_rail
 from tests.sim.fluid import send_all
 
 SITES = ["a", "b", "c"]

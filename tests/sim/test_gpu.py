@@ -10,8 +10,8 @@ import pytest
 import dectool
 from dectool import compression, sim
 from dectool._utils._work import Operator
-from dectool.communicator import _stages
 from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.optim._pipeline import _stages
 
 GPU = sim.GPU(
     "round",

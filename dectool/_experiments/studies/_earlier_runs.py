@@ -33,7 +33,7 @@ from dectool.problems._samplers import LEGACY
 from dectool.sim._code import is_dectool, names_in
 
 if TYPE_CHECKING:
-    from dectool._experiments.studies._execution import Execution, Outcome
+    from dectool._experiments.studies._execution import Execution, Outcome, Trial
 
 _SOLVE = {
     "0.4": (
@@ -108,7 +108,7 @@ class EarlierRuns:
                     return Match(key, version, job, [value for value, _ in hasher.known.values()])
         return None
 
-    def update(self, match: Match, outcome: Outcome) -> Outcome | str:
+    def update(self, match: Match, trial: Trial, outcome: Outcome) -> Outcome | str:
         """Return a stored outcome as this version would have it, or why it may be another."""
         settings = match.job.args[-1]
         if settings["backend"] not in ("stacked", "sim", "sim-processes"):
@@ -118,35 +118,35 @@ class EarlierRuns:
         elif _is_solve(match.job):
             reason = _judge_solve(match, outcome)
         else:
-            reason = self._judge_training(match)
+            reason = self._judge_training(match, trial)
         if reason:
             return f"{reason} since dectool {match.version}"
         if _is_solve(match.job):
             return _update_solve(outcome, tolerance=match.job.args[-2])
         if "logs" not in outcome:
             return outcome
-        model = self._measure_model(match.job)
+        model = self._measure_model(match, trial)
         facts = {"shapes": json.loads(model["shapes"]), "model_bytes": model["bytes"]}
         # Nothing in the outcome of a script shows whether a correction concerns it.
         warnings = f"{outcome['warnings']}\n{_SCRIPT_WARNING}".strip()
         return {**outcome, "warnings": warnings, "facts": json.dumps(facts)}
 
-    def _judge_training(self, match: Match) -> str:
+    def _judge_training(self, match: Match, trial: Trial) -> str:
         if match.job.args[-1]["faults"]:
             return "the recovery from faults has changed"
-        if (size := self._measure_model(match.job).get("bytes")) is None:
+        if (size := self._measure_model(match, trial).get("bytes")) is None:
             return "the buckets of some models have changed"
         # Smaller models are one bucket in all versions, and those in between have the same ones.
         if size <= 1 << 20 or 64 << 20 <= size <= 800 << 20:
             return ""
         return f"the buckets, and so the times, of a model of {size / 1e6:.3g} MB have changed"
 
-    def _measure_model(self, job: partial[Any]) -> Outcome:
+    def _measure_model(self, match: Match, trial: Trial) -> Outcome:
         """Return the "bytes" and "shapes" of a model from the start of a run, or nothing."""
         from dectool._experiments.studies._execution import Trial
-        from dectool._experiments.studies._training import _Measure, _measure
 
-        _, values, settings = job.args
+        assert trial.measure_model is not None
+        _, values, _ = match.job.args
         key = fingerprint({name: value for name, value in values.items() if name != "seed"})
         if key not in self._models:
             self._models[key] = {}
@@ -155,9 +155,9 @@ class EarlierRuns:
                 self._models[key] = outcome
                 return run
 
-            start = partial(_measure, partial(job.func, _Measure(), values, settings))
-            trial = Trial(Run("model size", "", "", "", 0, "", training=True), start)
-            self._execution.run([trial], finish, {"train": job.func}, lambda run, error: run)
+            run = Run("model size", "", "", "", 0, "", training=True)
+            start = Trial(run, trial.measure_model)
+            self._execution.run([start], finish, {"train": match.job.func}, lambda run, error: run)
         return self._models[key]
 
 

@@ -53,6 +53,7 @@ class Trial(NamedTuple):
         detail: What tells it from other runs with the same names, for the name of its directory.
         retiming: Set if it may be timed from another run's log. It is then not stored itself.
         group: Set if it may run together with others.
+        measure_model: Set for a training run: a job that returns its model's "bytes" and "shapes".
     """
 
     run: Run
@@ -60,6 +61,7 @@ class Trial(NamedTuple):
     detail: str = ""
     retiming: Retiming | None = None
     group: Group | None = None
+    measure_model: Callable[[Path | None], Outcome] | None = None
 
 
 _Placed = tuple[Trial, Path | None]

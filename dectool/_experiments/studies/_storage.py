@@ -148,7 +148,7 @@ class Reader:
         if stored and (match := earlier.match(trial.job, stored)) is not None:
             old = stored[match.key]
             outcome = self.load(old, trial, is_earlier=True)
-            outcome = outcome if isinstance(outcome, str) else earlier.update(match, outcome)
+            outcome = outcome if isinstance(outcome, str) else earlier.update(match, trial, outcome)
             return _move(old, place, outcome)
         if has_namesakes:
             return "the code, arguments or cluster have changed"

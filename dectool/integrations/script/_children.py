@@ -19,8 +19,7 @@ from typing import final
 from dectool._utils._processes import start_method
 from dectool._utils._script_patches import CHILD_PROCESSES
 from dectool.backends._jobs._definitions import send_definitions_to_children
-from dectool.communicator import _stop_in_server
-from dectool.integrations.script import _source
+from dectool.integrations.script import _source, _stop_in_server
 
 
 @final

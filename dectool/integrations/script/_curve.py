@@ -18,10 +18,11 @@ from typing import final
 import numpy as np
 import torch
 
-from dectool._experiments.studies._logs import RankLog
+from dectool._experiments.training._logs import RankLog
 from dectool._utils._script_patches import SEEDS
 from dectool.communicator._timeline import maximum
-from dectool.integrations.script import _clock, _losses, _state
+from dectool.integrations.script import _losses, _state
+from dectool.integrations.script.clock import _clock
 from dectool.optim._params._timing import Spent, costs_of
 
 _SEED_STRIDE = 1_000_003

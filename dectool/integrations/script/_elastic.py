@@ -16,9 +16,10 @@ import numpy as np
 
 from dectool.communicator import Communicator
 from dectool.errors import DectoolError
-from dectool.integrations.script import _replicas, _training
-from dectool.integrations.script._findings import ModelDigests, Observed
+from dectool.integrations.script import _training
 from dectool.integrations.script._state import RankContext
+from dectool.integrations.script.findings import _replicas
+from dectool.integrations.script.findings._findings import ModelDigests, Observed
 from dectool.optim._params._collectives import run_among_survivors
 
 

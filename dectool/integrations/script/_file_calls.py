@@ -6,9 +6,11 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
-from dectool._replay import _file_routes
-from dectool._replay._dry_files import DryFiles
-from dectool._replay._file_routes import _look_up as _look_up  # stored pickles name it here
+from dectool._training.replay import _file_routes
+from dectool._training.replay._dry_files import DryFiles
+from dectool._training.replay._file_routes import (
+    _look_up as _look_up,
+)  # stored pickles name it here
 from dectool.communicator import _ambient
 from dectool.communicator.operations._site import Site, find_loop
 from dectool.communicator.operations._survivors import RETURNS, Fallible

@@ -27,9 +27,9 @@ from dectool._utils._system import require_posix
 from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _source
-from dectool.integrations.script._findings import findings
 from dectool.integrations.script._report import ScriptReport
 from dectool.integrations.script._state import Options
+from dectool.integrations.script.findings._findings import findings
 
 if TYPE_CHECKING:
     from dectool.algorithms import Algorithm
@@ -156,8 +156,8 @@ def _launch_here(
         backend: Name of the backend.
         settings: Other arguments of :func:`dectool.run`.
     """
-    from dectool.integrations.script._clock import read_zeros
     from dectool.integrations.script._rank import PreparingProgram, prepare_simulated, run_rank
+    from dectool.integrations.script.clock._clock import read_zeros
     from dectool.sim import ComputeModel
 
     if backend == "stacked":

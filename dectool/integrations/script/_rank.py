@@ -25,20 +25,13 @@ from dectool.communicator import Communicator, _ambient, _stop, when_imported
 from dectool.communicator._step_counts import get_counter
 from dectool.compat import install
 from dectool.errors import BackendError, ContractError, DectoolError
-from dectool.integrations.script import (
-    _children,
-    _clock,
-    _file_calls,
-    _mpi4py,
-    _readings,
-    _source,
-    _state,
-)
-from dectool.integrations.script._findings import Observed, Replicas
+from dectool.integrations.script import _children, _file_calls, _mpi4py, _source, _state
 from dectool.integrations.script._lines import explain, is_in_source, locate_warnings
 from dectool.integrations.script._report import CallSite, RankReport
 from dectool.integrations.script._state import Options, RankContext
-from dectool.integrations.script._unequal_steps import RankSteps
+from dectool.integrations.script.clock import _clock, _readings
+from dectool.integrations.script.findings._findings import Observed, Replicas
+from dectool.integrations.script.findings._unequal_steps import RankSteps
 
 if TYPE_CHECKING:
     from dectool.sim.processes._clock import RemoteClock
@@ -139,15 +132,9 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     """
     global _patched
     from dectool.integrations import _resuming
-    from dectool.integrations.script import (
-        _loaders,
-        _spawn,
-        _stopping,
-        _training,
-        _writers,
-        distributed,
-        gpu,
-    )
+    from dectool.integrations.script import _spawn, _stopping, _training, distributed, gpu
+    from dectool.integrations.script.clock import _loaders
+    from dectool.integrations.script.findings import _writers
 
     _patched = True
     if not own_group:
@@ -169,7 +156,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     if options.simulated:
         _loaders.install()
     elif _state.rank is not None and _state.rank.comm._operations.training is not None:
-        from dectool._replay import _dry_batches
+        from dectool._training.replay import _dry_batches
 
         # A real rank that can restart replays steps to catch up, and need not load their batches.
         _dry_batches.install(_state.rank.comm, is_in_source)
@@ -188,7 +175,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
 
 def _install_checks() -> None:
     """Check the steps and replicas of any strategy, also of one that the script creates itself."""
-    from dectool.integrations.script import _replicas, _step_counts
+    from dectool.integrations.script.findings import _replicas, _step_counts
 
     _replicas.install()
     _step_counts.install()
@@ -241,7 +228,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
             properties.describe(options.gpus[comm.rank])
         # The compute model times the script's operators, so they must be observed.
         if options.counted is not None:
-            from dectool.integrations.script import _operators
+            from dectool.integrations.script.clock import _operators
 
             meter = _operators.start(options.counted, comm)
     else:
@@ -250,7 +237,7 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     # Processes that the script starts, such as loader workers, need the patches too.
     _children.install(functools.partial(_describe_child, options, rank.own_group))
     if options.strategy is not None:  # which has imported PyTorch
-        from dectool.integrations.script import _rising_loss
+        from dectool.integrations.script.findings import _rising_loss
 
         _rising_loss.start(rank)
     try:
@@ -328,7 +315,8 @@ def _explain_difference(error: Exception, rank: RankContext) -> None:
 
 def _start_recording(rank: RankContext, stack: ExitStack) -> None:
     """Log the rank's training; in a study, also its output and its files."""
-    from dectool.integrations.script import _curve, _facts, _losses, _workspace
+    from dectool.integrations.script import _curve, _losses, _workspace
+    from dectool.integrations.script.study import _facts
 
     _curve.active = _curve.CurveRecorder(rank)
     _losses.readers.append(_curve.active)
@@ -346,7 +334,8 @@ def _start_recording(rank: RankContext, stack: ExitStack) -> None:
 
 def _with_log(observed: Observed) -> Observed:
     """Add the loss curve to a rank's result; in a study, also its output, files and clock use."""
-    from dectool.integrations.script import _curve, _facts, _workspace
+    from dectool.integrations.script import _curve, _workspace
+    from dectool.integrations.script.study import _facts
 
     assert _curve.active is not None
     read, written = _workspace.active.files() if _workspace.active else ((), ())
@@ -430,7 +419,8 @@ def _observe(rank: RankContext) -> Observed:
         if rank.options.strategy is not None:
             raise ContractError("--strategy had no effect: the script never imported PyTorch")
         return Observed(report, Replicas({}, {}))
-    from dectool.integrations.script import _elastic, _replicas, _saving, _step_counts, _training
+    from dectool.integrations.script import _elastic, _training
+    from dectool.integrations.script.findings import _replicas, _saving, _step_counts
     from dectool.optim._strategy import averages_gradients
 
     _training.check_strategy(rank, "ended without")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import torch
 
-from dectool._replay._cached_forward import CachedForward
+from dectool._training.replay._cached_forward import CachedForward
 from dectool._utils import _torch_compat
 from dectool._utils._script_patches import REPLICATE
 from dectool.communicator import when_imported

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from dectool._runtime._run import Result
 
 if TYPE_CHECKING:
-    from dectool.integrations.script._findings import Observed
+    from dectool.integrations.script.findings._findings import Observed
     from dectool.optim import Curves
 
 
@@ -101,7 +101,7 @@ class ScriptReport:
     @property
     def curves(self) -> Curves | None:
         """With ``curve=True``, the "loss" of each step, and "exposed" communication so far [s]."""
-        from dectool._experiments.studies._logs import curves_of
+        from dectool._experiments.training._logs import curves_of
 
         logs = [observed.log for observed in self._observed if observed and observed.log]
         return curves_of(logs, "training") if logs else None

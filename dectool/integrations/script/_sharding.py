@@ -21,7 +21,8 @@ from dectool._utils import _torch_compat
 from dectool._utils._script_patches import DEEPSPEED, FSDP, FSDP_DIVIDE_FACTOR
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
-from dectool.integrations.script import _replicas, _replicate, _state
+from dectool.integrations.script import _replicate, _state
+from dectool.integrations.script.findings import _replicas
 from dectool.optim._ddp._sharded import ShardedTraining
 from dectool.optim._engine._workers import divide
 from dectool.topology import Schedule, Topology

@@ -28,7 +28,8 @@ from dectool._utils._script_patches import FABRIC_LAUNCH, SPAWN
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError
-from dectool.integrations.script import _clock, _state
+from dectool.integrations.script import _state
+from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store
 
 _numbers = itertools.count()

@@ -22,15 +22,21 @@ from typing import Any, final
 import torch
 import torch.distributed as dist
 
+from dectool._training._training_events import (
+    BackwardPass,
+    subscribe_to_backward,
+    subscribe_to_steps,
+)
 from dectool._utils._script_patches import DDP_CLASS, DDP_FORWARD, TOKEN_COUNTS
-from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
 from dectool.communicator import when_imported
 from dectool.communicator._timeline import Number
 from dectool.communicator.operations._membership import Membership
 from dectool.errors import ArgumentError, ContractError
-from dectool.integrations.script import _clock, _saving, _state
+from dectool.integrations.script import _state
 from dectool.integrations.script._lines import is_in_source, package
 from dectool.integrations.script._report import RankReport
+from dectool.integrations.script.clock import _clock
+from dectool.integrations.script.findings import _saving
 from dectool.optim import DistributedDataParallel, Strategy
 from dectool.optim._strategy import averages_gradients
 from dectool.optim.flops import FORWARD

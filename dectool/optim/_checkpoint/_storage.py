@@ -19,7 +19,7 @@ import torch
 
 from dectool._io._containers import SUPPORTED, fits_tensor, rebuild, take_apart
 from dectool._io._lookup import ABSENT, wrap_read_error
-from dectool._replay._earlier_versions import versions
+from dectool._training.replay._earlier_versions import versions
 from dectool._utils._optional import require
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentTypeError, DataError

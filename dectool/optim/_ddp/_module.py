@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, final
 import numpy as np
 import torch
 
-from dectool._replay._cached_forward import CachedForward
+from dectool._training.replay._cached_forward import CachedForward
 from dectool._utils._torch_compat import graph_task_id, ignored_by_ddp, list_tensors
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation

@@ -18,9 +18,13 @@ from typing import Any, final
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from dectool._training._training_events import (
+    BackwardPass,
+    subscribe_to_backward,
+    subscribe_to_steps,
+)
 from dectool._utils import _torch_compat
 from dectool._utils._script_patches import ZERO_GRAD
-from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
 from dectool.communicator import Communicator, _ambient
 from dectool.optim._ddp import _optimizer_hooks, _saved_state, _worker_state
 from dectool.optim._ddp._module import WrappedModule, find_modules

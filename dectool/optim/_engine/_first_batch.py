@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from dectool._utils._tensors import hash_sample, map_tensors
+from dectool._training._tensors import hash_sample, map_tensors
 from dectool.communicator import Communicator, _ambient
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 

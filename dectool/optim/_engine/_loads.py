@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from dectool._training._tensors import hash_sample
 from dectool._utils import _torch_compat
-from dectool._utils._tensors import hash_sample
 from dectool.optim._engine._fsdp import local
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._replica import Replica

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from dectool._io._containers import take_apart
-from dectool._replay._frames import read_variables
+from dectool._training.replay._frames import read_variables
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError
 from dectool.optim._checkpoint._storage import Opaque, address, flatten, unflatten

@@ -18,8 +18,8 @@ from typing import Any, Protocol
 
 import torch
 
+from dectool._training._training_events import BackwardPass, subscribe_to_backward
 from dectool._utils import _torch_compat
-from dectool._utils._training_events import BackwardPass, subscribe_to_backward
 from dectool.communicator import Communicator
 from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._launch_order import LaunchWatch, watch_launches

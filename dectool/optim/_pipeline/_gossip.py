@@ -11,14 +11,14 @@ import numpy as np
 import torch
 
 from dectool.algorithms import State
-from dectool.communicator import Request, _stages
+from dectool.communicator import Request
 from dectool.communicator.arrays._arrays import open_resident
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import device_arrays, is_on_device, lives_on_device
 from dectool.communicator.arrays._packing import join
 from dectool.compression import BlockTopK, Cast, Compressor, MinMax8, Payload
 from dectool.optim._params._pieces import PIECE
-from dectool.optim._pipeline import _codecs
+from dectool.optim._pipeline import _codecs, _stages
 from dectool.optim._pipeline._exchange import Exchange, FlatModel
 from dectool.topology import Topology
 

@@ -9,9 +9,10 @@ import torch
 
 from dectool._utils._torch_compat import copy_all, foreach, has_own_storage
 from dectool.algorithms import State
-from dectool.communicator import Request, _stages
+from dectool.communicator import Request
 from dectool.compression import Cast
 from dectool.optim._params._parameters import view_like
+from dectool.optim._pipeline import _stages
 from dectool.optim._pipeline._mean import Mean
 
 if TYPE_CHECKING:

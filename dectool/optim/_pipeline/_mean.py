@@ -10,11 +10,12 @@ from typing import Any, Literal, TypeVar, cast, final
 import torch
 
 from dectool.algorithms import State
-from dectool.communicator import Communicator, Request, _stages
+from dectool.communicator import Communicator, Request
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression import Compressor
 from dectool.optim._params import _flat
 from dectool.optim._params._spans import BucketSpan, split_by_tensors
+from dectool.optim._pipeline import _stages
 from dectool.optim._pipeline._exchange import Exchange, FlatModel
 
 ERRORS: Mapping[str, Literal["local", "counter"]] = {"error": "local", "draws": "counter"}
@@ -109,7 +110,7 @@ class Mean(Exchange):
         """Store the mean of bucket k."""
 
     def borrow(self, k: int) -> tuple[torch.Tensor, list[torch.Tensor] | None]:
-        """Return ``x`` and ``parts`` of bucket k for :func:`dectool.communicator._stages.mean`."""
+        """Return ``x`` and ``parts`` of bucket k for ``_stages.mean``."""
         return self.read(k), None
 
     def start(self, k: int) -> Request[Any]:

@@ -11,10 +11,11 @@ from typing import final
 import torch
 
 from dectool._utils._torch_compat import copy_all
-from dectool.communicator import Communicator, Request, _stages
+from dectool.communicator import Communicator, Request
 from dectool.compression import Cast
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._spans import BucketSpan
+from dectool.optim._pipeline import _stages
 from dectool.optim._pipeline._exchange import FlatModel, has_native_collectives
 from dectool.optim._pipeline._mean import MeanOptions
 

@@ -18,7 +18,7 @@ from typing import Any, cast, final
 
 import torch
 
-from dectool._replay._frames import measure_lead, read_outer_loop
+from dectool._training.replay._frames import measure_lead, read_outer_loop
 from dectool.communicator import Communicator
 from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import ContractError

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, cast, final
 
-from dectool._replay._frames import StepCounters, read_outer_loop
+from dectool._training.replay._frames import StepCounters, read_outer_loop
 from dectool.communicator import Communicator
 from dectool.communicator.operations._survivors import Fallible
 from dectool.optim._engine._iterations import Iterations

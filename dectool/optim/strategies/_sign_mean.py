@@ -10,7 +10,8 @@ from typing import Any, final
 import torch
 from torch import Tensor
 
-from dectool.communicator import Communicator, _stages
+from dectool.communicator import Communicator
+from dectool.optim._pipeline import _stages
 from dectool.optim.strategies._sign_codecs import SignCodec, count_block_bytes
 
 

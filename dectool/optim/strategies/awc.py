@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import final
 
 from dectool.algorithms import State
-from dectool.communicator import _stages
 from dectool.communicator._request import Waitable
+from dectool.optim._pipeline import _stages
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._base import GossipStrategy
 

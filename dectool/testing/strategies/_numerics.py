@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from dectool._utils._tensors import find_tensors
+from dectool._training._tensors import find_tensors
 from dectool.testing.strategies._case import CaseRunner
 from dectool.testing.strategies._loop import MLP, TrainingLoop
 

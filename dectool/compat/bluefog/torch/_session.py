@@ -15,7 +15,7 @@ import networkx as nx
 from scipy import sparse
 
 from dectool._io._paths import expand_home
-from dectool._utils._training_events import BackwardPass, subscribe_to_backward
+from dectool._training._training_events import BackwardPass, subscribe_to_backward
 from dectool.communicator import Communicator, Request, _ambient
 from dectool.compat.bluefog.common.topology_util import GetRecvWeights
 from dectool.compat.bluefog.torch._claims import Claims

@@ -17,11 +17,12 @@ from typing import Any, NamedTuple, cast, final
 
 import torch
 
+from dectool._training._training_events import StepArguments, subscribe_to_steps
 from dectool._utils import _torch_compat
-from dectool._utils._training_events import StepArguments, subscribe_to_steps
-from dectool.integrations.script import _clock, _state
+from dectool.integrations.script import _state
 from dectool.integrations.script.check._pace import PaceRecorder
 from dectool.integrations.script.check._shards import ShardLayout, Sketch, is_fsdp1
+from dectool.integrations.script.clock import _clock
 from dectool.optim._params._parameters import parameters_of
 
 MOST_IDLE_STEPS = 100

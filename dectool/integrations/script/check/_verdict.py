@@ -23,13 +23,13 @@ from dectool._runtime._nodes import Nodes
 from dectool.backends._jobs._forkserver import preload_libraries
 from dectool.backends._jobs._workers import WorkerPool, record_runtime_warnings
 from dectool.integrations.script import _source
-from dectool.integrations.script._findings import is_note
 from dectool.integrations.script._launch import build_strategy, count_ranks, launch
 from dectool.integrations.script._report import ScriptReport
 from dectool.integrations.script._state import Options, RunIsolation, Trial
 from dectool.integrations.script._workspace import mirror_directory
 from dectool.integrations.script.check._comparison import compare, has_moved
 from dectool.integrations.script.check._trial import MOST_IDLE_STEPS, TrialRecord
+from dectool.integrations.script.findings._findings import is_note
 from dectool.sim import Constant
 
 DEFAULT_STRATEGY = "local_sgd:every=4"

@@ -12,7 +12,7 @@ from typing import TypeVar, cast
 import numpy as np
 from torch import Tensor
 
-from dectool._replay._collectives import (
+from dectool._training.replay._collectives import (
     CollectiveRecord,
     RecordFiles,
     ScriptCall,

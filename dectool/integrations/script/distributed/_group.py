@@ -16,12 +16,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from dectool._utils._tensors import find_tensors
+from dectool._training._tensors import find_tensors
 from dectool._utils._torch_compat import at_end_of_backward, in_backward_node, in_ddp_optimizer_hook
 from dectool.communicator import Communicator, Request, _stop
 from dectool.errors import ArgumentError
-from dectool.integrations.script import _clock, _state
+from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line
+from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _dry_calls
 from dectool.integrations.script.distributed._messages import AnySource, open_mailboxes
 from dectool.integrations.script.distributed._reductions import (

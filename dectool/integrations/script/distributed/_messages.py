@@ -15,7 +15,8 @@ from torch import Tensor
 from dectool._runtime._init import TIMEOUT
 from dectool.communicator import Communicator, Request
 from dectool.errors import DeadlockError
-from dectool.integrations.script import _clock, _state
+from dectool.integrations.script import _state
+from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _threads
 
 _Receive = Request[Tensor]

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from dectool._replay._collectives import from_bytes, to_bytes
+from dectool._training.replay._collectives import from_bytes, to_bytes
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError

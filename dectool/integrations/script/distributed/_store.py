@@ -16,7 +16,8 @@ import torch.distributed as dist
 
 from dectool._runtime._init import TIMEOUT
 from dectool._utils._script_patches import STORES
-from dectool.integrations.script import _clock, _state
+from dectool.integrations.script import _state
+from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store_server
 
 if TYPE_CHECKING:

@@ -22,7 +22,8 @@ from dectool.communicator import Communicator, _ambient, _stop
 from dectool.communicator._timeline import Number
 from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import UnsupportedOperation
-from dectool.integrations.script import _clock, _state
+from dectool.integrations.script import _state
+from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed._threads import (
     admit_helper,
     describe_caller,

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from dectool._utils._batch_norm import sync_batch_norm
+from dectool._training._batch_norm import sync_batch_norm
 from dectool._utils._script_patches import GPU_AMP, GPU_OPTIONS, GPU_PARALLEL, GPU_UNSUPPORTED
 from dectool._utils._torch_compat import (
     allow_sync_on_cpu,

@@ -8,12 +8,16 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils._tensors import find_tensors
-from dectool._utils._training_events import BackwardPass, subscribe_to_backward, subscribe_to_steps
+from dectool._training._tensors import find_tensors
+from dectool._training._training_events import (
+    BackwardPass,
+    subscribe_to_backward,
+    subscribe_to_steps,
+)
 from dectool.errors import ContractError
 from dectool.integrations.script import _state
-from dectool.integrations.script._findings import SUMMED_SHARDS
 from dectool.integrations.script._lines import is_in_source, read_marker
+from dectool.integrations.script.findings._findings import SUMMED_SHARDS
 from dectool.integrations.script.updates._reduction import ASK, own
 from dectool.integrations.script.updates._workers import list_worker_ranks
 from dectool.optim._ddp._module import wrapped_modules

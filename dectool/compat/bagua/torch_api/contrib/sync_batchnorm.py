@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from dectool._utils._batch_norm import sync_batch_norm
+from dectool._training._batch_norm import sync_batch_norm
 
 
 class SyncBatchNorm(torch.nn.SyncBatchNorm):

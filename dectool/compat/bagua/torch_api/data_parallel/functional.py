@@ -7,7 +7,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dectool._utils._batch_norm import DifferentiableAllReduce
+from dectool._training._batch_norm import DifferentiableAllReduce
 
 
 def all_reduce(tensor: torch.Tensor, op: Any = dist.ReduceOp.SUM, group: Any = None) -> Any:

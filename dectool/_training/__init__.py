@@ -1,0 +1,3 @@
+"""What the training wrappers, unchanged scripts and the planner share."""
+
+__all__: list[str] = []

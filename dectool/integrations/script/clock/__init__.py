@@ -1,0 +1,3 @@
+"""The simulated time of a script: what advances it, and where the script reads it."""
+
+__all__: list[str] = []

@@ -1,0 +1,3 @@
+"""Detects what makes a script's results misleading, such as replicas that differ."""
+
+__all__: list[str] = []

@@ -1,0 +1,77 @@
+"""Watches the functions with which scripts save models.
+
+Each of them still writes exactly what it was given. Before it does, a study unlinks the user's
+original from the target, and ``_saving`` notes whose weights are saved.
+"""
+
+from __future__ import annotations
+
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from dectool._utils._script_patches import MODEL_WRITERS
+from dectool.communicator import when_imported
+from dectool.integrations.script import _state, _workspace
+from dectool.integrations.script.findings import _saving
+from dectool.optim._engine._dcp import PLANNERS
+
+if TYPE_CHECKING:
+    from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+
+
+def _watch_planner(planners: ModuleType) -> None:
+    """Patch the planner of ``torch.distributed.checkpoint``, to notice saves of one worker's model.
+
+    A checkpoint with "dectool." entries holds all workers' models. Without them it has only worker
+    0's, which is noted for a warning in case the workers' models differ.
+    """
+    create = planners.DefaultSavePlanner.create_local_plan
+
+    @MODEL_WRITERS.replace(planners.DefaultSavePlanner, "create_local_plan")
+    def create_local_plan(planner: DefaultSavePlanner) -> object:
+        workers = _state.rank.workers if _state.rank else None
+        is_whole = any(str(key).startswith("dectool.") for key in planner.state_dict)
+        if is_whole:
+            _saving.note_full_checkpoint()
+        # A rank's number among the holders of its shard is that of its worker.
+        elif workers and not workers.peers.rank:
+            _saving.note_save(planner.state_dict)
+        return create(planner)
+
+
+def _watch(module: ModuleType, name: str) -> None:
+    """Wrap a function like ``torch.save``, whose arguments are a value and then a file.
+
+    The wrapper keeps a study's run from overwriting the user's file, and notes whose weights are
+    saved.
+    """
+    save = getattr(module, name)
+
+    @MODEL_WRITERS.replace(module, name)
+    def watched(*args: object, **named: object) -> object:
+        if _workspace.active is not None:  # its audit hook misses files that native code opens
+            for argument in (*args[1:2], named.get("f"), named.get("filename")):
+                _workspace.active.before_write(argument, keep=False)
+        _saving.note_save([args, named])
+        _saving.note_other_weights([args, named])
+        return save(*args, **named)
+
+
+def _watch_state_dict() -> None:
+    """Watch the reads of models; a hook on the module would be pickled with it."""
+    read = torch.nn.Module.state_dict
+
+    @MODEL_WRITERS.replace(torch.nn.Module, "state_dict")
+    def state_dict(module: torch.nn.Module, *args: Any, **named: Any) -> Any:
+        _saving.note_state_dict(module)
+        return read(module, *args, **named)
+
+
+def install() -> None:
+    """Watch the functions that write models."""
+    _watch(torch, "save")
+    _watch_state_dict()
+    when_imported(PLANNERS, _watch_planner)
+    when_imported("safetensors.torch", lambda module: _watch(module, "save_file"))

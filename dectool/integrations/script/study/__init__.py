@@ -1,0 +1,3 @@
+"""A script as the subject of :func:`dectool.compare`: its runs, length and metrics."""
+
+__all__: list[str] = []
