@@ -3,7 +3,6 @@
 CPU time is that of a rank's process per GB that it sends; it receives as many. Copies are its peak
 resident memory beyond the input, in multiples of the array; they include dectool's result, while
 Gloo overwrites the input and does not divide. Links have no limit. Needs root.
-MPI jobs use TCP streams, unless DECTOOL_STREAMS is 0.
 
     python -m benchmarks.bulk
     python -m benchmarks.bulk --small    # without the arrays of 400 MB
@@ -11,7 +10,6 @@ MPI jobs use TCP streams, unless DECTOOL_STREAMS is 0.
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -78,7 +76,6 @@ def measure(tell: Callable[[str], None], sizes: Sequence[int]) -> tuple[list[Row
 
 
 if __name__ == "__main__":
-    os.environ.setdefault("DECTOOL_STREAMS", "auto")
     chosen = (40,) if "--small" in sys.argv else (40, 400)
     sys.argv[:] = [word for word in sys.argv if word != "--small"]
     main("A large mean", partial(measure, sizes=chosen), unit="the unit of each row")

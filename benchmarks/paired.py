@@ -40,14 +40,12 @@ class Job(NamedTuple):
     backend: str | None
     strategy: str = ""
     goal: float | None = None
-    streams: str = "0"
 
 
 JOBS = {
     "DDP": Job(None),
     "MPI, ddp": Job("mpi", "ddp", 1.0),
     "MPI, allreduce": Job("mpi", "allreduce", 1.1),
-    "MPI with streams, allreduce": Job("mpi", "allreduce", streams="auto"),
     "elastic, allreduce": Job("elastic:encrypt=false", "allreduce", 1.2),
     "elastic with TLS, allreduce": Job("elastic", "allreduce"),
 }
@@ -59,7 +57,7 @@ def start(
     """Start the commands of a job."""
     job, arguments = JOBS[name], [str(folder / "socket"), name, model]
     env = os.environ | lab.variables | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
-    env |= {"DECTOOL_STREAMS": job.streams, "DECTOOL_TOKEN": secrets.token_hex(32)}
+    env |= {"DECTOOL_TOKEN": secrets.token_hex(32)}
     spawn = partial(subprocess.Popen, cwd=folder, stdout=subprocess.DEVNULL)
     command = [*RUN, "--backend", str(job.backend), "--strategy", job.strategy]
     if job.backend == "mpi":

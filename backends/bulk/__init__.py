@@ -1,6 +1,6 @@
-"""The path of large arrays between processes, for the MPI and elastic backends.
+"""The path of large arrays between processes, for the elastic backend.
 
-A backend still sends the header of each message itself, which orders and matches it. The arrays are
+The backend sends the header of each message itself, which orders and matches it. The arrays are
 *transfers*: frames of 1 MiB on one or more *streams*, which are one-way TCP connections. Frames are
 sent from the caller's memory, and received into the result or reduced as they arrive.
 
@@ -9,6 +9,7 @@ sent from the caller's memory, and received into the result or reduced as they a
 - ``_sending``, ``_receiving``: the transfers to and from one peer, which survive a reset stream.
 - ``_streams``: the end of one process, and messages as transfers.
 - ``_operations``, ``_collective``: neighbor averages and the rounds of collectives on them.
+  The MPI backend runs these without streams, since they copy less than the generic ones.
 """
 
 __all__: list[str] = []

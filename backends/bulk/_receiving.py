@@ -49,7 +49,6 @@ class IncomingTransfer(Transfer):
     Attributes:
         size: Its size [byte].
         error: What its sink has raised, if anything.
-        is_awaited: Whether its sender has no reason to hold frames back for this process.
         is_abandoned: Whether its frames are dropped.
     """
 
@@ -62,9 +61,6 @@ class IncomingTransfer(Transfer):
         self.error: Exception | None = None
         # Whether the message that announces this transfer has arrived.
         self.is_claimed = False
-        # Whether the sender has no reason to hold frames back. Only the report of a stalled wait
-        # reads it; the sender is not told.
-        self.is_awaited = False
         # Whether nobody wants the frames anymore, so that they are discarded.
         self.is_abandoned = False
         # The byte positions at which the frames that have arrived start.
@@ -96,7 +92,6 @@ class IncomingTransfer(Transfer):
             self._stored = None
             # The transfer must not count as done while this thread passes on the stored frames.
             self._active_deliveries += 1
-            self.is_awaited = True
         for start in stored_starts:
             assert stored is not None
             self._pass_to_sink(sink, start, stored[start : start + FRAME], is_in_place=False)
@@ -220,16 +215,6 @@ class Inbox:
             self._forget_if_complete(number, transfer)
             self.changed.notify_all()
         return transfer
-
-    @property
-    def awaits_frames(self) -> bool:
-        """Whether a transfer that this process needs is incomplete."""
-        # A transfer leaves `_arrivals` once it is claimed and has all its frames.
-        with self.changed:
-            return any(
-                transfer.is_awaited and not transfer.is_abandoned
-                for transfer in self._arrivals.values()
-            )
 
     def _forget_if_complete(self, number: int, transfer: IncomingTransfer) -> None:
         if transfer.is_claimed and len(transfer.received) == count_frames(transfer.size):

@@ -223,16 +223,6 @@ class Sender:
         """Return the transfer of an array that is not empty; none of it is released yet."""
         return OutgoingTransfer(self, next(self._numbers), source)
 
-    def count_frames(self) -> int:
-        """Return the frames that the peer has received."""
-        return sum(stream.counted for stream in self._streams)
-
-    @property
-    def has_frames(self) -> bool:
-        """Whether frames have been released that the peer has not counted."""
-        with self.lock:
-            return bool(self.queue) or any(stream.unconfirmed for stream in self._streams)
-
     def enqueue(self, frame: _QueuedFrame) -> None:
         """Hand a frame to the streams; the caller holds the lock."""
         self.queue.append(frame)

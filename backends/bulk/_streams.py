@@ -130,9 +130,6 @@ def claim(
         streamed = StreamedMessage((Phantom(shape, dtype.itemsize),), layout, sequence)
         streamed.transfer = transfer
         return streamed, []
-    # The sender releases all frames of such a message at once, so missing ones are overdue.
-    for transfer in transfers:
-        transfer.is_awaited = True
     stored = (transfer.stored for transfer in transfers)
     buffers: list[Buffer] = [
         next(stored).view(dtype).reshape(shape) if size else np.empty(shape, dtype)
@@ -172,10 +169,6 @@ class StreamServer:
         """Return the frames that have been received."""
         inboxes = [*self._inboxes.values()]
         return sum(stream.count for inbox in inboxes for stream in [*inbox.streams.values()])
-
-    def list_awaited(self) -> list[str]:
-        """Return the names of the peers from which frames are missing."""
-        return [name for name, inbox in self._inboxes.copy().items() if inbox.awaits_frames]
 
     def _serve(self, connection: Connection, hello: dict[str, Any]) -> None:
         self.find_inbox(str(hello["from"])).serve(connection, hello["index"])

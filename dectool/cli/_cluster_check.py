@@ -17,7 +17,6 @@ import numpy as np
 from dectool import compression, topology
 from dectool._utils._text import format_size, format_table
 from dectool.backends.mpi.job import _libfabric
-from dectool.backends.mpi.messages._streams import STREAMS
 from dectool.cli._errors import describe
 from dectool.cli._gpus import diagnose_installation, find_usable_libraries
 from dectool.cli._job import is_first, run_on_cluster
@@ -40,7 +39,6 @@ _NETWORK = (
     "NCCL_SOCKET_IFNAME for NCCL, FI_TCP_IFACE or UCX_NET_DEVICES for MPICH, "
     "OMPI_MCA_btl_tcp_if_include for Open MPI"
 )
-_STREAMS_BLOCKED = f"TCP streams do not reach all other hosts; open the ports, or set {STREAMS}=0"
 _WRONG_ON_GPUS = (
     "rerun with DECTOOL_TRANSPORT=staged; if that is correct, peer access between the GPUs is "
     "faulty: disable PCI ACS and the IOMMU, or set NCCL_P2P_DISABLE=1"
@@ -107,18 +105,12 @@ def _program(comm: Communicator) -> dict[str, Any]:
     if libraries:
         fixes += _diagnose_network(network, between_nodes=not others <= set(near))
     by_host = ("shared memory" if rank in near else "MPI network" for rank in others)
-    streams = None
-    if engine.streams is not None:
-        remote = sorted(others - set(near))
-        reached = sum(engine.streams.find_sender(rank) is not None for rank in remote)
-        streams = {"address": engine.streams.locate(comm.rank), "peers": reached}
-        fixes += [_STREAMS_BLOCKED] if reached < len(remote) else []
     identity = engine.devices.arrays.device.identity() if libraries else None
     return {
         "host": socket.gethostname(),
         "gpu": identity and f"{identity.mig or identity.bus}: {identity}",
         "transports": dict(Counter(engine.devices.transports.values() if libraries else by_host)),
-        "streams": streams,
+        "streams": None,  # a released key of the JSON report
         "nccl_network": network,
         "checks": checks,
         "fixes": fixes,
@@ -236,8 +228,6 @@ def _show(report: dict[str, Any]) -> None:
     lines = [f"failed: {report['error']}"] if "error" in report else []
     for number, rank in enumerate(report.get("ranks", ())):
         ways = ", ".join(f"{how} to {count}" for how, count in sorted(rank["transports"].items()))
-        if streams := rank["streams"]:
-            ways += f"; TCP streams to {streams['peers']}, listening on {streams['address']}"
         gpu = f"GPU {rank['gpu']}" if rank["gpu"] else "CPU"
         network = f"; NCCL's network: {rank['nccl_network']}" if rank["nccl_network"] else ""
         lines.append(f"rank {number}: {rank['host']}; {gpu}; {ways or 'no other rank'}{network}")

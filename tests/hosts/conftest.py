@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
@@ -33,11 +32,3 @@ def cluster(lab: Lab) -> Iterator[dectool.Cluster]:
     with dectool.Cluster(hosts=hosts, launcher=lab.launcher, env=lab.variables) as cluster:
         yield cluster
     assert lab.processes() == []
-
-
-@pytest.fixture(params=["0", "auto"], ids=["MPI", "streams"])
-def has_streams(request: pytest.FixtureRequest, cluster: dectool.Cluster) -> Iterator[bool]:
-    """Run a test with and without TCP streams between the hosts of ``cluster``."""
-    cluster.run(lambda comm, text: os.environ.update(DECTOOL_STREAMS=text), args=[request.param])
-    yield request.param != "0"
-    cluster.run(lambda comm: os.environ.pop("DECTOOL_STREAMS"))

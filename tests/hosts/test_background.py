@@ -33,7 +33,6 @@ def results(comm: Any) -> list[Any]:
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("has_streams")
 def test_the_bits_and_the_traffic_are_those_of_the_simulator(cluster: dectool.Cluster) -> None:
     real = cluster.run(results)
     expected = dectool.run(results, n=4, ranks_per_node=2)

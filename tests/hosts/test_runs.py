@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -19,8 +18,7 @@ import dectool
 from benchmarks._lab import Lab
 from dectool import topology
 from dectool.cli._app import app
-from dectool.errors import ArgumentError
-from tests.backends.listeners import TABLE, list_listeners
+from tests.backends.listeners import list_listeners
 
 pytestmark = pytest.mark.slow
 
@@ -41,9 +39,8 @@ def averages(comm: Any) -> list[str]:
 
 @pytest.mark.sample
 @pytest.mark.parametrize("n", [2, 4])
-@pytest.mark.parametrize("streams", ["0", "auto"])
 @pytest.mark.usefixtures("rights")
-def test_the_bits_are_those_of_the_simulator(n: int, streams: str) -> None:
+def test_the_bits_are_those_of_the_simulator(n: int) -> None:
     graph = topology.ring(2 * n)
     with Lab(n, rate=125e6) as lab:
         before = [lab.sent(host) for host in range(n)]
@@ -54,7 +51,7 @@ def test_the_bits_are_those_of_the_simulator(n: int, streams: str) -> None:
             backend="mpi",
             hosts=[f"{address}:2" for address in lab.addresses],
             launcher=lab.launcher,
-            env={**lab.variables, "DECTOOL_STREAMS": streams},
+            env=lab.variables,
         )
         sent = [lab.sent(host) - before[host] for host in range(n)]
         assert lab.processes() == []
@@ -141,10 +138,9 @@ def test_the_command_line(lab: Lab, tmp_path: Path) -> None:
         assert f"'{name}'" in done.stdout
 
 
-@pytest.mark.parametrize("streams", ["", "auto"])
 @pytest.mark.nightly
-def test_the_doctor_checks_two_hosts(streams, lab, monkeypatch):
-    for name, value in {**lab.variables, "DECTOOL_STREAMS": streams}.items():
+def test_the_doctor_checks_two_hosts(lab, monkeypatch):
+    for name, value in lab.variables.items():
         monkeypatch.setenv(name, value)
     hosts = ",".join(f"{address}:2" for address in lab.addresses)
     command = ["doctor", "--cluster", "--hosts", hosts, "--launcher", lab.launcher]
@@ -153,41 +149,23 @@ def test_the_doctor_checks_two_hosts(streams, lab, monkeypatch):
     assert result.exit_code == 0
     assert result.output.count("CPU; MPI network to 2, shared memory to 1") == 4
     assert result.output.count("correct;") == 4
-    shown = re.findall(r"TCP streams to 2, listening on (.+):\d+", result.output)
-    assert shown == [lab.addresses[k // 2] for k in range(4) if streams]
 
 
-def test_streams_listen_on_one_interface_and_only_if_asked(
-    cluster: dectool.Cluster, lab: Lab, has_streams: bool
-) -> None:
-    def program(comm: Any) -> tuple[list[str], int]:
+def test_the_variable_of_streams_is_accepted_and_opens_no_port(cluster: dectool.Cluster) -> None:
+    def program(comm: Any) -> tuple[float, list[int]]:
         from dectool.backends.bulk._connection import inherited
 
-        streams = comm._operations.engine.streams
-        comm.sendrecv(np.ones(1 << 15), comm.rank ^ 2, comm.rank ^ 2)
+        del os.environ["DECTOOL_STREAMS"]
+        received = comm.sendrecv(np.ones(1 << 15), comm.rank ^ 2, comm.rank ^ 2)
         # MPI's own sockets are not Python's.
         ports = {one.getsockname()[1] for one in [*inherited] if is_open_tcp(one)}
-        addresses = [address for address, port in list_listeners() if port in ports]
-        return addresses, streams.count_frames() if streams else 0
+        return received.sum(), [port for _, port in list_listeners() if port in ports]
 
     def is_open_tcp(one: socket.socket) -> bool:
         return one.fileno() >= 0 and one.family == socket.AF_INET
 
-    _, ports = TABLE["streams"]
-    for rank, (addresses, frames) in enumerate(cluster.run(program).values):
-        assert addresses == [lab.addresses[rank // 2]] * ports * has_streams
-        assert (frames > 0) == has_streams
-
-
-@pytest.mark.nightly
-def test_an_invalid_number_of_streams_on_one_rank_is_an_error(lab: Lab) -> None:
-    def spoil(comm: Any) -> None:
-        os.environ["DECTOOL_STREAMS"] = "many" if comm.rank else "auto"
-
-    with dectool.Cluster(hosts=lab.addresses, launcher=lab.launcher, env=lab.variables) as cluster:
-        cluster.run(spoil)
-        with pytest.raises(ArgumentError, match="DECTOOL_STREAMS='many' on rank 1 must be"):
-            cluster.run(spoil)
+    cluster.run(lambda comm: os.environ.update(DECTOOL_STREAMS="auto"))
+    assert cluster.run(program).values == [(1 << 15, [])] * 4
 
 
 @pytest.mark.nightly

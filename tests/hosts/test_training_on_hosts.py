@@ -78,9 +78,7 @@ def test_the_bits_are_those_of_the_simulator(
     [optim.AllReduce(bucket_bytes=1 << 19), pytest.param(optim.AWC(), marks=pytest.mark.nightly)],
     ids=["AllReduce", "AWC"],
 )
-def test_a_large_model_on_either_path(
-    cluster: dectool.Cluster, strategy: Any, has_streams: bool
-) -> None:
+def test_a_large_model_matches_the_simulator(cluster: dectool.Cluster, strategy: Any) -> None:
     def program(comm: Any) -> Any:
         torch.manual_seed(0)
         model = torch.nn.Linear(400, 400)
@@ -91,15 +89,11 @@ def test_a_large_model_on_either_path(
             model(x).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
-        digest = hashlib.sha256(optimizer._replica.vector.tobytes()).hexdigest()
-        buckets = optimizer._replica.pipeline.buckets
-        return digest, comm._operations.has_streams, buckets and buckets.memory is not None
+        return hashlib.sha256(optimizer._replica.vector.tobytes()).hexdigest()
 
     real = cluster.run(program, topology=GRAPH).values
     expected = dectool.run(program, topology=GRAPH, ranks_per_node=2).values
-    for (ours, streams, adopts), (theirs, *_) in zip(real, expected, strict=True):
-        assert (ours, streams) == (theirs, has_streams)
-        assert bool(adopts) == (has_streams and isinstance(strategy, optim.AllReduce))
+    assert list(real) == list(expected)
 
 
 def test_a_forward_pass_after_the_last_step_is_allowed(cluster: dectool.Cluster) -> None:
@@ -117,7 +111,6 @@ def test_a_forward_pass_after_the_last_step_is_allowed(cluster: dectool.Cluster)
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("has_streams")
 def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> None:
     strategy = optim.AllReduce(bucket_bytes=1000)  # the first weight, and the rest
 
@@ -147,7 +140,6 @@ def test_gradients_leave_with_the_backward_pass(cluster: dectool.Cluster) -> Non
 @pytest.mark.nightly
 @pytest.mark.sample(4)
 @pytest.mark.parametrize("strategy", test_pipeline.COMBINED, ids=abbreviate)
-@pytest.mark.usefixtures("has_streams")
 def test_buckets_on_a_thread_match_the_simulator(cluster: dectool.Cluster, strategy: Any) -> None:
     how = {"topology": GRAPH, "ranks_per_node": 2, "args": (strategy,)}
     real = cluster.run(test_pipeline.train, **how)
@@ -157,7 +149,6 @@ def test_buckets_on_a_thread_match_the_simulator(cluster: dectool.Cluster, strat
 
 
 @pytest.mark.nightly
-@pytest.mark.usefixtures("has_streams")
 def test_skipped_steps_and_loads_with_buckets_in_flight(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> Any:
         model, strategy = test_pipeline.layers(3, 16), optim.AllReduce("auto", "sign", 1024)

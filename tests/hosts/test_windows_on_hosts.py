@@ -78,7 +78,6 @@ def test_one_rank_on_each_host(lab: Lab, capsys: pytest.CaptureFixture[str]) -> 
     assert np.median(visible) < 0.25
 
 
-@pytest.mark.usefixtures("has_streams")
 def test_large_reads_in_both_directions_between_writes(cluster: dectool.Cluster) -> None:
     def program(comm: Any) -> Any:
         x = comm.rng("x").normal(size=100_000)

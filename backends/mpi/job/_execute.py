@@ -27,7 +27,6 @@ from dectool.backends.mpi.messages._records import StepRecorder
 from dectool.backends.mpi.messages._send_flusher import SendFlusher
 from dectool.backends.mpi.messages._stalls import StallWatch
 from dectool.backends.mpi.messages._stop_agreement import StopAgreement
-from dectool.backends.mpi.messages._streams import open_streams
 from dectool.backends.mpi.operations._clock import MPIClock
 from dectool.backends.mpi.operations._ledger import mismatches
 from dectool.backends.mpi.operations._operations import MPIOperations
@@ -177,9 +176,6 @@ def execute(
     settled = False
     try:
         try:
-            # Between hosts, TCP streams may carry large arrays in place of MPI.
-            if len(local_ranks) < world.size:
-                engine.use_streams(open_streams(world, local_ranks, tell))
             program, args, settings = job()
             # Unless the user has given a node size, the program sees the actual nodes.
             if options.local_size is None:
@@ -215,10 +211,6 @@ def execute(
             install(previous_arrays)
         if engine.progress_thread is not None:
             engine.progress_thread.close(settled=settled)
-        if engine.streams is not None:
-            if settled:  # a rank may still be receiving a message that its program has left
-                world.Barrier()
-            engine.streams.close()
         engine.shared_buffers.close()
         engine.rendezvous = None
     # All ranks agree on this, so either all or none enter the gather.

@@ -31,16 +31,14 @@ from dectool.backends._jobs._endings import (
     StalledError,
 )
 from dectool.backends._jobs._report import waiting
-from dectool.backends.bulk._sending import Transfer
 from dectool.backends.mpi.memory._rendezvous import GIVES_WAY, Rendezvous
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._mailbox import MPIMailbox
-from dectool.backends.mpi.messages._progress_thread import STREAMING, ThreadFuture
+from dectool.backends.mpi.messages._progress_thread import ThreadFuture
 from dectool.backends.mpi.messages._receipts import (
     BackgroundTask,
     MPIReceipt,
-    TransferReceipt,
     list_missing,
 )
 from dectool.communicator import Channel, _ambient, _stop
@@ -51,7 +49,6 @@ if TYPE_CHECKING:
     from dectool.backends.devices import Session
     from dectool.backends.mpi.messages._stalls import StallWatch
     from dectool.backends.mpi.messages._stop_agreement import StopAgreement
-    from dectool.backends.mpi.messages._streams import HostStreams
     from dectool.backends.mpi.operations._ledger import Ledger
     from dectool.backends.mpi.windows._service import WindowService
 
@@ -60,8 +57,6 @@ _SPINNING = 0.05
 """Maximum number of polls, and maximum time [s], that a waiting rank spins before it sleeps."""
 _SPINS_BETWEEN_HOSTS = 200
 """Number of polls in multi-node jobs: longer than a small message takes, about 2 ms."""
-_STREAMS_CHECK = 0.1
-"""Time without a message after which the frames of streams count as progress [s]."""
 _STALL_CHECK = 0.25
 """Time without progress after which a rank checks whether it is idle [s]."""
 
@@ -104,7 +99,6 @@ class MPIEngine(MPIMailbox):
         self.stop_agreement: StopAgreement | None = None  # only if all ranks have GPUs
         # Callbacks that run on every poll; each returns the receipts that it still waits for.
         self.meanwhile: list[Callable[[], Sequence[MPIReceipt]]] = []
-        self._awaited_transfers = 0  # transfers on TCP streams that are being waited for
         self._tasks: list[BackgroundTask] = []  # unfinished background operations
         self._scheduler = greenlet.getcurrent()  # the greenlet to which a waiting task switches
         self._current: BackgroundTask | None = None  # `None` while the program itself runs
@@ -116,12 +110,6 @@ class MPIEngine(MPIMailbox):
         """Return an engine with these settings on another communicator, without shared memory."""
         alone = SharedBuffers({comm.rank: 0})
         return MPIEngine(comm, self._stall_timeout, self._timeout, self._tell, alone)
-
-    def use_streams(self, streams: HostStreams | None) -> None:
-        """Set the streams of this engine and the progress thread's, before their first message."""
-        self.streams = streams
-        if self.progress_thread is not None:
-            self.progress_thread.engine.streams = streams
 
     # -- waiting -------------------------------------------------------------------------------
 
@@ -152,42 +140,15 @@ class MPIEngine(MPIMailbox):
             )
         return [receipt.content for receipt in pending]
 
-    def await_transfer(self, transfer: Transfer, peer: int, channel: Channel) -> None:
-        """Block until a transfer to or from a rank is done; raises like :meth:`wait`.
-
-        A transfer is a large array on TCP streams, which other threads move. Its end sets ``wake``,
-        and ``_awaited_transfers`` tells the waiting loop that it may sleep on that event.
-        """
-        if not transfer.is_done:
-            transfer.call_when_done(self.wake.set)
-            self._awaited_transfers += 1
-            try:
-                self.wait([TransferReceipt(peer, channel, transfer)])
-            finally:
-                self._awaited_transfers -= 1
-
     @property
     def awaits_any(self) -> bool:
         """Whether this rank has pending sends or receives that only calls of MPI advance."""
-        if self._pending_sends or not self._incoming:
-            return bool(self._pending_sends or self._expected)
-        # The containers are copied because another thread may change them meanwhile.
-        arriving = [incoming for queue in [*self._incoming.values()] for incoming in [*queue]]
-        # Messages that arrive on TCP streams need no MPI calls. So MPI is needed only if more are
-        # expected than have begun to arrive, or if one still has MPI receives pending.
-        return len(self._expected) > len(arriving) or any(
-            incoming.requests for incoming in arriving
-        )
-
-    @property
-    def awaits_only_streams(self) -> bool:
-        """Whether it waits for transfers, and for nothing that needs polling."""
-        return self.streams is not None and self.is_receiving and not self.awaits_any
+        return bool(self._pending_sends or self._expected or self._incoming)
 
     @property
     def is_receiving(self) -> bool:
-        """Whether a large message or a transfer has begun, and is not complete."""
-        return bool(self._awaited_transfers or self._incoming)
+        """Whether a large message has begun, and is not complete."""
+        return bool(self._incoming)
 
     @property
     def in_background(self) -> bool:
@@ -253,9 +214,8 @@ class MPIEngine(MPIMailbox):
         progress_at = 0.0
         sleeping_since = 0.0
         spinning_since = 0.0
-        # Counts of MPI packets and of frames on TCP streams, whose change shows that data move.
+        # The count of MPI packets, whose change shows that data move.
         packets = self._completed_packets
-        frames = -1
         while not done():
             if self.progress():
                 idle_polls = 0
@@ -267,9 +227,8 @@ class MPIEngine(MPIMailbox):
                 progress_at = 0.0
                 continue
             idle_polls += 1
-            # Spinning is useless after a failure, or if only the threads of TCP streams have work.
-            awaits_streams = self.awaits_only_streams
-            if idle_polls < max_spins and not (self.failed or awaits_streams):
+            # Spinning is useless after a failure.
+            if idle_polls < max_spins and not self.failed:
                 if idle_polls == 1:
                     spinning_since = time.monotonic()
                 if self.shared_buffers.crowded or idle_polls % 16 == 0:
@@ -279,11 +238,6 @@ class MPIEngine(MPIMailbox):
                         idle_polls = max_spins
                 continue
             now = time.monotonic()
-            # Data that move on TCP streams also count as progress, though MPI sees none.
-            if self.streams is not None and now - progress_at > _STREAMS_CHECK:
-                before = frames
-                frames = self.streams.count_frames()
-                progress_at = progress_at if frames == before else now
             progress_at = progress_at or now
             sleeping_since = sleeping_since or now
             waited = now - progress_at
@@ -310,10 +264,6 @@ class MPIEngine(MPIMailbox):
                     raise StalledError(f"{self._describe_wait(awaited)}\n{cause}")
             if pause is not None:
                 pause()
-            elif awaits_streams:
-                # A transfer that ends sets `wake`; the timeout keeps MPI polled.
-                self.wake.wait(STREAMING / 5)
-                self.wake.clear()
             else:
                 time.sleep(2e-4 if waited < 1.0 else 5e-3)
 
@@ -339,9 +289,7 @@ class MPIEngine(MPIMailbox):
         """Return this rank's line in the report of a stall."""
         returned = {rank for rank, ending in self.ended.items() if ending == RETURNED}
         # The line lists the missing messages, and those of their sources that have returned.
-        line = waiting(self.comm.rank, missing, sorted({r.source for r in missing} & returned))
-        unfinished = self.streams and self.streams.describe_unfinished()
-        return f"{line}; {unfinished}" if unfinished else line
+        return waiting(self.comm.rank, missing, sorted({r.source for r in missing} & returned))
 
     def _can_never_arrive(self, missing: Sequence[MPIReceipt]) -> bool:
         """Return whether a message is missing whose source has ended without sending it.

@@ -1,23 +1,18 @@
-"""Receiving a message whose data follow its header, as packets or on streams."""
+"""Receiving a message whose data follow its header as packets."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool.backends.bulk._receiving import IncomingTransfer
-from dectool.backends.bulk._streams import claim
 from dectool.backends.mpi.messages import _wire
 from dectool.communicator import Message
 
 if TYPE_CHECKING:
     from mpi4py import MPI
-
-    from dectool.backends.mpi.messages._streams import HostStreams
 
 
 @dataclass(slots=True, eq=False)
@@ -26,43 +21,30 @@ class IncomingMessage:
 
     Attributes:
         requests: The receives of its packets that are not complete.
-        transfers: Its transfers.
     """
 
     header: _wire.Header
     message: Message
     requests: deque[Any]
-    transfers: Sequence[IncomingTransfer] = ()
 
     def advance(self) -> bool:
         """Complete the receives of packets that have arrived; return whether all data have."""
         while self.requests and self.requests[0].Test():
             self.requests.popleft()
-        return not self.requests and all(transfer.is_done for transfer in self.transfers)
+        return not self.requests
 
 
-def begin(
-    comm: MPI.Intracomm,
-    source: int,
-    first: np.ndarray[Any, Any],
-    streams: HostStreams | None,
-) -> IncomingMessage:
+def begin(comm: MPI.Intracomm, source: int, first: np.ndarray[Any, Any]) -> IncomingMessage:
     """Start receiving a message, given its first packet, which has the header.
 
-    The data are on TCP streams if the header has a manifest of transfers, in the first packet
-    itself if they are small, and otherwise in further MPI messages, whose receives are posted here.
+    The data are in the first packet itself if they are small, and otherwise in further MPI
+    messages, whose receives are posted here.
     """
     from mpi4py import MPI
 
     header, data = _wire.decode(first)
     layout = _wire.layout_of(header.layout)
     requests = deque[Any]()
-    if header.manifest is not None:
-        assert streams is not None
-        described = [(shape, np.dtype(dtype)) for dtype, shape, _ in header.buffers]
-        inbox = streams.find_inbox(source)
-        message, transfers = claim(inbox, header.manifest, described, layout, header.sequence)
-        return IncomingMessage(header, message, requests, transfers)
     buffers = _wire.empty_buffers(header)
     if header.inline:
         _wire.fill(buffers, data)

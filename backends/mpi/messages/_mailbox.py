@@ -17,7 +17,6 @@ from dectool.backends._jobs._endings import (
     RETURNED,
     UNWOUND,
 )
-from dectool.backends.bulk._streams import StreamedMessage
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._incoming import IncomingMessage, begin
@@ -32,11 +31,10 @@ if TYPE_CHECKING:
     from dectool.backends._jobs._trace import TraceRecorder
     from dectool.backends.mpi.messages._progress_thread import ProgressThread
     from dectool.backends.mpi.messages._send_flusher import SendFlusher
-    from dectool.backends.mpi.messages._streams import HostStreams
 
 
 class MPIMailbox:
-    """The messages of one rank, by MPI, in shared memory and on streams.
+    """The messages of one rank, by MPI and in shared memory.
 
     Args:
         comm: A dedicated MPI communicator.
@@ -61,8 +59,6 @@ class MPIMailbox:
         self.unclaimed: dict[Any, deque[Message]] = {}
         self._expected: dict[Any, deque[MPIReceipt]] = {}
         self._incoming: dict[int, deque[IncomingMessage]] = {}  # partly received, by source
-        self.streams: HostStreams | None = None  # TCP connections for large arrays to other hosts
-        self.wake = threading.Event()  # set when a transfer ends, so that nothing has to poll
         self._completed_packets = 0  # grows while data move, which restarts a wait's timeout
         # Each MPI request with its data, which must stay alive until it completes.
         self._pending_sends: deque[tuple[Any, Any]] = deque()
@@ -95,10 +91,7 @@ class MPIMailbox:
         is_on_node = dest in self.shared_buffers.near
         packet_size = _wire.CUT if is_on_node else _wire.PIECE
         if outbox is None or not is_on_node:
-            # The first result of `start_transfers` is the manifest, which lists the transfers.
-            # A large message may go on TCP streams; MPI then carries only its header and manifest.
-            manifest = self.streams and self.streams.start_transfers(message, dest)[0]
-            first, data_packets = _wire.encode(message, channel, packet_size, manifest=manifest)
+            first, data_packets = _wire.encode(message, channel, packet_size)
         # `put` returns whether it could write the message to shared memory.
         elif outbox.put(message, dest):
             return
@@ -220,8 +213,7 @@ class MPIMailbox:
 
     def _deliver(self, source: int, channel: Channel, message: Message) -> None:
         """Complete the oldest receipt that expects a message, or keep that for a later one."""
-        # A message on TCP streams is traced when its transfers are awaited.
-        if self.recorder is not None and type(message) is not StreamedMessage:
+        if self.recorder is not None:
             self.recorder.arrived(channel, source)
         key = (source, channel)
         expected = self._expected.get(key)
@@ -290,11 +282,9 @@ class MPIMailbox:
 
     def _begin_receive(self, source: int, first: np.ndarray[Any, Any]) -> None:
         """Deliver a message, or start receiving its data packets, in the order of its source."""
-        incoming = begin(self.comm, source, first, self.streams)
-        for transfer in incoming.transfers:
-            transfer.call_when_done(self.wake.set)
+        incoming = begin(self.comm, source, first)
         # Even a complete message is queued if an earlier one from its source is still arriving.
-        if incoming.requests or incoming.transfers or source in self._incoming:
+        if incoming.requests or source in self._incoming:
             self._incoming.setdefault(source, deque()).append(incoming)
         else:
             self._on_message_complete(source, incoming.header, incoming.message)

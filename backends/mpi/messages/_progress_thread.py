@@ -5,7 +5,7 @@ program's engine. Whenever it polls, MPI also makes progress on the program's me
 starts with the first background operation or large message to another host.
 
 It polls every 2 ms while packets are awaited or leaving. If every core runs a rank, this slows
-computation by a fifth, so it polls rarely at other times; the end of a transfer wakes it.
+computation by a fifth, so it polls rarely at other times.
 
 Single-node jobs have no progress thread: it gains nothing if every core runs a rank, and it made a
 training step slower. Without ``MPI_THREAD_MULTIPLE``, background operations run while the program
@@ -29,9 +29,6 @@ _URGENT_POLL = 5e-4
 _BUSY_POLL = 2e-3
 _IDLE_POLL = 1e-2
 """Polling intervals [s]: while the program waits for the thread, with pending messages, idle."""
-
-STREAMING = 5e-2
-"""Polling interval while only transfers are awaited, whose end wakes the thread [s]."""
 
 _POLLS = 12
 """MPI calls between sleeps. Each moves only about one packet, and 1 Gbit/s is two per ms."""
@@ -100,7 +97,7 @@ class ProgressThread:
         self._futures: list[ThreadFuture] = []  # kept to report errors that nobody has read
         self._thread: threading.Thread | None = None
         self._is_stopping = False
-        self._wake = engine.wake  # ends the thread's sleep
+        self._wake = threading.Event()  # ends the thread's sleep
         self._finished = threading.Event()  # set when an operation ends, to wake the program
         self._is_awaited = False  # whether the program is waiting for an operation
         # For the deadlock detection: whether the last poll found nothing to do, and how often the
@@ -132,8 +129,7 @@ class ProgressThread:
         more often meanwhile.
         """
         self._is_awaited = True
-        idle_interval = STREAMING if self.engine.awaits_only_streams else _IDLE_POLL / 2
-        self._finished.wait(_BUSY_POLL if self._program.awaits_any else idle_interval)
+        self._finished.wait(_BUSY_POLL if self._program.awaits_any else _IDLE_POLL / 2)
         self._finished.clear()
         self._is_awaited = False
 
@@ -200,7 +196,7 @@ class ProgressThread:
                 if needs_polling:
                     interval = _URGENT_POLL if self._is_awaited else _BUSY_POLL
                 else:
-                    interval = STREAMING if engine.awaits_only_streams else _IDLE_POLL
+                    interval = _IDLE_POLL
                 self._wake.wait(interval)
         engine.drop_background()
 

@@ -11,7 +11,6 @@ import greenlet
 from dectool.communicator import Channel, Pending
 
 if TYPE_CHECKING:
-    from dectool.backends.bulk._sending import Transfer
     from dectool.backends.mpi.messages._mailbox import MPIMailbox
 
 MISSING: Any = object()
@@ -50,23 +49,6 @@ class MPIReceipt(Pending):
     def complete(self) -> bool:
         """Whether the result is available."""
         return self.content is not MISSING
-
-
-@final
-class TransferReceipt(MPIReceipt):
-    """A future for the end of a transfer, which streams complete even if the peer has returned."""
-
-    __slots__ = ("_transfer",)
-    served = True
-
-    def __init__(self, peer: int, channel: Channel, transfer: Transfer) -> None:
-        super().__init__(peer, channel)
-        self._transfer = transfer
-
-    @property
-    def complete(self) -> bool:
-        """Whether the transfer is done."""
-        return self._transfer.is_done
 
 
 class DerivedReceipt(MPIReceipt):

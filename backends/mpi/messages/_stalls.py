@@ -106,7 +106,7 @@ class StallWatch:
             if (epoch := engine.progress_thread.epoch) is None:
                 return None
             thread_epoch = epoch
-        # Other receipts are completed by streams, windows or a GPU, which no marker follows.
+        # Other receipts are completed by windows or a GPU, which no marker follows.
         awaits_messages = missing and all(type(r) is MPIReceipt and not r.complete for r in missing)
         if not awaits_messages or engine.is_receiving or any(work() for work in engine.meanwhile):
             return None

@@ -4,7 +4,7 @@ A packet is one MPI message. The first packet begins with the length of the head
 header is a pickle of the channel, the sequence number, the layout, and the dtype and shape of each
 buffer. Up to :data:`INLINE` bytes of data follow in the same packet. Larger data are sent in
 separate packets, of :data:`CUT` bytes within a node (limited by MPI's counts) and of :data:`PIECE`
-bytes between nodes, or else on streams (`_streams.py`).
+bytes between nodes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool._utils._unpickling import unpickle
-from dectool.backends.bulk._streams import TransferManifest
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
 from dectool.communicator.arrays._packing import Layout
@@ -67,7 +66,6 @@ class Header(NamedTuple):
         number: This message's position among all sent to that rank on the channel, if some of these
             go through shared memory; else -1.
         ticket: Where the receiver can map the sender's shared buffer, or ``None``.
-        manifest: The transfers that have the data, if no packets do.
     """
 
     channel: Channel
@@ -78,7 +76,6 @@ class Header(NamedTuple):
     piece: int
     number: int = -1
     ticket: Any = None
-    manifest: TransferManifest | None = None
 
 
 def encode(
@@ -87,25 +84,21 @@ def encode(
     piece: int,
     number: int = -1,
     ticket: Any = None,
-    manifest: TransferManifest | None = None,
 ) -> tuple[_Bytes, list[_Bytes]]:
     """Return the first packet of a message, and the data packets that follow it.
 
-    The first packet has the header, and also the data if they are small. With a ``manifest``, TCP
-    streams carry the data, and no packets follow. ``piece`` is the size of a data packet [byte];
-    see :class:`Header` for ``number`` and ``ticket``.
+    The first packet has the header, and also the data if they are small. ``piece`` is the size of
+    a data packet [byte]; see :class:`Header` for ``number`` and ``ticket``.
     """
     inline = message.nbytes <= INLINE
     specs = tuple(_spec(buffer) for buffer in message.buffers)
     layout = _layout_bytes(message.layout)
     header = pickle.dumps(
-        Header(channel, message.sequence, layout, specs, inline, piece, number, ticket, manifest),
+        Header(channel, message.sequence, layout, specs, inline, piece, number, ticket),
         pickle.HIGHEST_PROTOCOL,
     )
     # The header follows its length, which takes 8 bytes.
     head = np.frombuffer(len(header).to_bytes(8, "little") + header, np.uint8)
-    if manifest is not None:
-        return head, []
     if not inline:
         return head, [*raw(message.buffers, piece)]
     data = [as_bytes(buffer) for buffer in message.buffers if isinstance(buffer, np.ndarray)]

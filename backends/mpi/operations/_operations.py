@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, final
 import numpy as np
 
 from dectool.backends.bulk._operations import StreamingOperations, is_large
-from dectool.backends.bulk._receiving import IncomingTransfer
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.devices._device import DeviceCollective
 from dectool.backends.devices._links import NCCL
@@ -122,23 +121,13 @@ class MPIOperations(StreamingOperations):
         """Return whether a receipt is complete."""
         return cast(MPIReceipt, pending).complete
 
-    # -- streams ---------------------------------------------------------------------------------
-
-    @property
-    def has_streams(self) -> bool:
-        """Whether the job has streams, and this group ranks on other hosts."""
-        return self.engine.streams is not None and self._shared_collectives is None
-
     def can_stream(self, dest: int) -> bool:
-        """Return whether a rank is on another host, and has been reached over TCP."""
-        streams = self.engine.streams
-        return streams is not None and streams.find_sender(self.world(dest)) is not None
+        """Return ``False``, since MPI carries all arrays."""
+        return False
 
     def await_transfer(self, transfer: Transfer, peer: int, channel: Channel) -> None:
-        """Block until a transfer to or from a rank is done."""
-        self.engine.await_transfer(transfer, self.world(peer), channel)
-        if self.engine.recorder is not None and type(transfer) is IncomingTransfer:
-            self.engine.recorder.arrived(channel, self.world(peer))
+        """Raise, since no transfer starts without :meth:`can_stream`."""
+        raise AssertionError("the MPI backend has no TCP streams")
 
     # -- buffers on devices ----------------------------------------------------------------------
 
@@ -402,9 +391,9 @@ class MPIOperations(StreamingOperations):
         """Return whether MPI carries one large array, and all neighbors are on other nodes.
 
         Such an average is sent in small packets and summed while they arrive. That does not apply
-        with TCP streams, with factors for each destination, or to a pairwise average.
+        with factors for each destination, or to a pairwise average.
         """
-        if self.engine.streams is not None or plan.factors or plan.pair or not is_large(buffers):
+        if plan.factors or plan.pair or not is_large(buffers):
             return False
         peers = map(self.world, (*plan.destinations, *plan.sources))
         are_remote = bool(plan.sources) and self.engine.shared_buffers.near.isdisjoint(peers)

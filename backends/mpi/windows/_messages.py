@@ -19,8 +19,6 @@ from dectool.errors import WindowError
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from dectool.backends.bulk._sending import OutgoingTransfer
-    from dectool.backends.mpi.messages._streams import HostStreams
 
 _AHEAD = 3
 """Number of data packets of a response that are sent before the reader has received any."""
@@ -87,20 +85,15 @@ class WindowTransport:
     Args:
         comm: A dedicated MPI communicator.
         near: Ranks on this node, to which data go in larger packets.
-        streams: The path of large values to other hosts, if there is one.
     """
 
-    def __init__(
-        self, comm: MPI.Intracomm, near: frozenset[int], streams: HostStreams | None
-    ) -> None:
+    def __init__(self, comm: MPI.Intracomm, near: frozenset[int]) -> None:
         """Set up the queues for requests to other ranks' windows, and for their responses."""
         from mpi4py import MPI
 
         self._mpi = MPI
         self._comm = comm
         self._near = near  # ranks on this node
-        self._streams = streams  # TCP connections for large values, if any
-        self._transfers: list[OutgoingTransfer] = []  # unfinished sends on them
         self._status = MPI.Status()
         self._incoming: dict[int, deque[IncomingMessage]] = {}  # not yet handled, by source
         self._pending_sends: deque[tuple[Any, Any]] = deque()  # MPI requests with their data
@@ -114,7 +107,7 @@ class WindowTransport:
     @property
     def sending(self) -> bool:
         """Whether a send is not complete yet."""
-        return bool(self._pending_sends or self._held or self._transfers)
+        return bool(self._pending_sends or self._held)
 
     @property
     def busy(self) -> bool:
@@ -130,12 +123,8 @@ class WindowTransport:
         been received, after ``_HOLD`` seconds, or with the next message to ``dest``.
         """
         size = _wire.CUT if dest in self._near else _wire.PIECE
-        manifest, transfers = (
-            self._streams.start_transfers(message, dest) if self._streams else (None, [])
-        )
-        self._transfers += transfers
         # The request's header travels in the field for the channel.
-        first, data_packets = _wire.encode(message, tuple(header), size, manifest=manifest)
+        first, data_packets = _wire.encode(message, tuple(header), size)
         # Any message but a read request must stay behind the packets that are held back.
         if header.kind != "read":
             self._release(dest)
@@ -173,7 +162,6 @@ class WindowTransport:
         """
         while self._pending_sends and self._pending_sends[0][0].Test():
             self._pending_sends.popleft()
-        self._transfers = [transfer for transfer in self._transfers if not transfer.is_done]
         # Send the rest of a large response once its first packets have arrived, or time is up.
         for dest, (received, _, limit) in list(self._held.items()):
             if received.Test() or time.monotonic() > limit:
@@ -189,7 +177,7 @@ class WindowTransport:
         if self._status.Get_tag() == _wire.END:
             self._running_ranks.discard(source)
             return True
-        incoming = begin(self._comm, source, first, self._streams)
+        incoming = begin(self._comm, source, first)
         queue = self._incoming.setdefault(source, deque())
         # A read need not wait behind the same rank's responses, which may still be arriving.
         if _kind(incoming) == "read" and all(_kind(other) == "done" for other in queue):

@@ -140,9 +140,7 @@ class WindowService:
         it.
         """
         if self._transport is None:
-            self._transport = WindowTransport(
-                self._comm, self._engine.shared_buffers.near, self._engine.streams
-            )
+            self._transport = WindowTransport(self._comm, self._engine.shared_buffers.near)
         self._open[number] = OpenWindow(store, part, deque(), {})
 
     def serve_remote(self, number: int) -> None:
@@ -204,9 +202,7 @@ class WindowService:
     def _drain_failed_run(self) -> None:
         """Drain the messages that a failed run has left in flight."""
         # Every rank must announce its end, even one that has never opened a window.
-        transport = self._transport or WindowTransport(
-            self._comm, self._engine.shared_buffers.near, self._engine.streams
-        )
+        transport = self._transport or WindowTransport(self._comm, self._engine.shared_buffers.near)
         transport.end()
         limit = time.monotonic() + GRACE
         while not transport.ended():
