@@ -241,7 +241,7 @@ def test_at_equal_time_each_strategy_takes_the_steps_that_fit(tmp_path):
     assert [time for _, time in ends.values()] == pytest.approx([24] * 3, rel=1e-3)
     # Both others show their pace in 16 steps, and local SGD then ends as well with all seeds.
     assert len([*tmp_path.glob("runs/*/result.json")]) == 3 * 3 + 1 + 3
-    words = "with the same steps=16 it ends as well as AllReduce, 2 times sooner"
+    words = "with the same steps=16 it is as good as AllReduce, and ends 2 times sooner"
     saved = dectool.Comparison.load(comparison.save(tmp_path / "comparison.json"))
     assert words in comparison.ranking().verdict == saved.ranking().verdict
     assert str(compare(*arguments, **options)) == str(comparison)

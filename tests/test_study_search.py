@@ -51,7 +51,7 @@ def test_a_strategy_that_ends_worse_is_lengthened_until_it_ends_as_well(tmp_path
     assert started == [*OWN, *(("local", seed, 8) for seed in range(3))]
     ranking = comparison.ranking()
     assert (ranking["local"].length, ranking["local"].speedup) == (8, pytest.approx(1.25, 1e-3))
-    assert ranking.verdict.startswith("Switch to local: with steps=8 instead of 4 it ends as well")
+    assert ranking.verdict.startswith("Switch to local: with steps=8 instead of 4 it is as good")
     assert "This assumes 2 ranks at 0.032 Mbit/s and 250 ms of computation" in ranking.verdict
     # Four averages of 4,004 bytes less two of 4,000 take as long as four steps at 8,016 byte/s.
     assert "On links above 0.0641 Mbit/s, ddp would win." in ranking.verdict

@@ -126,11 +126,16 @@ def test_decisions_with_a_target(other, about, decision, words):
     ("other", "about", "decision", "words"),
     [
         # Its worst seed is worse than the baseline's, by a tenth of the margin.
-        (runs("same", [2.01, 2.12, 1.9], 4.0), {}, "switch", "as well as ddp (best lr=0.3), 2.5 t"),
+        (
+            runs("same", [2.01, 2.12, 1.9], 4.0),
+            {},
+            "switch",
+            "as good as ddp (best lr=0.3), and ends 2.5 t",
+        ),
         (runs("same", [2.01, 2.12, 1.9], 4.0), {"margin": 0.02}, "cannot tell", "may end worse"),
         (runs("same", [2.0, 2.1, 1.9], 9.8), {}, "do not switch", "0.98 times as long"),
         (runs("unpaired", [2.2, 1.8, 2.0]), {}, "cannot tell", "seeds=6"),
-        (runs("short", [3.0, 3.1, 3.2]), {}, "cannot tell", "A longer run may end as well"),
+        (runs("short", [3.0, 3.1, 3.2]), {}, "cannot tell", "A longer run may catch up"),
         (runs("short", [3.0, 3.1, 3.2]), {"margin": 1.5}, "switch", "+1.1 +- 0.29, margin 1.5"),
         (runs("short", [3.0, 3.1, 3.2]), {"equal": "time"}, "do not switch", "ends worse"),
         (runs("good", [1.0, 1.1, 0.9], 10.0), {}, "switch", "better than ddp (best lr=0.3) in"),
@@ -190,9 +195,10 @@ def test_the_short_answer_names_a_longer_run_in_the_scripts_own_option():
         script={"labels": {"val": "Val"}},
     )
     assert ranking._summarize().splitlines() == [
-        "Switch to local: with --epochs 8 instead of 6 it ends as well as ddp, 2.5 times sooner "
-        "(Val +0 +- 0,",
-        "margin 0.2). This assumes 4 ranks at 1 Gbit/s. The baseline is untuned: no learning rate "
+        "Switch to local: with --epochs 8 instead of 6 it is as good as ddp, and ends 2.5 times "
+        "sooner (Val",
+        "+0 +- 0, margin 0.2). This assumes 4 ranks at 1 Gbit/s. The baseline is untuned: no "
+        "learning rate",
         "was swept.",
         "",
         "strategy  epochs  time   speedup  Val    against the baseline",

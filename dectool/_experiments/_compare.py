@@ -157,7 +157,7 @@ def compare(
             regular expressions such as ``r"val loss (\S+)"``; the first is ranked. Default: a
             held-out metric that the baseline reports, else the training loss.
         target: A value of the metric, to compare the times at which it is reached. Default: compare
-            whole runs that end as well as the baseline's.
+            whole runs that are as good as the baseline's.
         maximize: Whether higher values of the metric are better; default: if training raises the
             baseline's.
         control: Whether to train also without any communication.

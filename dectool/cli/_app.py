@@ -82,7 +82,7 @@ def _entry(
     ] = False,
     debug: options.Debug = False,
 ) -> None:
-    """Data parallel training and decentralized optimization, simulated or on real processes."""
+    """Decentralized optimization and data parallel training, simulated or on real processes."""
     del version
     _errors.show_tracebacks(debug)
 

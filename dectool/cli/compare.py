@@ -195,7 +195,7 @@ def compare(
         ),
     ] = None,
 ) -> None:
-    """Tell whether another strategy than DDP would finish your training sooner, and as well.
+    """Tell whether another strategy would finish your training sooner than DDP, at its quality.
 
     Example: dectool compare train.py --network 1Gbps -- --epochs 6
     """

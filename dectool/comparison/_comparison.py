@@ -202,7 +202,7 @@ class Comparison:
     ) -> Ranking:
         """Compare each strategy, at its :meth:`best` swept setting, with a baseline.
 
-        **Ending as well.** Final values are paired by seed. A strategy is "as good" if the
+        **Quality.** Final values are paired by seed. A strategy is "as good" if the
         one-sided 95% bound of the mean difference, by Student's t, is within the margin. It is
         "better" or "worse" if the mean is beyond the margin and its sign is certain, and otherwise
         "undecided". With a target, final values are compared by Welch's t-test at the 5% level.
@@ -227,7 +227,7 @@ class Comparison:
         Args:
             metric: The column to rank by; default: that of :meth:`plot`.
             target: The value to reach; default: that given to :func:`dectool.compare`. Without
-                one, training is ranked by the whole run that ends as well as the baseline's.
+                one, training is ranked by the whole run that is as good as the baseline's.
                 Algorithms have the target of :meth:`best`, if you have set it or a tuned method
                 reaches it, and else the baseline's final value in its worst seed.
             baseline: Name of a strategy; default: the first.

@@ -408,7 +408,7 @@ class Ranking:
             margin = self._find_margin(self._baselines[0])
             yield (
                 f"The margin is {margin.value:g} ({margin.origin}); --margin or margin= sets it. A "
-                f"strategy ends as well if its final {title}, paired by seed with the baseline's, "
+                f"strategy is as good if its final {title}, paired by seed with the baseline's, "
                 "is at most that much worse, with 95% confidence."
             )
         elif self.target != self._worst([run for group in self._baselines for run in group]):

@@ -180,7 +180,7 @@ def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
         caption = "Time of a step. Communication is exposed where no computation hides it."
         yield _figure(partial(draw_step_times, times), caption, min(8.0, 1.3 + 0.4 * len(times)))
     places = ranking._list_speedups()
-    goal = "of the whole run that ends as well" if ranking._own_target else "to the target"
+    goal = "of the whole run that is as good" if ranking._own_target else "to the target"
     for place, (baseline, rate, curves, doubt) in places.items():
         caption = (
             f"Speedup {goal} against bandwidth{f' ({place})' * (len(places) > 1)}. Each "

@@ -55,10 +55,11 @@ class WholeRunJudge(Judge):
     def _judge(self) -> Verdict:
         if proven := self._find_proven():
             self.best = proven
-            ends = "better than" if proven.quality == BETTER else "as well as"
+            quality = "better than" if proven.quality == BETTER else "as good as"
             sentence = (
-                f"Switch to {describe(proven)}: {self._name_length(proven)} it ends {ends} "
-                f"{self._name}, {proven.speedup:.3g} times sooner ({self._state_result(proven)})."
+                f"Switch to {describe(proven)}: {self._name_length(proven)} it is {quality} "
+                f"{self._name}, and ends {proven.speedup:.3g} times sooner "
+                f"({self._state_result(proven)})."
             )
             return Verdict(SWITCH, sentence, (), self._advise(proven))
         if better := [s for s in self._others if s.quality == BETTER and s.speedup * WORTH > 1]:
@@ -128,7 +129,7 @@ class WholeRunJudge(Judge):
             s.runs[0].key == standing.runs[0].key and s.time > standing.time for s in self._others
         ):
             return None  # its longer run decides
-        sentence = f"{lead}, but worse ({result}). A longer run may end as well."
+        sentence = f"{lead}, but worse ({result}). A longer run may catch up."
         return Verdict(UNCLEAR, sentence, (), self._advise_lengths())
 
     def _judge_losers(self, leading: list[Standing]) -> Verdict:
@@ -148,7 +149,7 @@ class WholeRunJudge(Judge):
             reason = f"{name} takes {1 / best.speedup:.3g} times as long"
             reason += f" and ends worse ({self._state_result(best)})" * (best.quality == WORSE)
         if len(self.list_standings()) > 2 + len(self._controls):
-            reason = f"no strategy ends as well sooner; {reason}"
+            reason = f"no strategy is both as good and faster; {reason}"
         if best.quality == WORSE and (verdict := self._judge_few_rounds(reason)):
             return verdict
         if self._seeds == 1:
