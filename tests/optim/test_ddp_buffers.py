@@ -160,3 +160,14 @@ def test_rank_0_may_end_with_a_pass_of_its_own(backend, cluster):
 
     result = dectool.run(program, n=3, backend=cluster if backend == "mpi" else backend)
     assert result.values == [5.0] * 3
+
+
+def test_a_deadlock_in_the_broadcast_names_the_remedy():
+    def program(comm):
+        model, optimizer = wrap(comm, "shift")
+        step(model, optimizer, comm.rank)
+        if comm.rank == 1:
+            model(torch.ones(3, 2))
+
+    with pytest.raises(dectool.DeadlockError, match="broadcast_buffers=False"):
+        dectool.run(program, n=2)

@@ -105,6 +105,10 @@ class BufferSync:
         if stepper.is_dry:
             return
         self._has_fetched = True
+        __deadlock_hint__ = (  # noqa: F841 (read by the deadlock report)
+            f"rank {stepper.r.comm.rank} waits for the buffers of a training pass; call train() on "
+            "all ranks, or pass broadcast_buffers=False if the buffers are constant"
+        )
         with torch.no_grad(), stepper.r.timing.strategy():
             fetched = exchange_buffers(self._comm, [*buffers.values()], "first")
             for (name, buffer), values in zip(buffers.items(), fetched, strict=True):
