@@ -91,7 +91,7 @@ class SimClock(CollectiveClock):
         if seconds:
             self.device.use(self._task, seconds, "compute" if what == "sum" else what)
 
-    def charge_launches(self, count: Callable[[], StepLaunches]) -> None:
+    def _charge_launches(self, count: Callable[[], StepLaunches]) -> None:
         """Take the GPU for a strategy's operators and waits; compression is timed by itself."""
         if self.gpu is not None:
             launches = count()

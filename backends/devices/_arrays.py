@@ -324,7 +324,7 @@ class Arrays(DeviceArrays):
         From the pool of a side stream, all buckets that are in flight on it get the same memory.
         """
         device = self.device
-        if device.has_stream_pools and self.streams.is_on_side_stream:
+        if device._has_stream_pools and self.streams.is_on_side_stream:
             with device.as_program(like.package, self._stream(like)):
                 return OnDevice(
                     device.empty((nbytes,), "uint8", like.package), "uint8", like.package

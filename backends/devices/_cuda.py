@@ -83,7 +83,7 @@ class CudaDevice(Device):
     The program's current GPU may be another one, so every CUDA call is made in :meth:`_on_gpu`.
     """
 
-    has_stream_pools = True
+    _has_stream_pools = True
     _number: int | None = None
 
     @cached_property

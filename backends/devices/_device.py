@@ -284,12 +284,12 @@ class Device(abc.ABC):
 
     Attributes:
         libraries: The supported array libraries: "torch", and "array" for CuPy.
-        has_stream_pools: Whether memory that is allocated within :meth:`as_program` is reused only
+        _has_stream_pools: Whether memory that is allocated within :meth:`as_program` is reused only
             by later work on that stream.
     """
 
     libraries: ClassVar[tuple[str, ...]] = ("torch", "array")
-    has_stream_pools: ClassVar[bool] = False
+    _has_stream_pools: ClassVar[bool] = False
 
     @abc.abstractmethod
     def listed(self) -> int | None:

@@ -146,7 +146,7 @@ class TorchDevice(Device):
 class TorchGpu(TorchDevice):
     """This rank's NVIDIA or AMD GPU, determined by the first tensor passed."""
 
-    has_stream_pools = True
+    _has_stream_pools = True
     _number: int | None = None
 
     @property

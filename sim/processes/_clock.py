@@ -290,7 +290,7 @@ class RemoteClock(CollectiveClock):
         if self.has_device:
             self.spend(what, nbytes, compressor_name(compressor))
 
-    def charge_launches(self, count: Callable[[], StepLaunches]) -> None:
+    def _charge_launches(self, count: Callable[[], StepLaunches]) -> None:
         """Advance the clock by the time of a strategy's launches and waits on a modeled GPU."""
         model = self._times.model
         if self.on_launches is not None:

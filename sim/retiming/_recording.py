@@ -177,7 +177,7 @@ class LoggingClock(SimClock):
         self._frame.add(Call.SPEND, what, int(nbytes), compressor)
         self._run(super().spend, what, nbytes, compressor)
 
-    def charge_launches(self, count: Callable[[], StepLaunches]) -> None:
+    def _charge_launches(self, count: Callable[[], StepLaunches]) -> None:
         """Log launches and waits even without a GPU, since the run may be timed again on one."""
         launches = count()
         for what, number in (("launch", launches.operators), ("wait", launches.waits)):

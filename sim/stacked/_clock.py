@@ -106,7 +106,7 @@ class RowsClock(Clock):
             step,
             value,
             stacked=True,
-            time=self.clocks.latest,
+            time=self.clocks._latest,
             messages=self.clocks.messages,
             bytes=self.clocks.bytes,
         )

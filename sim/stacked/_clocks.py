@@ -153,7 +153,7 @@ class Clocks:
         return self.sent.total
 
     @property
-    def latest(self) -> float:
+    def _latest(self) -> float:
         """The time of the rank that is furthest ahead [s]."""
         return float(self.time[0] if self._equal else self.time.max())
 

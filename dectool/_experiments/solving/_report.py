@@ -131,7 +131,7 @@ class Reporter:
                 self._check_draws()
             clocks = self._clock.clocks
             counts = clocks.bytes, clocks.messages, self.grad.evaluations, self._count_rounds()
-            if not recorder.note(step, x, clocks.latest, *counts):
+            if not recorder.note(step, x, clocks._latest, *counts):
                 return
         keep |= program.may_stop
         self._check_draws()

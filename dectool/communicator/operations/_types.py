@@ -108,7 +108,7 @@ class Clock(abc.ABC):
     times_sums = False
     """Whether adding received values takes modeled time."""
 
-    def charge_launches(self, count: Callable[[], StepLaunches]) -> None:  # noqa: B027 (as above)
+    def _charge_launches(self, count: Callable[[], StepLaunches]) -> None:  # noqa: B027 (as above)
         """Advance by the time of a strategy's launches and waits, if a GPU is modeled."""
 
     def spend_on(self, compressor: Compressor, what: str, nbytes: Any) -> None:

@@ -482,7 +482,7 @@ class StrategyStepper:
             # Before the step, so that they do not wait behind a model that stays in flight.
             self.model.share_buffers(integers=True)
         self.lifecycle.step()
-        self.r.comm._clock.charge_launches(self.count_launches)
+        self.r.comm._clock._charge_launches(self.count_launches)
         if not self._follows_module:
             self.model.share_buffers()
 
