@@ -26,7 +26,7 @@ extensions = [
     "reference",
 ]
 # The gallery offers its scripts as notebooks too.
-exclude_patterns = ["_build", "gallery/*.ipynb", "notebooks/README.md"]
+exclude_patterns = ["_build", "_ext", "gallery/*.ipynb", "notebooks/README.md"]
 
 myst_enable_extensions = ["dollarmath"]
 myst_heading_anchors = 3

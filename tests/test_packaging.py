@@ -159,6 +159,6 @@ def test_every_dependency_is_pinned_unless_pytorch_pins_it():
 
 
 def test_every_dependency_has_a_reason():
-    text = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8").split("## Dependencies")[1]
+    text = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     reasoned = set(re.findall(r"[\w-]+", "".join(re.findall(r"^\|([^|]*)\|", text, re.MULTILINE))))
     assert dependencies() - reasoned == set()

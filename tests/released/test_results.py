@@ -21,7 +21,7 @@ from dectool import optim  # noqa: E402
 from dectool.optim._params._spans import auto_bytes  # noqa: E402
 
 FILE = Path(__file__).with_name("results.json")
-ADVICE = "raise RESULTS and record the results again; see 'Change a result' in CONTRIBUTING.md"
+ADVICE = "raise RESULTS and record the results again; see tests/released/README.md"
 LINK = {"network": sim.AlphaBeta(1e-4, 1e6), "compute": sim.Exponential(0.01), "processes": 1}
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from dectool._experiments.studies._execution import Outcome, Trial
 
 RESULTS = 1
-"""Rises when a run with the same key would give another result; see CONTRIBUTING.md."""
+"""Rises when a run with the same key would give another result; see tests/released/README.md."""
 
 MARKER = ".dectool-runs"
 """Name of the file that marks, and locks, a directory of runs."""
