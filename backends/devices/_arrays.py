@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
@@ -48,6 +48,15 @@ Pools never return pinned memory, so a copy of a whole model would lock that muc
 """
 
 
+class _UploadedPlan(NamedTuple):
+    """A mean's plan, its tables, the event of their upload, and the streams that wait for that."""
+
+    plan: MeanPlan
+    tables: list[OnDevice]
+    upload: Any
+    readers: list[Any]
+
+
 @final
 class Arrays(DeviceArrays):
     """The buffers of a rank's device; :class:`DeviceArrays` describes the methods.
@@ -70,7 +79,7 @@ class Arrays(DeviceArrays):
         self.fetched = 0
         self.uploaded = 0
         # The plan of each compressed mean, with its tables on the device.
-        self._plans: dict[tuple[MeanSpec, str], tuple[MeanPlan, list[OnDevice]]] = {}
+        self._plans: dict[tuple[MeanSpec, str], _UploadedPlan] = {}
 
     def takes(self, x: Any) -> bool:
         return self.device.owns(x)
@@ -298,7 +307,7 @@ class Arrays(DeviceArrays):
         key = spec, z.package
         if key not in self._plans:
             self._plans[key] = self._plan_mean(spec, z.package)
-        plan, tables = self._plans[key]
+        plan, tables, upload, readers = self._plans[key]
         sent, received = (z.empty((len(spec.cuts) - 1, plan.slot_bytes), "uint8") for _ in range(2))
         y = z.empty((plan.width,)) if spec.error_feedback else out
         states = sent.here(plan.pack_generators(generators)) if generators else sent
@@ -306,6 +315,10 @@ class Arrays(DeviceArrays):
         operands = MeanOperands(z, out, sent, received, y, mean_error or y, states, workspace)
         first, *others = map(self.memory, operands)
         stream = self._stream(*operands[:-1], *tables)
+        # A CUDA graph cannot wait for an outside event; it follows a warm-up call that has.
+        if stream not in readers and not self.is_capturing(z.package):
+            self.device.wait(stream, upload)
+            readers.append(stream)
 
         def launch(phase: int) -> None:
             inputs = [*others, self.memory(tables[phase])]
@@ -333,8 +346,8 @@ class Arrays(DeviceArrays):
         self._stream(workspace)  # a side stream keeps it alive
         return workspace
 
-    def _plan_mean(self, spec: MeanSpec, library: str) -> tuple[MeanPlan, list[OnDevice]]:
-        """Plan a mean, and wait for the upload of its tables, so that any stream can read them."""
+    def _plan_mean(self, spec: MeanSpec, library: str) -> _UploadedPlan:
+        """Plan a mean, and start the upload of its tables."""
         from dectool.backends.devices._mean_plan import MeanPlan  # lazy: imports the compressors
 
         self.streams.refuse_capture(library)
@@ -348,8 +361,8 @@ class Arrays(DeviceArrays):
             tables = [self.empty(table.shape, "uint8", library) for table in plan.tables]
             for into, table in zip(tables, plan.tables, strict=True):
                 self.copy(into, table)
-            self.streams.synchronize(library)
-        return plan, tables
+            upload = self.device.record(self.streams.current(library))
+        return _UploadedPlan(plan, tables, upload, [])
 
     def _launch(self, kernel: Kernel, out: OnDevice, *inputs: OnDevice) -> None:
         if out.size:
