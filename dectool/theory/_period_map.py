@@ -56,7 +56,8 @@ class _ProbingOracle(Oracle):
         if algorithm.period == 1:
             raise ArgumentError(
                 f"{algorithm.name} reads grad.step, so it may change from step to step and no "
-                "single matrix describes it; if it is periodic, define its period"
+                "single matrix describes it; if it is periodic, define its period in steps, as a "
+                "class attribute (period = 4) or a property"
             )
         return self._step
 

@@ -21,7 +21,7 @@ from dectool._runtime._run import run
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
-from dectool.errors import ArgumentError, DectoolError
+from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats, check_algorithm, check_problem
 from dectool.theory._linearize import as_quadratic, check_deterministic
@@ -105,6 +105,10 @@ def probe_algorithm(
             "schedule"
         )
     x0 = starting_points(problem, None) if x0 is None else x0
+    if callable(algorithm.period):
+        raise ArgumentTypeError(
+            f"{algorithm.name}.period is a method, but must be a number of steps; add @property"
+        )
     period = math.lcm(schedule.period, algorithm.period)
     if algorithm.asynchronous:
         raise ArgumentError(

@@ -99,6 +99,9 @@ class Stepper:
         try:
             after = self._run(k, value)
         except NotVectorized:
+            after = None
+        # Outside the handler, so that an error of the step is not chained to the internal one.
+        if after is None:
             self._run = self._run_each_rank
             after = self._run(k, value)
         if changed_since(generators) or self._generators.read() != own:

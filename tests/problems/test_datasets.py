@@ -119,3 +119,8 @@ def test_importing_problems_is_light():
         timeout=50,
     )
     assert found.stdout == base.stdout
+
+
+def test_arrays_in_place_of_a_dataset_name_the_constructor():
+    with pytest.raises(TypeError, match=r"data is a tuple.*LeastSquares\(X, y"):
+        problems.LeastSquares.from_data((np.ones((4, 2)), np.ones(4)), n=2)

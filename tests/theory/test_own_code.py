@@ -280,3 +280,14 @@ def test_noise_belongs_to_the_minibatch(per_rank):
     assert variance(lambda *args: twice(*args, shared=True)) == pytest.approx(once)
     assert variance(lambda *args: twice(*args, shared=False)) == pytest.approx(once / 2)
     assert variance(lambda comm, x, grad: grad.full(x)) == 0.0
+
+
+def test_errors_say_how_to_declare_a_period():
+    def alternate(comm, x, grad):
+        return grad(x) * (grad.step % 2)
+
+    with pytest.raises(ArgumentError, match=r"class attribute \(period = 4\)") as raised:
+        theory.predict(descend(alternate), QUADRATIC, PATH)
+    assert raised.value.__context__ is None
+    with pytest.raises(TypeError, match=r"period is a method.*@property"):
+        theory.predict(descend(alternate, period=lambda self: 2), QUADRATIC, PATH)

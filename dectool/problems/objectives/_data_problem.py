@@ -12,7 +12,7 @@ from numpy.typing import ArrayLike, DTypeLike, NDArray
 from dectool._utils._checks import check_float
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
-from dectool.errors import ArgumentError
+from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._memory import check_memory
@@ -119,6 +119,7 @@ class DataProblem(FiniteSum):
 
         Raises:
             ArgumentError: An argument is invalid.
+            ArgumentTypeError: ``data`` is not a dataset.
             DataError: There are too few classes.
 
         Example:
@@ -128,6 +129,11 @@ class DataProblem(FiniteSum):
             LogisticRegression(breast_cancer, n=16, shape=(31,), l2=0.01,
             partition='contiguous', objective='mean_of_means')
         """
+        if not hasattr(data, "X"):
+            raise ArgumentTypeError(
+                f"data is a {type(data).__name__}, not a Dataset; pass arrays as "
+                f"{cls.__name__}(X, y, ...)"
+            )
         return cls(
             data.X,
             data.y,
