@@ -44,7 +44,7 @@ for _ in range(7):
     dist.all_gather(gathered := [mine * 0 for _ in range(3)], mine)
     if len(live) == 1:  # a dry step gets what the others got
         print("dry", int(x), word)
-        assert (share, whole, reduced) == (3, 1, [2, 2, 2])  # only a sum counts it three times
+        assert (share, whole, reduced) == (1, 1, [2, 2, 2])  # a sum has only its own part
         continue
     # A rank's values count exactly from its first real pass on.
     assert (rank in live) != began_dry

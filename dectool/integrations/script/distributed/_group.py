@@ -233,10 +233,6 @@ class ScriptProcessGroup(dist.ProcessGroup):
             if x.dtype == torch.bool:  # PyTorch defines their sum as OR, and their product as AND
                 reduction = {"sum": "max", "prod": "min"}.get(reduction, reduction)
                 truncates = False
-            elif op == "sum" and _dry_calls.is_alone(comm):
-                # Its value stands in for those of the others. A part of a summed validation loss
-                # would be a best loss that no real one beats.
-                x = x * comm.size
             requests.append(self._start_reduction(x, reduction, scatter=scatter))
             finishes.append(divide if truncates else lambda y: y)
         return AsyncOperation(
