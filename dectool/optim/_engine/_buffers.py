@@ -65,7 +65,7 @@ class BufferSync:
         self._module = module
         self._statistics = _find_statistics(module)
         self._trains_in_eval_mode = not module.training
-        self._averages = 0
+        self._averages = 0  # of those at which the model had other buffers than statistics
         self._needs_both = False  # whether a probe has found a difference
         self._has_fetched = False  # since the last average
         # Whether the broadcast waits for the end of the backward pass, and so its buckets must too.
@@ -90,9 +90,10 @@ class BufferSync:
 
     def after_average(self) -> None:
         """Broadcast the buffers, if passes change them; collective."""
-        if self._statistics or self._stepper.r.passes.joining or self._probe():
+        has_inputs = bool(self._find_inputs())
+        if self._statistics or self._stepper.r.passes.joining or (has_inputs and self._probe()):
             self._stepper.model.share_buffers(integers=True)
-        self._averages += 1
+        self._averages += has_inputs
         self._has_fetched = False
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
@@ -153,6 +154,6 @@ class BufferSync:
         """Return what decides the next collectives, for a rank that rejoins or resumes."""
         return self._averages, self._needs_both, self._has_fetched
 
-    def restore(self, state: tuple[int, bool, bool]) -> None:
-        """Load a result of :meth:`capture`."""
-        self._averages, self._needs_both, self._has_fetched = state
+    def restore(self, state: tuple[int, bool, bool] | None) -> None:
+        """Load a result of :meth:`capture`; ``None`` stands for the initial one."""
+        self._averages, self._needs_both, self._has_fetched = state or (0, False, False)

@@ -65,8 +65,7 @@ def describe(stepper: StrategyStepper) -> Setup:
 
 def capture_schedules(stepper: StrategyStepper) -> dict[str, Any]:
     """Return a copy of what changes after a step: schedulers, options and buffer broadcasts."""
-    return {
-        "buffer_sync": stepper.buffer_sync and stepper.buffer_sync.capture(),
+    schedules: dict[str, Any] = {
         "schedulers": [
             (type(scheduler).__name__, scheduler.state_dict())
             for scheduler in find_schedulers(stepper.r)
@@ -76,6 +75,10 @@ def capture_schedules(stepper: StrategyStepper) -> dict[str, Any]:
             for optimizer in stepper.model.list_optimizers()
         ],
     }
+    # Only where it has an effect, since the size of the state sets the simulated time of a rejoin.
+    if stepper.buffer_sync is not None and any(state := stepper.buffer_sync.capture()):
+        schedules["buffer_sync"] = state
+    return schedules
 
 
 def capture(stepper: StrategyStepper) -> dict[str, Any]:
@@ -134,8 +137,8 @@ def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
     # Take in parameters that were added or reassigned, so that the comparison below sees all.
     stepper.adopt_parameters()
     r.parameters.take_back()
-    if stepper.buffer_sync is not None and saved.get("buffer_sync"):
-        stepper.buffer_sync.restore(saved["buffer_sync"])
+    if stepper.buffer_sync is not None:
+        stepper.buffer_sync.restore(saved.get("buffer_sync"))
     tensors = list_tensors(stepper)
     optimizers = stepper.model.list_optimizers()
     own_shapes, peer_shapes = (
