@@ -12,3 +12,5 @@ if it has an implementation there, and otherwise NumPy runs it on a host mirror 
 """
 
 from __future__ import annotations
+
+__all__: list[str] = []
