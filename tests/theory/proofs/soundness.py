@@ -17,6 +17,7 @@ import numpy as np
 import dectool
 from dectool import algorithms, problems, theory, topology
 from dectool.algorithms import Algorithm, State
+from dectool.theory.proofs._block_certificate import BlockCertificate
 from dectool.theory.proofs._mixing import EXACT_MEAN
 
 SHIPPED = """Gossip ChebyshevGossip ShiftRegisterGossip PushSum DGD ATC CTA EXTRA PGEXTRA
@@ -216,11 +217,32 @@ def evaluate_signals(certificate, k, state, problem, schedule):
     return signals, len(step.fields), points
 
 
+def evaluate_on_blocks(certificate, t, state, last_gradient, mu):
+    """Return V of a proof on given graphs in phase t, for curvatures from mu to 1."""
+    program = certificate.program
+    vectors = [*state]
+    V = 0.0
+    if certificate.memory:
+        z, u, psi = last_gradient
+        gain = (1 + mu) / 2
+        spread = (1 - mu) / 2
+        vectors += [z, (u - gain * z) / spread]
+        V = np.sum(certificate.unknowns["weight", t] * psi) / spread**2
+    for b, block in enumerate(program.blocks):
+        for U in block.bases if program.bases[b][t].size else ():
+            s = program.bases[b][t].T @ np.vstack(U.T @ [*vectors, 0 * state[0]])
+            V += np.sum(s * (certificate.unknowns["P", t, b] @ s))
+    return V
+
+
 def evaluate_lyapunov(proof, problem, schedule, x0):
     """Return V before each step of a real run while it is above rounding error, and the last X."""
     certificate = proof.certificate
     system, memory = certificate.system, certificate.memory
-    period, L = len(system.period), system.gradient_unit
+    has_blocks = isinstance(certificate, BlockCertificate)
+    period = len(certificate.program.phases.period if has_blocks else system.period)
+    L = system.gradient_unit
+    mu = proof.mu / L
     steps = system.first_step + period * (
         4 + math.ceil(-32 / math.log(max(proof.rate, 0.3)) / period)
     )
@@ -243,17 +265,18 @@ def evaluate_lyapunov(proof, problem, schedule, x0):
     }
 
     def measure(k):
-        """Return the signals of step k from the limit, their number in the state, and psi."""
+        """Return step k's signals, their number in the state, and each gradient's (y, u, psi)."""
         signals, count, points = evaluate_signals(certificate, k, states[k], problem, schedule)
         limit, _, limit_points = limits[k % period]
-        psi = []
+        gradients = []
         for point, at in zip(points, limit_points, strict=True):
             y, slope = point - at, problem.grad(at, problem.ranks)
             u = (problem.grad(point, problem.ranks) - slope) / L
-            rise = np.sum(problem.value(point, problem.ranks) - problem.value(at, problem.ranks))
-            f, mu = (rise - np.sum(slope * y)) / L, proof.mu / L
-            psi.append((1 - mu) * (f - mu / 2 * np.sum(y**2)) - np.sum((u - mu * y) ** 2) / 2)
-        return signals - limit, count, psi
+            rise = problem.value(point, problem.ranks) - problem.value(at, problem.ranks)
+            f = (rise - np.sum(slope * y, axis=1)) / L
+            psi = (1 - mu) * f - np.sum((1 - mu) * mu * y**2 + (u - mu * y) ** 2, axis=1) / 2
+            gradients.append((y, u, psi))
+        return signals - limit, count, gradients
 
     # The eigenvectors of W - J; that of the mean has no share in a disagreement.
     varying = next((m for m in system.mixings if not m.is_scalar and m.graphs), None)
@@ -267,6 +290,23 @@ def evaluate_lyapunov(proof, problem, schedule, x0):
         if certificate.bands and mixing.base is not None:
             values = mixing.polynomial(values)
     bands = np.searchsorted([high for _, high in certificate.bands[:-1]], values)
+
+    def evaluate(window, t):
+        if has_blocks:
+            signals, count, _ = window[-1]
+            last_gradient = window[0][2][-1] if memory else None
+            return evaluate_on_blocks(certificate, t, signals[:count], last_gradient, mu)
+        s = np.vstack([window[0][0][: window[0][1]], *(z[count:] for z, count, _ in window[:-1])])
+        psi = [value.sum() for _, _, each in window[:-1] for _, _, value in each]
+        unknowns = certificate.unknowns[t]
+        mean = s.mean(axis=1, keepdims=True)
+        modes = vectors.T @ (s - mean)
+        return (
+            problem.size * np.einsum("aid,ab,bid", mean, unknowns.P, mean)
+            + np.einsum("aid,iab,bid", modes, np.array(unknowns.Q)[bands], modes)
+            + unknowns.weights @ psi
+        )
+
     V = []
     measured = []
     for k in range(system.first_step, steps - period):
@@ -274,16 +314,7 @@ def evaluate_lyapunov(proof, problem, schedule, x0):
         if len(measured) <= memory:
             continue
         window = measured[-memory - 1 :]
-        s = np.vstack([window[0][0][: window[0][1]], *(z[count:] for z, count, _ in window[:-1])])
-        psi = [value for _, _, each in window[:-1] for value in each]
-        unknowns = certificate.unknowns[(k - system.first_step) % period]
-        mean = s.mean(axis=1, keepdims=True)
-        modes = vectors.T @ (s - mean)
-        V.append(
-            problem.size * np.einsum("aid,ab,bid", mean, unknowns.P, mean)
-            + np.einsum("aid,iab,bid", modes, np.array(unknowns.Q)[bands], modes)
-            + unknowns.weights @ psi
-        )
+        V.append(evaluate(window, (k - system.first_step) % period))
         if V[-1] < 1e-7 * V[0] or V[-1] < 1e-9:
             break
     return np.array(V), history.x
@@ -332,7 +363,8 @@ def check(seed):
             "with memory": proof.certificate.memory > 0,
             "with bands": bool(proof.certificate.bands),
             "centered": bool(proof.certificate.system.centered),
-            "periodic": len(proof.certificate.unknowns) > 1,
+            "periodic": len(proof.certificate.system.period) > 1,
+            "on given graphs": isinstance(proof.certificate, BlockCertificate),
             "within 1% of the proved rate": 1 - worst < 1.01 * (1 - proof.rate),
         }
     )

@@ -11,6 +11,7 @@ import pytest
 import dectool
 from dectool import algorithms, compression, problems, theory, topology
 from dectool.algorithms import Algorithm, State
+from tests.theory.proofs.soundness import evaluate_on_blocks
 
 pytest.importorskip("cvxpy", reason="needs the extra opt")
 pytestmark = pytest.mark.slow
@@ -70,17 +71,12 @@ def evaluate_lyapunov(certificate, states, k, age):
         (states[k][name] - states[limit][name]) / unit
         for name, unit in zip(step.fields, step.units, strict=False)
     ]
-    V = 0.0
+    last_gradient = None
     if certificate.memory:
         z = states[k - age]["x"] - states[limit - age]["x"]
-        e = (2 * H - L - MU) / (L - MU) * z
-        vectors += [z, e]
-        V = np.sum(certificate.unknowns["weight", t] * (z**2 - e**2).sum(axis=1) / 2)
-    for b, block in enumerate(program.blocks):
-        for U in block.bases if program.bases[b][t].size else ():
-            s = program.bases[b][t].T @ np.vstack(U.T @ [*vectors, 0 * H])
-            V += np.sum(s * (certificate.unknowns["P", t, b] @ s))
-    return V
+        psi = ((H - MU) * (L - H) * z**2).sum(axis=1) / (2 * L**2)
+        last_gradient = z, H / L * z, psi
+    return evaluate_on_blocks(certificate, t, vectors, last_gradient, MU / L)
 
 
 KINDS = {
