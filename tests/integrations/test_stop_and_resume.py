@@ -65,6 +65,7 @@ def test_fsdp_continues_in_the_middle_of_a_round(tmp_path, strategy):
 
 
 @pytest.mark.nightly
+@pytest.mark.timed  # a step and the save of 2 GB must fit in the default shutdown_timeout
 @pytest.mark.timeout(1200)
 def test_a_state_of_1_gb_with_steps_of_7_s_survives_each_signal(tmp_path):
     signals = [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2]
