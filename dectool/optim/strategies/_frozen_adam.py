@@ -70,13 +70,16 @@ class FrozenAdam(Strategy[AdamState]):
         """
         flags = [p.grad is not None for p in r.trained]
         exchange = None
+        is_stale = True
         if (speculation := r.pipeline.speculation) is not None:
             exchange, is_stale = speculation.finish(s)
+        # Also where the backend cannot overlap, so that its traffic is that of the simulator.
+        if may_overlap := self._may_overlap(r, s):
             flags.append(is_stale)
         # Advance a simulated clock by the time of the forward and backward pass.
         r.compute()
         flags = r.comm.allreduce(np.array(flags, np.uint8), "max").tolist()
-        were_final = speculation is not None and not flags.pop()
+        were_final = may_overlap and not flags.pop()
         active = [i for i, p in enumerate(r.trained) if flags[i] and p.numel()]
         if warming_up := [i for i in active if s.steps[i] < self.warmup]:
             self._exact_moments(r, s, warming_up)
@@ -95,18 +98,22 @@ class FrozenAdam(Strategy[AdamState]):
         self._prepare_overlap(r, s, sends=were_final)
         return s
 
-    def _prepare_overlap(self, r: Replica, s: AdamState, *, sends: bool) -> None:
-        """Let the next backward pass watch the gradients, or with ``sends``, send the momentum."""
-        r.pipeline.speculation = None
-        may_overlap = (
+    def _may_overlap(self, r: Replica, s: AdamState) -> bool:
+        """Return whether the step from a state may send during its backward pass."""
+        return (
             self.overlap
             and r.sync == "backward"
             and r.comm is r.pipeline.comm
             and r.comm.size > 1
             and len(r.spans) > self._spans_per_bucket * len(r.x)
             and not r.comm._operations.survives
+            and min(s.steps) >= self.warmup
         )
-        if may_overlap and min(s.steps) >= self.warmup and r.concurrent:
+
+    def _prepare_overlap(self, r: Replica, s: AdamState, *, sends: bool) -> None:
+        """Let the next backward pass watch the gradients, or with ``sends``, send the momentum."""
+        r.pipeline.speculation = None
+        if self._may_overlap(r, s) and r.concurrent:
             tensors = [i for i, p in enumerate(r.trained) if p.numel()]
             create = partial(self._plan_mean, r, s, tensors, early=True)
             r.pipeline.speculation = Speculation(
