@@ -59,7 +59,7 @@ def test_every_row_of_the_table_is_tested():
     tests = (
         Path(__file__).read_text() + (Path(__file__).parents[1] / "hosts/test_runs.py").read_text()
     )
-    assert len(TABLE) == 7
+    assert len(TABLE) == 6
     assert [name for name in TABLE if f'"{name}"' not in tests] == []
 
 
