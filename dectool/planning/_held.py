@@ -84,11 +84,13 @@ class Usage(NamedTuple):
         resident: What it holds between steps.
         temporary: What its own step adds to that, while no activations exist.
         offloadable: What ``offload=True`` would take from ``resident``.
+        in_flight: The messages that arrive during the passes, beside the activations.
     """
 
     resident: int
     temporary: int
     offloadable: int
+    in_flight: int = 0
 
 
 def count_held(optimizer: optim.DistributedOptimizer) -> Held:
@@ -149,7 +151,8 @@ def count_usage(scenario: Scenario, candidate: Candidate, held: Held) -> Usage:
         )
         resident += shard * (1 + has_buckets)
     temporary = is_on_gpus * _count_temporaries(scenario, candidate)
-    return Usage(resident, temporary, movable * (not is_offloaded))
+    receives_early = isinstance(strategy, optim.AWC) and not _is_compressed(strategy)
+    return Usage(resident, temporary, movable * (not is_offloaded), temporary * receives_early)
 
 
 def _count_temporaries(scenario: Scenario, candidate: Candidate) -> int:

@@ -27,7 +27,12 @@ class Verdict(NamedTuple):
 
 
 def count(
-    scenario: Scenario, strategy: int = 0, temporary: int = 0, *, stepped: bool = True
+    scenario: Scenario,
+    strategy: int = 0,
+    temporary: int = 0,
+    in_flight: int = 0,
+    *,
+    stepped: bool = True,
 ) -> dict[str, int]:
     """Return the memory of one rank at its peak, by use [byte].
 
@@ -35,6 +40,7 @@ def count(
         scenario: What is trained.
         strategy: What the strategy holds between steps [byte].
         temporary: What its own step adds [byte].
+        in_flight: What it receives during the passes [byte].
         stepped: Whether the optimizer is used, and not replaced by the strategy.
     """
     model, recipe, update = scenario.model, scenario.recipe, scenario.update
@@ -67,7 +73,7 @@ def count(
     peak = max(temporary, stepped * (update.workspace + widened) // scenario.shards)
     peak = max(0, peak - unsharded)  # whole layers exist only in the passes
     for name, activations in model.profile.peaks.items():
-        peak = max(peak, activations - missing // shards)
+        peak = max(peak, activations + in_flight - missing // shards)
         missing = max(0, missing - sizes[name])
     return parts | {"activations": peak}
 

@@ -214,7 +214,9 @@ class Scenario:
         window = min(rank.start for rank in ranks), max(rank.end for rank in ranks)
         link = links[0] if links else None
         usage = _held.count_usage(self, candidate, ranks[0].held)
-        parts = _memory.count(self, usage.resident, usage.temporary, stepped=ranks[0].stepped)
+        parts = _memory.count(
+            self, usage.resident, usage.temporary, usage.in_flight, stepped=ranks[0].stepped
+        )
         verdict = _memory.judge(self, parts)
         exposed = max(0.0, round(exposed + self.sharding_time, 12))
         utilization = link and _utilization(link, *window)
