@@ -43,11 +43,11 @@ def run(gpus, program, *args, **how):
     return gpus.run(checked, args=(program, *args), timeout=60, **how)
 
 
-def check_bits(gpus, program, *args, **how):
+def check_bits(gpus, program, *args, extra_bytes=0, **how):
     real = run(gpus, program, *args, **how)
     expected = dectool.run(program, args=("cpu", *args), **how)
     assert np.array(real.values).tobytes() == np.array(expected.values).tobytes()
-    assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
+    assert (real.messages, real.bytes) == (expected.messages, expected.bytes + extra_bytes)
     assert set(real.transports.values()) == {"torch"}
 
 
@@ -78,7 +78,10 @@ def resumed(comm, where, strategy, kind, folder):
 @pytest.mark.sample(3)
 @pytest.mark.parametrize(("strategy", "kind"), SYNCHRONOUS, ids=lambda x: getattr(x, "name", x))
 def test_strategies_with_a_checkpoint(gpus, strategy, kind, tmp_path):
-    check_bits(gpus, resumed, strategy, kind, str(tmp_path), **TWO_NODES)
+    # A save sends the tensors' names to the three other ranks. LEAD's four vectors are stored as
+    # buckets from a GPU, and as NumPy arrays from the CPU.
+    names = 3 * 4 * (len("__buckets__.0") - len("__array__")) if strategy is LEAD else 0
+    check_bits(gpus, resumed, strategy, kind, str(tmp_path), extra_bytes=names, **TWO_NODES)
 
 
 @pytest.mark.sample(3)
