@@ -70,7 +70,7 @@ def written_whole(path: str | os.PathLike[str]) -> Iterator[Path]:
     try:
         mode = mode or draft.stat().st_mode  # read first, since safetensors makes a private file
         yield draft
-        _flush(draft)
+        flush_file(draft)
         with suppress(OSError):  # mounted buckets have no modes
             draft.chmod(stat.S_IMODE(mode))
         move_file(draft, target)
@@ -101,7 +101,7 @@ def move_file(source: Path, target: Path) -> None:
         with source.open("rb") as content, target.open("wb") as copy:
             is_intact = False
             shutil.copyfileobj(content, copy)
-        _flush(target)
+        flush_file(target)
         is_intact = True
     except BaseException as error:
         if not is_intact:
@@ -170,7 +170,8 @@ def _create_draft(target: Path, suffix: str, *, is_new: bool) -> Path:
     return draft
 
 
-def _flush(path: Path) -> None:
+def flush_file(path: Path) -> None:
+    """Wait until a file's content is on disk, where the file system allows it."""
     with suppress_refusal():
         descriptor = os.open(path, os.O_WRONLY)  # Windows flushes only a writable one
         try:

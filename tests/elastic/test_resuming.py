@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
+import hashlib
 import json
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 import torch
@@ -155,3 +158,25 @@ def test_options_that_do_not_fit(options, text):
     code, output = invoke(f"run train.py {options}")
     assert code == 2
     assert text in output
+
+
+def write_large_part(directory):
+    flat = _storage.flatten({"x": torch.ones(_of_run._LARGE_BYTES, dtype=torch.uint8)})
+    part = _of_run.Part(0, 1, None, 1, "stop", [0])
+    return _of_run.write_part(directory, flat, part, may_share=False)
+
+
+@pytest.mark.parametrize("is_exiting", [False, True])
+def test_a_large_file_has_its_checksum(tmp_path, is_exiting):
+    with mock.patch("concurrent.futures.thread._shutdown", is_exiting):
+        part = write_large_part(tmp_path)
+    (file,) = tmp_path.glob("*.safetensors")
+    assert part.checksum == hashlib.sha256(file.read_bytes()).hexdigest()
+
+
+def test_a_large_file_is_dropped_if_its_first_flush_fails(tmp_path):
+    # Linux reports a failed write to only one fsync.
+    failure = mock.patch("os.fsync", side_effect=[OSError(errno.EIO, "I/O error"), None])
+    with failure, pytest.raises(OSError, match="I/O error"):
+        write_large_part(tmp_path)
+    assert not [*tmp_path.glob("*.safetensors")]

@@ -15,11 +15,12 @@ import dataclasses
 import json
 import shutil
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import flush_file, written_whole
 from dectool._io._lookup import list_names
 from dectool._io._run_directory import RunDirectory, SavedStep, read_json, write_json
 from dectool.optim._checkpoint import _storage
@@ -37,6 +38,7 @@ from dectool.optim._checkpoint._storage import Flat
 
 _PARTS = "parts"
 _KEPT = 2
+_LARGE_BYTES = 1 << 24  # smaller files are not worth a thread
 
 Reason = Literal["interval", "stop", "exit"]
 
@@ -78,8 +80,10 @@ def write_part(directory: Path, flat: Flat, part: Part, *, may_share: bool) -> P
     path = directory / rank_file(part.rank)
     base = None
     if may_share:
+        # These only compare a site's ranks. Without SHA instructions, SHA-256 takes twice as long.
         digests = {
-            name: _storage.digest(name, x, copy=False).hex() for name, x in flat.tensors.items()
+            name: _storage.digest(name, x, copy=False, algorithm="sha1").hex()
+            for name, x in flat.tensors.items()
         }
         base, base_digests = _find_base(directory, part, digests)
         differing = {
@@ -92,7 +96,20 @@ def write_part(directory: Path, flat: Flat, part: Part, *, may_share: bool) -> P
             base = None
     with written_whole(path) as draft:
         _storage.write(draft, flat, copy=False, watched=False)
-    return part._replace(checksum=checksum(path), base=base)
+        is_large = _count_bytes(flat.tensors) >= _LARGE_BYTES
+        file_hash = _hash_during_flush(draft) if is_large else checksum(draft)
+    return part._replace(checksum=file_hash, base=base)
+
+
+def _hash_during_flush(path: Path) -> str:
+    """Return a new file's checksum, and let the disk work meanwhile: a stop has a deadline."""
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            hashing = pool.submit(checksum, path)
+        except RuntimeError:  # an exit handler may start no thread
+            return checksum(path)
+        flush_file(path)
+        return hashing.result()
 
 
 def _count_bytes(tensors: Mapping[str, Any]) -> int:

@@ -164,12 +164,15 @@ def read(path: Path, names: Iterable[str] | None = None) -> Flat:
         raise DataError(f"{path} is corrupt or was not written by optim.save: {error}") from error
 
 
-def digest(name: str, tensor: torch.Tensor, *, copy: bool = True) -> bytes:
-    """Return the SHA-256 of a tensor's name, dtype, shape and values.
+def digest(
+    name: str, tensor: torch.Tensor, *, copy: bool = True, algorithm: str = "sha256"
+) -> bytes:
+    """Return the hash of a tensor's name, dtype, shape and values.
 
     Pass ``copy=False`` only for a private copy, such as a result of :func:`copy_to_host`.
     """
-    result = hashlib.sha256(f"{name} {tensor.dtype} {list(tensor.shape)}".encode())
+    header = f"{name} {tensor.dtype} {list(tensor.shape)}".encode()
+    result = hashlib.new(algorithm, header, usedforsecurity=False)
     values = tensor.cpu().flatten()
     # A NumPy view would make the storage of a live tensor impossible to resize.
     if copy or values.stride() != (1,):
