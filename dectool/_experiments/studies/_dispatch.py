@@ -10,7 +10,7 @@ from contextlib import closing
 from functools import partial
 from typing import Any, final
 
-from dectool._experiments.studies._executor import on_executor
+from dectool._experiments.studies._executor import on_executor, reraise
 from dectool.backends._jobs._fingerprint import Variable
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._modules import prepare_to_send
@@ -70,7 +70,7 @@ class Dispatcher:
                         differences = error.args
                         continue
                     except Exception as error:
-                        answer = partial(_raise, error)
+                        answer = partial(reraise, error)
                     remaining.remove(numbers[index])
                     yield numbers[index], answer
             if differences and not self._add_changes(differences):
@@ -123,10 +123,6 @@ def _can_send(value: Any) -> bool:
     except Exception:
         return False
     return True
-
-
-def _raise(error: Exception) -> None:
-    raise error
 
 
 # -- in the process of a worker --------------------------------------------------------------------
