@@ -111,6 +111,9 @@ def compare(
     depend on the number of processes. For a grid per algorithm, or several problems, see
     :func:`dectool.study`.
 
+    Under ``mpiexec``, ``srun`` or torchrun, the tasks share a comparison of algorithms or of a
+    training function on "mpi": all get every run, and only rank 0 uses ``directory``.
+
     The metrics of a training function are averaged over the ranks that report them and never crash.
     One named "loss" is taken to be the training loss. Blocks of ``optimizer.averaged()`` count
     toward neither time nor bytes.
@@ -500,6 +503,8 @@ def _train(
     )
     if not simulated and study.execution.processes is study.execution.executor is None:
         study.execution = replace(study.execution, processes=1)  # runs would slow each other down
+    if not is_script:  # a script runs in a process of its own, which is no rank of a job
+        study.execution = study.execution.join_job([settings["n"]], settings)
     found, notes, links = [], [], {}
     for rows in itertools.product(*(one.items() for one in places.values())):
         (graph, network, compute), models = zip(*rows, strict=True)

@@ -34,7 +34,12 @@ def study(
     The runs are those of a loop over ``experiment``; see :doc:`/experiments`. Before each, the
     global generators of ``random``, NumPy and PyTorch are seeded from its seed. A run in which
     dectool raises an error, such as a method on a graph that it does not support, has the status
-    "refused". Any other exception ends the study, and the finished runs stay in ``directory``.
+    "refused". Any other exception ends the study, and the finished runs stay in ``directory``. If
+    an executor refuses or loses a job, the other runs finish first.
+
+    Under ``mpiexec``, ``srun`` or torchrun, the tasks share a study whose runs use their MPI job:
+    all must call it, all get every run, and only rank 0 uses ``directory``. Any other study is the
+    task's own.
 
     Args:
         experiment: A function ``experiment(method, seed, **values)`` that returns the history of
@@ -51,7 +56,8 @@ def study(
         directory: Where to store each finished run, under a fingerprint of its code and values. A
             later call repeats only the runs that are missing there.
         processes: Number of worker processes, or 1 to run in the calling process; default: one per
-            core. Pass 1 if ``experiment`` uses MPI or a GPU.
+            core. Pass 1 if ``experiment`` launches MPI processes or uses a GPU. The runs of a
+            shared study are always made in the tasks themselves.
         executor: A ``concurrent.futures`` executor to run on instead; see :func:`dectool.compare`.
         progress: Whether to show a progress bar; default: on a terminal and in a notebook.
 

@@ -21,6 +21,7 @@ from dectool._runtime._port import reserve_port
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool._utils._system import require_posix
+from dectool._utils._tasks import may_be_task
 from dectool.communicator import Communicator, Settings, _ambient
 from dectool.communicator.operations._missing import checked_policy
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError
@@ -270,3 +271,18 @@ def _leave(run: Any, pid: int) -> None:
         from dectool.backends.mpi.job._launch import end_job
 
         end_job()
+
+
+def _leave_job(pid: int) -> None:
+    """Keep the other tasks of a launcher from waiting for this one, which exits."""
+    has_failed = _has_failed()
+    if os.getpid() == pid and may_be_task() and (has_failed or "mpi4py.MPI" in sys.modules):
+        from dectool.backends.mpi.job._launch import end_job
+        from dectool.backends.mpi.job._tasks import leave
+
+        if leave(has_failed=has_failed):
+            end_job()
+
+
+# On import, since a task may fail before its first run, while the others wait in theirs.
+atexit.register(_leave_job, os.getpid())

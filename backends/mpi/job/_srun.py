@@ -39,6 +39,13 @@ _WARN_AFTER = 60.0
 """Time after which a task says that it finds no invitation [s]."""
 
 
+def would_bootstrap(size: int | None) -> bool:
+    """Return whether a run of a size, or of any, makes a job of tasks that ``srun`` has not."""
+    tasks = int(os.environ.get("SLURM_STEP_NUM_TASKS", "1"))
+    is_task = tasks > 1 and "SLURM_PROCID" in os.environ and not is_in_srun_shell()
+    return is_task and size in (None, tasks) and uses_wheel() and not _pmi.is_initialized()
+
+
 def bootstrap(timeout: float, size: int | None = None) -> None:
     """Make a task of ``srun`` a rank of an MPI job; do nothing in any other process.
 
@@ -62,7 +69,7 @@ def bootstrap(timeout: float, size: int | None = None) -> None:
     tasks = int(env["SLURM_STEP_NUM_TASKS"])
     if tasks == 1:  # MPI needs no process manager
         _pmi.hide_launcher("PMI_", "PMIX_")
-    elif inside_job() or (size in (None, tasks) and not is_in_srun_shell()):
+    elif inside_job() or would_bootstrap(size):
         # All tasks derive the same name for their step, by which they find each other.
         step = hashlib.sha256(repr([*map(env.get, _STEP)]).encode()).hexdigest()[:16]
         manager = int(env["PMI_FD"]) if "PMI_FD" in env else None

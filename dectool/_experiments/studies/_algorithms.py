@@ -29,7 +29,7 @@ from dectool._experiments.solving._solve import (
     usual_interval,
 )
 from dectool._experiments.studies._arguments import Sweep, combinations, format_swept, named
-from dectool._experiments.studies._checkpoints import with_files
+from dectool._experiments.studies._checkpoints import find_files, with_files
 from dectool._experiments.studies._execution import Execution, Group, Outcome, Trial
 from dectool._experiments.studies._groups import name_group, solve_group
 from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
@@ -106,12 +106,13 @@ def compare_algorithms(
         own = {**given(n, seed), "topology": graph_of(graph, problems[n, seed].size, seed)}
         own |= {"network": models[1], "compute": models[2], "seed": seed}
         planned.append((run, (algorithm, problems[n, seed]), own))
-    sampler = sampler or _resumed_sampler(planned, derived)
+    execution = execution.join_job({one.size for one in problems.values()}, options)
+    sampler, files = execution.decide(partial(_find_checkpoints, planned, sampler, derived))
     stop = dict(options["stop"]) if isinstance(options["stop"], Mapping) else None
     revision: dict[str, Any] = {"revision": 1} if "duration" in options else {}
     trials = []
-    for run, solved, own in planned:
-        final = with_files(run, solved, _with_sampler(solved, own, sampler), derived)
+    for (run, solved, own), paths in zip(planned, files, strict=True):
+        final = with_files(_with_sampler(solved, own, sampler), paths)
         job = partial(_solve, run, *solved, limits, final, **revision)
         key = name_group(*solved, final)
         group = None if key is None else Group(key, solve_group)
@@ -179,7 +180,9 @@ def _options_of(
     if "among" in own:
         own["among"] = check_among(own["among"], problem.size)
     judged = judged_by(problem, own.get("among")).problem
-    if (known := find_optimum(judged, own.get("optimum"), columns)) != problem.has_optimum:
+    on_ranks = getattr(own["backend"], "backend", own["backend"]) in ("mpi", "elastic")
+    known = find_optimum(judged, own.get("optimum"), columns, on_ranks=on_ranks)
+    if known != problem.has_optimum:
         own["optimum"] = known
     if callable(own.get("x0")):
         own["x0"] = _create("x0", own["x0"], "seed", problem.size, seed)
@@ -291,6 +294,19 @@ def _with_sampler(solved: Any, options: Mapping[str, Any], sampler: str) -> dict
     return {**options, "sampler": sampler} if draws else dict(options)
 
 
+def _find_checkpoints(
+    planned: Sequence[tuple[Run, Any, Mapping[str, Any]]],
+    sampler: str | None,
+    derived: Collection[str],
+) -> tuple[str, list[dict[str, Path]]]:
+    """Return the sampler of a study, and the files of each run's checkpoints."""
+    sampler = sampler or _resumed_sampler(planned, derived)
+    return sampler, [
+        find_files(run, solved, _with_sampler(solved, options, sampler), derived)
+        for run, solved, options in planned
+    ]
+
+
 def _resumed_sampler(
     planned: Sequence[tuple[Run, Any, Mapping[str, Any]]], derived: Collection[str]
 ) -> str:
@@ -299,7 +315,7 @@ def _resumed_sampler(
         for run, solved, options in planned:
             own = _with_sampler(solved, options, sampler)
             may_resume = {"sampler", "resume"} <= own.keys()
-            if may_resume and "resume" in with_files(run, solved, own, derived):
+            if may_resume and "resume" in find_files(run, solved, own, derived):
                 return sampler
     return PHILOX
 

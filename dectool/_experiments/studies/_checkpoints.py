@@ -27,22 +27,28 @@ _MAY_CHANGE = (
 """The options with which a run continues: its length, and where it runs."""
 
 
-def with_files(
+def with_files(options: Mapping[str, Any], files: Mapping[str, Path]) -> dict[str, Any]:
+    """Return the options with a run's own files in place of the directories of checkpoints."""
+    own = {**options, **files}
+    own.pop("x0" if "resume" in files else "resume", None)
+    return own
+
+
+def find_files(
     run: Run, solved: Any, options: Mapping[str, Any], derived: Collection[str]
-) -> dict[str, Any]:
-    """Return the options with the run's own file in place of each directory of checkpoints.
+) -> dict[str, Path]:
+    """Return a run's file in the directory "checkpoint", and that in "resume" if it exists.
 
     The name has the fingerprint of all that determines the records, so that a changed run starts
     anew. The options in ``derived`` follow from the length, and so do not count.
     """
-    own = dict(options)
-    if own.keys().isdisjoint(_DIRECTORIES):
-        return own
+    if options.keys().isdisjoint(_DIRECTORIES):
+        return {}
     words = re.sub(r"[^A-Za-z0-9.=]+", "-", ", ".join([*run.key, f"seed={run.seed}"]))[:80]
     words = avoid_device_name(words)
-    deciding = {name: own[name] for name in sorted(own.keys() - {*_MAY_CHANGE, *derived})}
+    deciding = {name: options[name] for name in sorted(options.keys() - {*_MAY_CHANGE, *derived})}
     file = f"{words}-{fingerprint((run.key, solved, deciding))[:16]}.npz"
-    own |= {name: own[name] / file for name in _DIRECTORIES if name in own}
+    own = {name: options[name] / file for name in _DIRECTORIES if name in options}
     if "resume" not in own:
         return own
     if not exists(own["resume"]) and list_names(options["resume"], f"{words}-{'?' * 12}.npz"):
@@ -53,7 +59,8 @@ def with_files(
                 is_replaced = own.get("checkpoint") == own["resume"]
                 own["resume"] = old.rename(own["resume"]) if is_replaced else old
                 break
-    own.pop("x0" if exists(own["resume"]) else "resume", None)
+    if not exists(own["resume"]):
+        del own["resume"]
     return own
 
 

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import os
-import shutil
 import warnings
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
@@ -20,8 +19,18 @@ from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._dispatch import DOUBT, Dispatcher
 from dectool._experiments.studies._earlier_runs import EarlierRuns
 from dectool._experiments.studies._families import Families, Retiming
+from dectool._experiments.studies._in_job import TaskStudy, would_join
 from dectool._experiments.studies._progress import StudyProgress
-from dectool._experiments.studies._storage import Reader, find_place, lock_directory, save
+from dectool._experiments.studies._storage import (
+    Reader,
+    find_place,
+    lock_directory,
+    name_run,
+    save,
+    start_job,
+)
+from dectool._runtime._arguments import check_timeout, checked_variables
+from dectool._runtime._pool import TIMEOUT
 from dectool._utils._cores import simulation_cores
 from dectool.backends._jobs._workers import Job, Results, WorkerPool
 from dectool.comparison._run import Run
@@ -29,6 +38,10 @@ from dectool.errors import ArgumentError
 
 Outcome = Mapping[str, Any]
 """Numbers, text, arrays and dicts of them. "inputs" has the ``digest`` of files by path."""
+Stored = Outcome | str | None
+"""A stored outcome, why it cannot be used, or ``None`` if there is none."""
+
+_T = TypeVar("_T")
 
 
 class Group(NamedTuple):
@@ -69,12 +82,16 @@ _Placed = tuple[Trial, Path | None]
 
 @dataclass(frozen=True)
 class Execution:
-    """Where and how a study runs; see :func:`dectool.compare` for the attributes."""
+    """Where and how a study runs; see :func:`dectool.compare` for the attributes.
+
+    ``joins_job`` is whether its runs use the tasks of a launcher; ``None`` if only they can tell.
+    """
 
     processes: int | None = None
     executor: Any = None
     progress: bool | None = None
     directory: str | os.PathLike[str] | None = None
+    joins_job: bool | None = False
     _shared: StudyProgress | None = field(default=None, repr=False, compare=False)
     _models: dict[str, Outcome] = field(default_factory=dict, repr=False, compare=False)
 
@@ -120,26 +137,82 @@ class Execution:
             failed: Completes a run whose job has raised an exception; default: raise it.
             workers: The processes to use, if any are needed; default: new ones.
         """
+        run_batch = partial(
+            Execution.run_batch, finish=finish, parts=parts, failed=failed, workers=workers
+        )
+        if self.joins_job is not False and self.executor is None and would_join():
+            return TaskStudy(self, trials, failed).run(run_batch)
+        with self.lock():
+            places = self.find_places(trials)
+            return run_batch(self, trials, places, self.find_stored(trials, places))
+
+    def join_job(self, sizes: Iterable[int], options: Mapping[str, Any]) -> Execution:
+        """Return the execution for runs of some sizes, with arguments of :func:`dectool.run`.
+
+        If they would use the tasks of a launcher, this starts MPI, and is collective.
+        """
+        is_local = self.executor is None and not options.get("hosts")
+        if not (options["backend"] == "mpi" and is_local and any(map(would_join, sizes))):
+            return self
+        from dectool.backends.mpi.job._launch import enter_job
+
+        timeout = check_timeout("timeout", options.get("timeout", TIMEOUT))
+        enter_job(timeout, checked_variables(options.get("env")))
+        return replace(self, joins_job=True, processes=1)
+
+    def decide(self, function: Callable[[], _T]) -> _T:
+        """Return the value of a function; if tasks share the study, only rank 0 calls it."""
+        if not self.joins_job:
+            return function()
+        from dectool.backends.mpi.job._tasks import call_on_first
+
+        return call_on_first("plans a study", function)
+
+    def lock(self) -> AbstractContextManager[object]:
+        """Return a context that keeps other studies out of the directory, if there is one."""
+        return nullcontext() if self._root is None else lock_directory(self._root)
+
+    @property
+    def _root(self) -> Path | None:
+        return None if self.directory is None else Path(self.directory).absolute() / "runs"
+
+    def find_places(self, trials: Sequence[Trial]) -> list[Path | None]:
+        """Return the directory of each trial, if runs are stored."""
+        return [self._root and find_place(self._root, trial) for trial in trials]
+
+    def find_stored(self, trials: Sequence[Trial], places: Sequence[Path | None]) -> list[Stored]:
+        """Return what the directory has of each trial."""
+        reader, earlier = Reader(), EarlierRuns(self, self._models)
+        pairs = zip(trials, places, strict=True)
+        return [reader.find(place, trial, earlier) if place else None for trial, place in pairs]
+
+    def run_batch(
+        self,
+        trials: Sequence[Trial],
+        places: Sequence[Path | None],
+        found: Sequence[Stored],
+        made: dict[int, Outcome] | None = None,
+        *,
+        finish: Callable[[Run, Outcome], Run],
+        parts: Mapping[str, Any],
+        failed: Callable[[Run, Exception], Run] | None,
+        workers: WorkerPool | None,
+    ) -> list[Run]:
+        """Do the work of :meth:`run`, given the trials' directories and what those have.
+
+        ``made`` has outcomes by number that only need to be stored; new ones are added to it.
+        """
         runs: dict[int, Run] = {}
         is_doubted = False
         with ExitStack() as stack:
             progress = self._shared
             if progress is None or self.progress is False:
                 progress = stack.enter_context(closing(StudyProgress(self.progress)))
-            places: list[Path | None] = [None] * len(trials)
-            if self.directory is not None:
-                root = stack.enter_context(lock_directory(Path(self.directory).absolute() / "runs"))
-                places = [find_place(root, trial) for trial in trials]
-            names = [
-                replace(trial.run, directory=f"runs/{place.name}" if place else "")
-                for trial, place in zip(trials, places, strict=True)
-            ]
+            names = [name_run(t.run, place) for t, place in zip(trials, places, strict=True)]
             reader = Reader()
-            earlier = EarlierRuns(self, self._models)
             reasons: dict[int, str] = {}
             families = Families(trials)
-            for number, place in enumerate(places):
-                stored = place and reader.find(place, trials[number], earlier)
+            for number, stored in enumerate(found):
                 if isinstance(stored, Mapping):
                     runs[number] = finish(names[number], stored)
                     families.add(number, stored, names[number].directory)
@@ -157,15 +230,18 @@ class Execution:
             progress.plan(len(trials), len(runs), is_training=is_training)
             workers = workers or stack.enter_context(closing(WorkerPool("compare")))
             while missing := [number for number in range(len(trials)) if number not in runs]:
-                turns = families.select_next(missing)
+                ready = {k: made[k] for k in missing if k in made} if made else {}
+                turns = families.select_next([*ready] or missing)
                 jobs = [
-                    partial(_start, trials[k].job, places[k]) if source is None else source.job
+                    partial(start_job, trials[k].job, places[k]) if source is None else source.job
                     for k, source in turns
                 ]
                 progress.start(self._count_workers(len(jobs)))
                 due = [(trials[k], places[k]) for k, _ in turns]
                 is_grouped = self.executor is None and all(trial.group for trial, _ in due)
-                if is_grouped:
+                if ready:
+                    results: Results = ((k, partial(dict, o)) for k, o in enumerate(ready.values()))
+                elif is_grouped:
                     results = self._run_groups(due, parts, workers)
                 else:
                     results = self._results(jobs, parts, workers)
@@ -189,6 +265,8 @@ class Execution:
                             if place is not None and not is_grouped:
                                 save(place, outcome)
                             families.add(number, outcome, names[number].directory)
+                            if made is not None:
+                                made[number] = outcome
                         elif families.is_refused(number, outcome):
                             continue
                         else:
@@ -250,14 +328,3 @@ def _run_share(share: Mapping[int, _Placed]) -> Iterator[tuple[int, Outcome]]:
 
 def _collect_share(share: Mapping[int, _Placed]) -> dict[int, Outcome]:
     return dict(_run_share(share))
-
-
-def _start(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
-    if place is not None:
-        # What an interrupted attempt has left, such as a checkpoint, must not be resumed from.
-        shutil.rmtree(place, ignore_errors=True)
-        try:
-            place.mkdir(parents=True)
-        except OSError:  # the study goes on, and the save reports a disk that still fails
-            return job(None)
-    return job(place)

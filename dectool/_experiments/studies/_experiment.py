@@ -50,6 +50,8 @@ def run_experiment(
     """Call a function with every combination; see :func:`dectool.study`."""
     # In one process and without storage, a study is the user's own loop, whatever that changes.
     run_call = _run_call if execution.processes == 1 and not execution.directory else _run_watched
+    if run_call is _run_watched:
+        execution = replace(execution, joins_job=None)
     trials = []
     for method in methods:
         for column in columns:
@@ -73,7 +75,7 @@ def run_experiment(
 
     parts = {"experiment": experiment, "tune": methods, "across": columns}
     runs, warned = run_solves(execution, trials, parts, refuse)
-    if len(errors) == len(runs):
+    if errors and all(run.status == "refused" for run in runs):
         raise errors[0]
     name = getattr(getattr(experiment, "func", experiment), "__name__", "an experiment")
     about = {"problem": name, "across": [*columns[0].labels]}

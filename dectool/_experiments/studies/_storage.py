@@ -8,8 +8,9 @@ import os
 import re
 import shutil
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, final
 
@@ -19,6 +20,7 @@ from dectool._utils._system import avoid_device_name, try_lock
 from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._hashing import move_path
 from dectool.backends._jobs._manifest import find_used
+from dectool.backends._jobs._mpi_runs import watch_runs
 from dectool.comparison._run import Run, from_json, label, to_json
 from dectool.errors import ArgumentError
 
@@ -31,6 +33,9 @@ RESULTS = 1
 
 MARKER = ".dectool-runs"
 """Name of the file that marks, and locks, a directory of runs."""
+
+MPI_SIZE = "mpi_size"
+"""The entry of an outcome with the ranks of its run on MPI; tasks that load it share the study."""
 
 _FORMAT = 1
 _KEY = 16
@@ -96,6 +101,26 @@ def find_place(root: Path, trial: Trial) -> Path:
 def _name(run: Run, detail: str) -> str:
     name = re.sub(r"[^A-Za-z0-9.=]+", "-", f"{detail} {label(run)}").strip("-.")[:80]
     return avoid_device_name(name)
+
+
+def name_run(run: Run, place: Path | None) -> Run:
+    """Return a run with the name of its directory, if it has one."""
+    return run if place is None else replace(run, directory=f"runs/{place.name}")
+
+
+def start_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
+    """Return the outcome of a job that gets an empty directory, and note whether it used MPI."""
+    if place is not None:
+        # What an interrupted attempt has left, such as a checkpoint, must not be resumed from.
+        shutil.rmtree(place, ignore_errors=True)
+        try:
+            place.mkdir(parents=True)
+        except OSError:  # the study goes on, and the save reports a disk that still fails
+            place = None
+    sizes: list[int] = []
+    with watch_runs(lambda settings: sizes.append(settings.size)):
+        outcome = job(place)
+    return {**outcome, MPI_SIZE: sizes[0]} if sizes else outcome
 
 
 def save(place: Path, outcome: Outcome) -> None:
