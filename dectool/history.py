@@ -65,6 +65,9 @@ class History(ColumnTable):
         faults: Fault report, if faults were injected. Crashed ranks have NaN rows in ``state``.
     """
 
+    _previous: _Array | None = None
+    """For a checkpoint between two regular records, the iterates of the earlier one, (n, dim)."""
+
     def __init__(
         self,
         records: Mapping[str, Any],
@@ -238,6 +241,8 @@ class History(ColumnTable):
                 arrays[f"state/{name}"] = value
             else:
                 nested[name] = encode(value, name, arrays)
+        if self._previous is not None:
+            arrays["previous"] = self._previous
         head = {
             "status": self.status,
             "about": self.about,
@@ -254,9 +259,15 @@ class History(ColumnTable):
         Raises:
             DataError: The file is not a history, or has a newer format version.
         """
+        return cls._read(path)
+
+    @classmethod
+    def _read(cls, path: str | os.PathLike[str], *, with_values: bool = True) -> Self:
+        """Read a file; without values, the state is empty, and ``x0`` has only its shape."""
         from dectool.algorithms._states import decode
 
-        with read_archive(path, _FORMAT, "History") as (head, arrays):
+        needed = None if with_values else "records/"
+        with read_archive(path, _FORMAT, "History", needed) as (head, arrays):
             steps = arrays["records/step"]
             # Older files do not have the number of alive ranks: all were.
             arrays.setdefault("records/alive", np.full(len(steps), len(arrays["x0"])))
@@ -264,12 +275,16 @@ class History(ColumnTable):
                 {key.removeprefix(kind): arrays[key] for key in arrays if key.startswith(kind)}
                 for kind in ("records/", "state/")
             )
+            if not with_values:
+                return cls(records, {}, arrays["x0"], head["status"], head["about"])
             state.update(head.get("shared_state", {}))  # format 1: scalars, as plain JSON
             state.update({k: decode(v, arrays) for k, v in head.get("nested_state", {}).items()})
             faults = head.get("faults")
             report = None if faults is None else FaultReport.from_dict(faults)
             history = cls(records, state, arrays["x0"], head["status"], head["about"], report)
             history._streams = decode(head["streams"], arrays) if "streams" in head else []
+            if "previous" in arrays:
+                history._previous = arrays["previous"]
             return history
 
 

@@ -300,3 +300,59 @@ def test_bad_argument(options, kind, parts, tmp_path, monkeypatch):
     for part in parts:
         assert part in str(caught.value)
     assert list(tmp_path.iterdir()) == []
+
+
+class TimeLimitError(Exception):
+    pass
+
+
+def end_at(step):
+    def stop(record):
+        if record["step"] >= step:
+            raise TimeLimitError
+
+    return stop
+
+
+@pytest.mark.parametrize("has_problem", [True, False])
+def test_one_call_starts_and_continues_a_run(has_problem, tmp_path):
+    method = algorithms.EXTRA(lr=0.1) if has_problem else algorithms.Gossip()
+    problem = logistic() if has_problem else None
+    x0 = np.random.default_rng(0).normal(size=(8, logistic().dim))
+    options = {"topology": topology.ring(8), "steps": 30, "x0": x0}
+    saving = {"checkpoint": tmp_path, "checkpoint_every": 10, "resume": tmp_path / "checkpoint.npz"}
+    for step in (15, 25):
+        with pytest.raises(TimeLimitError):
+            dectool.solve(method, problem, stop=end_at(step), **options, **saving)
+        assert steps_of(tmp_path / "checkpoint.npz") == step - 5
+    whole = dectool.solve(method, problem, **options)
+    for _ in range(2):  # the second call finds the run complete
+        last = dectool.solve(method, problem, **options | {"x0": 0 * x0}, **saving)
+        same_bits(last, whole)
+        same_records(last, whole)
+        assert last.x0.tobytes() == x0.tobytes()
+
+
+def test_a_run_that_has_met_its_thresholds_takes_no_more_steps(tmp_path):
+    options = {"steps": 400, "checkpoint": tmp_path, "checkpoint_every": 100, "resume": tmp_path}
+    first, again = (solve(stop={"gap": 1e-3}, **options) for _ in range(2))
+    same_records(first, again)
+    assert again.status == "stopped"
+    same_records(solve(stop={"gap": 1e-6}, **options), solve(stop={"gap": 1e-6}, steps=400))
+
+
+def test_a_new_start_keeps_an_unfinished_checkpoint(tmp_path):
+    options = {"steps": 40, "checkpoint": tmp_path / "run.npz", "checkpoint_every": 10}
+    with pytest.raises(TimeLimitError):
+        solve(stop=end_at(35), **options)
+    for step in (5, 15):  # the first ends before it has anything to save
+        warns = pytest.warns(RuntimeWarning, match=r"moves that file to run\.step-30\.npz")
+        with warns, pytest.raises(TimeLimitError):
+            solve(stop=end_at(step), **options)
+    assert {file.name: steps_of(file) for file in tmp_path.iterdir()} == {
+        "run.npz": 10,
+        "run.step-30.npz": 30,
+    }
+    solve(resume=dectool.History.load(tmp_path / "run.npz"), **options)
+    solve(**options)  # a finished run is replaced
+    assert len([*tmp_path.iterdir()]) == 2

@@ -23,7 +23,7 @@ from dectool._utils._optional import require
 from dectool._utils._unpickling import Channel, create_unpickler, unpickle
 from dectool.backends._jobs._modules import QualifiedName, apply
 from dectool.backends.devices import has_device
-from dectool.communicator import Settings
+from dectool.communicator import Observer, Settings
 from dectool.errors import ArgumentTypeError, BackendError
 
 _registry_lock = threading.RLock()
@@ -38,10 +38,17 @@ def pack_code(value: Any, changes: Mapping[QualifiedName, Any] | None = None) ->
     The definitions of scripts and notebooks go by value. Modules are imported by the receiver,
     which applies ``changes`` to them; default: those of the modules that the value uses.
     """
+    return _pack_in_parts([value], changes)[0]
+
+
+def _pack_in_parts(
+    values: Sequence[Any], changes: Mapping[QualifiedName, Any] | None
+) -> tuple[bytes, int]:
+    """Pickle values that may share objects; also return the length that suffices for the first."""
     if changes is None:
         from dectool.backends._jobs._manifest import find_used  # ranks need not import it
 
-        changes = find_used(value).changes
+        changes = find_used(values).changes
     sent = []
     for name, change in changes.items():
         try:
@@ -55,15 +62,23 @@ def pack_code(value: Any, changes: Mapping[QualifiedName, Any] | None = None) ->
     file = io.BytesIO()
     pickler = pickler_class()(file)
     pickler.dump(sent)
-    dump_with_names(pickler, value)
-    return file.getvalue()
+    ends = []
+    for value in values:
+        dump_with_names(pickler, value)
+        ends.append(file.tell())
+    return file.getvalue(), ends[0]
 
 
 def unpack_code(packed: bytes, channel: Channel = "parent or child") -> Any:
     """Apply the changes that :func:`pack_code` has sent, and return its value."""
+    return next(_unpack_parts(packed, channel))
+
+
+def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
     unpickler = create_unpickler(io.BytesIO(packed), channel)
     apply(unpickler.load())
-    return load_with_names(unpickler)
+    while True:
+        yield load_with_names(unpickler)
 
 
 def pack_job(
@@ -77,12 +92,24 @@ def pack_job(
     Raises:
         ArgumentTypeError: One of them cannot be pickled; the message names it.
     """
+    return pack_job_and_observer(program, args, settings, changes, None)[0]
+
+
+def pack_job_and_observer(
+    program: Callable[..., Any],
+    args: Sequence[Any],
+    settings: Settings,
+    changes: Mapping[QualifiedName, Any] | None,
+    observer: Observer | None,
+) -> tuple[bytes, int]:
+    """Return :func:`pack_job` followed by an observer, if any, and the length without that."""
+    values = [(program, tuple(args), settings), *filter(None, [observer])]
     parts: list[tuple[str, Any]] = [(_name_of(program), program)]
     parts += [(f"args[{index}]", argument) for index, argument in enumerate(args)]
-    parts += [("an argument of run or solve", settings)]
+    parts += [("an argument of run or solve", (settings, observer))]
     with _pickle_module_by_value(program):
         try:
-            return pack_code((program, tuple(args), settings), changes)
+            return _pack_in_parts(values, changes)
         except Exception as error:
             # Pickle the parts one by one, to name the one that fails.
             for name, part in parts:
@@ -95,9 +122,14 @@ def pack_job(
             raise
 
 
-def unpack_job(packed: bytes) -> tuple[Callable[..., Any], Sequence[Any], Settings]:
-    """Return the arguments of :func:`pack_job`."""
-    program, args, settings = unpack_code(packed)
+def unpack_job(
+    packed: bytes, *, with_observer: bool = False
+) -> tuple[Callable[..., Any], Sequence[Any], Settings]:
+    """Return the arguments of :func:`pack_job`; an observer that follows goes into the settings."""
+    parts = _unpack_parts(packed, "parent or child")
+    program, args, settings = next(parts)
+    if with_observer:
+        settings = settings._replace(observer=next(parts))
     return program, args, settings
 
 
@@ -177,10 +209,10 @@ class _LazyValues(Sequence[Any]):
         return list, (list(self),)
 
 
-def dumps(value: Any) -> bytes:
+def dumps(value: Any, buffer_callback: Callable[[pickle.PickleBuffer], Any] | None = None) -> bytes:
     """Pickle any value, including functions and classes of scripts and notebooks."""
     file = io.BytesIO()
-    pickler_class()(file).dump(value)
+    pickler_class()(file, buffer_callback=buffer_callback).dump(value)
     return file.getvalue()
 
 

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Sequence
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
 from dectool.communicator import Clock, Observation, Settings
+
+_OVERSLEEP = 1e-4
+"""Time by which a sleep exceeds its duration [s]."""
 
 
 class StepRecord(NamedTuple):
@@ -37,16 +42,44 @@ class WallClock(Clock):
 
     Attributes:
         start: Reading of ``time.perf_counter`` at time 0 [s].
+        delay: Time by which this rank was behind the earliest at the last record [s]. All ranks
+            have left that record together, so it must wait this long before it communicates.
     """
 
     def __init__(self, settings: Settings, rank: int) -> None:
         super().__init__(settings.seed, rank)
         self.start = time.perf_counter()
+        self.delay = 0.0
+        self._paused_at: float | None = None
         self._draw = _draw_compute_times(settings, rank)
 
     def now(self) -> float:
         """Return the seconds since the run began."""
-        return time.perf_counter() - self.start
+        return time.perf_counter() - self.start if self._paused_at is None else self._paused_at
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop the clock for a block."""
+        if self._paused_at is not None:
+            yield
+            return
+        self._paused_at = now = self.now()
+        try:
+            yield
+        finally:
+            self.start = time.perf_counter() - now
+            self._paused_at = None
+
+    @abstractmethod
+    def uncounted(self) -> AbstractContextManager[None]:
+        """Return a context whose messages are left out of the run's counts."""
+
+    def await_turn(self) -> None:
+        """Wait for :attr:`delay`, with the clock stopped."""
+        seconds, self.delay = self.delay - _OVERSLEEP, 0.0
+        if seconds > 0.0:
+            with self.paused():
+                self.elapse(seconds)
 
     def compute(self, flops: float | None) -> None:
         """Sleep for a time sampled from the run's compute model, if it has one."""

@@ -133,13 +133,18 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
     def was_terminated(self) -> bool:
         return self._signals.read()
 
-    def observe(self, step: int, *record: object) -> None:
+    def observe(self, step: int, *record: object) -> float | None:
         """Send a record to the launcher; a live observer answers whether the run stops."""
-        # `_observes` is `None` without an observer, and true for one that may stop the run.
-        if self._observes is not None:
-            self.send("record", step, *record)
-        if self._observes and unpickle(self._connection.recv_bytes(), "parent or child"):
+        # `_observes` is `None` without an observer, and true for one that answers each record.
+        if self._observes is None:
+            return None
+        self.send("record", step, *record)
+        if not (self._observes or self._connection.poll()):
+            return None
+        stops, earliest = unpickle(self._connection.recv_bytes(), "parent or child")
+        if stops:
             raise StopRun
+        return float(earliest)
 
     def end(self, *, restarts: bool) -> NoReturn:
         """Exit at once, after telling the launcher whether to start another worker in this slot."""

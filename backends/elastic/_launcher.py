@@ -502,7 +502,8 @@ class Launcher:
 
         Steps are passed in order, each with one record per rank; an empty record stands in for a
         rank that has none. Records of steps that were already passed, as from a restarted worker,
-        are dropped. With a live observer, each worker waits for the answer whether to stop.
+        are dropped. With a live observer, each worker waits for the answer whether to stop. Workers
+        that never wait for each other get only the answer that they are to stop.
         """
         observer = self._settings.observer
         live = [*self._processes.values()]
@@ -527,9 +528,13 @@ class Launcher:
                     records[process.rank] = record
                 self._last_observed_step = step
                 self._observer_stops = observer.collect(observation(records))
-            for process in at_step if observer.live else ():
+            answered = list(at_step) if observer.live else []
+            if is_new and self._observer_stops and not (observer.live or observer.waits):
+                answered = live
+            earliest = min(record.time for record in at_step.values())
+            for process in answered:
                 with suppress(OSError):
-                    process.connection.send(self._observer_stops)
+                    process.connection.send((self._observer_stops, earliest))
         self._dead = dead
 
     def _build_outcome(self) -> Outcome:
@@ -579,7 +584,9 @@ class Launcher:
             trace=merged_trace([recorders.get(rank) or TraceRecorder() for rank in ranks])
             if recorders
             else None,
-            unreceived=[lost for result in results.values() for lost in result.unreceived],
+            unreceived=[]
+            if self._observer_stops and settings.observer and not settings.observer.waits
+            else [lost for result in results.values() for lost in result.unreceived],
             observer=settings.observer,
             faults=self._event_log.summarize(ended_at, messages, nbytes)
             if self._survives

@@ -10,7 +10,8 @@ from __future__ import annotations
 import contextvars
 import threading
 import time
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
 
 from dectool.backends._jobs._records import WallClock
@@ -76,10 +77,21 @@ class ElasticClock(WallClock):
 
     def observe(self, step: int, value: object) -> None:
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
-        before = time.perf_counter()
         mailbox = self._worker.mailbox
-        self._worker.host.observe(step, value, self.now(), mailbox.messages, mailbox.bytes)
-        self.start += time.perf_counter() - before
+        with self.paused():
+            now = self.now()
+            earliest = self._worker.host.observe(step, value, now, mailbox.messages, mailbox.bytes)
+        # The clock of a restarted worker includes the pauses before its start.
+        if earliest is not None and not mailbox.survives:
+            self.delay = now - earliest
+
+    @contextmanager
+    def uncounted(self) -> Iterator[None]:
+        """Leave the messages of a block out of the run's counts."""
+        mailbox = self._worker.mailbox
+        messages, nbytes = mailbox.messages, mailbox.bytes
+        yield
+        mailbox.count(messages - mailbox.messages, nbytes - mailbox.bytes)
 
 
 class ElasticOperations(StreamingOperations):

@@ -73,8 +73,12 @@ class WorkerProcess(abc.ABC):
         """Return when a signal has come that the program does not handle itself, if one has [s]."""
         return _stop.get_request_time()
 
-    def observe(self, step: int, *record: object) -> None:  # noqa: B027 (only `solve` has records)
-        """Pass the value, time, messages and bytes of a step to the run's observer."""
+    def observe(self, step: int, *record: object) -> float | None:  # noqa: B027 (only for `solve`)
+        """Pass the value, time, messages and bytes of a step to the run's observer.
+
+        Returns:
+            The earliest time of a rank at that step [s], if the ranks have waited for each other.
+        """
 
 
 @final

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.lib import format as npy
 
 from dectool._io._atomic import written_whole
 from dectool._io._lookup import wrap_read_error
@@ -32,7 +33,7 @@ def write_archive(
 
 @contextmanager
 def read_archive(
-    path: str | os.PathLike[str], version: int, owner: str
+    path: str | os.PathLike[str], version: int, owner: str, prefix: str | None = None
 ) -> Iterator[tuple[dict[str, Any], dict[str, Any]]]:
     """Yield the header and arrays of a file; an error in the block means that it is invalid.
 
@@ -40,6 +41,8 @@ def read_archive(
         path: The file.
         version: The newest format that the caller reads.
         owner: Name of the class that writes such files, for error messages.
+        prefix: If given, only the arrays whose names begin with it are read. The others have their
+            shape and dtype, but take no memory.
 
     Raises:
         DataError: The file is unreadable, corrupt, of another kind, or has a newer format.
@@ -48,7 +51,12 @@ def read_archive(
     try:
         # Given a file name, np.load leaves a broken file open.
         with open(path, "rb") as stream, np.load(stream, allow_pickle=False) as archive:
-            arrays = {name: archive[name] for name in archive.files}
+            arrays = {
+                name: archive[name]
+                if name == "head" or name.startswith(prefix or "")
+                else _read_placeholder(archive.zip, name)
+                for name in archive.files
+            }
         head = json.loads(arrays.pop("head").tobytes())
         if head["format"] > version:
             raise DataError(
@@ -68,3 +76,12 @@ def read_archive(
             f"{os.fspath(path)} is corrupt or was not written by {owner}.save; pass the path of a "
             f"saved {owner}"
         ) from error
+
+
+def _read_placeholder(archive: zipfile.ZipFile, name: str) -> Any:
+    """Return read-only zeros with the shape and dtype of a stored array."""
+    with archive.open(f"{name}.npy") as member:
+        is_first = npy.read_magic(member) == (1, 0)
+        read_header = npy.read_array_header_1_0 if is_first else npy.read_array_header_2_0
+        shape, _, dtype = read_header(member)
+    return np.broadcast_to(np.zeros((), dtype), shape)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import marshal
 import pickle
+from collections.abc import Iterable
 from types import CodeType
 from typing import IO, TYPE_CHECKING, Any, Literal
 
@@ -36,13 +37,14 @@ def unpickle(data: Buffer, channel: Channel) -> Any:
     return pickle.loads(data)
 
 
-def unpickle_result(data: Buffer, channel: Channel) -> Any:
+def unpickle_result(data: Buffer, channel: Channel, buffers: Iterable[Any] = ()) -> Any:
     """Return what another process sends back, and leave the classes of this one as they are.
 
     A class of a script travels by value. cloudpickle would replace the methods of the original by
     those of the copy, which have their own copies of the script's global variables.
+    ``buffers`` are the arrays that were pickled out of band.
     """
-    return _ResultUnpickler(io.BytesIO(data)).load()
+    return _ResultUnpickler(io.BytesIO(data), buffers=buffers).load()
 
 
 class _ResultUnpickler(pickle.Unpickler):

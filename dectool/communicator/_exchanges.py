@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, final
 
@@ -19,12 +19,14 @@ class ExchangeLog:
         rounds: Number of rounds so far.
         is_in_flight: Whether the latest operation is pending, so that the next joins its round.
         graphs: Is told of the graphs that the current step uses, if they are checked.
+        before_next: Is called once, before the next transfer.
     """
 
     def __init__(self) -> None:
         self.rounds = 0
         self.graphs: UsedGraphs | None = None
         self.is_in_flight = False
+        self.before_next: Callable[[], None] | None = None
         self._peers: set[tuple[str, int]] = set()
 
     def begin_step(self, graphs: UsedGraphs | None) -> None:
@@ -64,6 +66,7 @@ class ExchangeLog:
     def add_exchange(self) -> None:
         """Note point-to-point messages that one call sends and receives."""
         self._settle()
+        self._begin_transfer()
         self.rounds += 1
 
     @contextmanager
@@ -78,13 +81,20 @@ class ExchangeLog:
         if self.graphs is not None:
             self.graphs.settle()
 
+    def _begin_transfer(self) -> None:
+        if (call := self.before_next) is not None:
+            self.before_next = None
+            call()
+
     def _count(self) -> None:
+        self._begin_transfer()
         if not self.is_in_flight:
             self.rounds += 1
         self.is_in_flight = False
 
     def _count_transfers(self, direction: str, peers: Collection[int]) -> None:
         """Begin a round at a step's first transfer, and whenever a peer and direction recur."""
+        self._begin_transfer()
         transfers = {(direction, peer) for peer in peers}
         if self._peers and self._peers.isdisjoint(transfers):
             self._peers |= transfers

@@ -39,12 +39,26 @@ class Observer(Protocol):
         """Whether an observation may end the run, so that it must be delivered during the run."""
         ...
 
+    @property
+    def asynchronous(self) -> bool:
+        """Whether ranks step at their own pace, so that none may wait for another's observation."""
+        ...
+
+    @property
+    def waits(self) -> bool:
+        """Whether a step may wait for another rank, so that all must end at the same step."""
+        ...
+
     def collect(self, observation: Observation) -> bool:
         """Receive one observation; return whether the run is to end."""
         ...
 
     def advance(self, step: int, /) -> None:
         """Hear of a step that is reached, in the process that started the run."""
+        ...
+
+    def conclude(self) -> Any:
+        """Return what the caller needs after the run, to send it in place of the observer."""
         ...
 
 
@@ -110,7 +124,7 @@ class Outcome(NamedTuple):
         bytes: Payload bytes sent by all ranks.
         trace: Spans and messages, or ``None``.
         unreceived: (source, destination, channel) of each message that was never received.
-        observer: The observer, with what it has collected.
+        observer: The observer, with what it has collected, or the result of its ``conclude``.
         faults: Fault report, or ``None`` for a run without faults.
         transports: How arrays of GPUs go, by (source, destination).
     """
@@ -121,6 +135,6 @@ class Outcome(NamedTuple):
     bytes: int = 0
     trace: Any = None
     unreceived: Sequence[tuple[int, int, Any]] = ()
-    observer: Observer | None = None
+    observer: Any = None
     faults: FaultReport | None = None
     transports: Mapping[tuple[int, int], str] = {}

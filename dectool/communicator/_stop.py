@@ -19,9 +19,9 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Protocol, final
+from typing import Any, Protocol, final
 
 import greenlet
 
@@ -100,6 +100,12 @@ def remove_handlers() -> None:
         if signal.getsignal(number) is _handle:
             signal.signal(number, signal.SIG_DFL)
     reset()
+
+
+def list_own_handlers() -> dict[int, Callable[[int, Any], object]]:
+    """Return the handlers that the program has installed for the signals that ask for a stop."""
+    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
+    return {k: own for k, own in handlers.items() if callable(own) and own is not _handle}
 
 
 def _handle(number: int, frame: object) -> None:

@@ -9,6 +9,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError
+from dectool.problems._arrays import Rows
 from dectool.problems._calling import Rank, enter
 from dectool.problems._overrides import overrides
 from dectool.problems._problem import Problem
@@ -25,9 +26,13 @@ class FiniteSum(Problem):
         Raises:
             ArgumentError: The problem has no samples.
         """
-        if self._shard_sizes is None:
+        return self._require_samples(slice(None))
+
+    def _require_samples(self, rows: Rows) -> NDArray[np.int64]:
+        counts = self._count_samples(rows)
+        if counts is None:
             raise ArgumentError(f"{self.name} has no samples to draw; use its full gradient")
-        return np.array(self._shard_sizes, np.int64)
+        return np.array(counts, np.int64)
 
     def sample_grad(self, x: ArrayLike, rank: Rank, rng: IntegerSource, batch_size: int) -> Any:
         """Return an unbiased estimate of `grad` from samples drawn with replacement.
@@ -57,7 +62,7 @@ class FiniteSum(Problem):
         """
         b = check_int("batch_size", batch_size, 1)
         call = enter(x, rank, self._ranks, self._shape)
-        chosen = draw_indices(rng, self.samples[call.rows], b, single=call.single)
+        chosen = draw_indices(rng, self._require_samples(call.rows), b, single=call.single)
         # An override of this method adds the same terms as that of `grad`; they must count once.
         if overrides(self, "sample_grad"):
             return call.answer(self._batch_grads(call.X, call.rows, chosen), self._shape)

@@ -97,18 +97,19 @@ class Oracle:
         self._comm = comm
         self._problem = problem
         self._smooth = problem if overrides(problem, "grad") else problem.smooth
-        self.batch_size = check_batch_size(problem, batch_size)
         self._stacked = bool(np.ndim(comm.rank))
         self._rank: Any = problem.ranks if self._stacked else int(comm.rank)
         self._ranks: list[int] = np.atleast_1d(self._rank).tolist()
-        sizes = self._smooth._shard_sizes
-        self._sizes = np.ones(problem.size, np.intp) if sizes is None else sizes
-        counts = self._sizes[self._ranks]
-        self._sampler = SAMPLERS[check_sampler(sampler)](comm._clock.seed, self._ranks[0], counts)
-        self._has_samples = self._smooth._has_samples
-        self._selects_itself = self._has_samples and sizes is None
-        self._dim = problem.dim
         self._rows = slice(None) if self._stacked else slice(self._rank, self._rank + 1)
+        counts = self._smooth._count_samples(self._rows)  # this may load the shards
+        self.batch_size = check_batch_size(problem, batch_size)
+        self._has_positions = counts is not None
+        self._sizes = np.ones(len(self._ranks), np.intp) if counts is None else counts
+        create_sampler = SAMPLERS[check_sampler(sampler)]
+        self._sampler = create_sampler(comm._clock.seed, self._ranks[0], self._sizes)
+        self._has_samples = self._smooth._has_samples
+        self._selects_itself = self._has_samples and not self._has_positions
+        self._dim = problem.dim
         self._lead = (problem.size,) * self._stacked
         self._shape = (*self._lead, self._dim)
         self._step = 0
@@ -127,7 +128,7 @@ class Oracle:
     @property
     def samples(self) -> Any:
         """Number of samples m_i in this rank's shard."""
-        return self._sizes if self._stacked else int(self._sizes[self._rank])
+        return self._sizes if self._stacked else int(self._sizes[0])
 
     def sample(self, size: int | None = None) -> Batch:
         """Draw a minibatch, with replacement, that can be evaluated at any number of points.
@@ -212,14 +213,14 @@ class Oracle:
         if call.X.shape[1] != 1:
             raise ArgumentError(f"grad.per_sample: x has shape {np.shape(x)}; pass a single point")
         draw = self._draw(Batch(None, None, self.number) if batch is None else batch, each=True)
-        counts = self._sizes[self._ranks, None]
-        places = np.arange(self._sizes.max() if pad else counts.max())
+        counts = self._sizes[:, None]
+        places = np.arange(self._smooth._count_largest() if pad else counts.max())
         chosen = draw.indices
         if chosen is None:
             chosen = np.minimum(places, np.maximum(counts - 1, 0))
         k, b = chosen.shape
         X, rows = np.repeat(call.X, b, axis=0), np.repeat(self._ranks, b)
-        if self._smooth._shard_sizes is None:
+        if not self._has_positions:
             single = Draw(None, None, lambda j, purpose: draw.generator(j // b, purpose))
         else:
             single = self._given(chosen.reshape(-1, 1), lambda j, p: draw.generator(j // b, p))
@@ -238,7 +239,7 @@ class Oracle:
         """
         call = self._enter(x)
         chosen = None if batch is None else self._draw(batch, each=True).indices
-        if chosen is None or self._smooth._shard_sizes is None:
+        if chosen is None or not self._has_positions:
             values = values_of(self._smooth, call.X, call.rows)
         else:
             values = batch_values_of(self._smooth, call.X, call.rows, chosen)
@@ -337,7 +338,7 @@ class Oracle:
             )
         chosen = np.atleast_2d(chosen)
         chosen = np.broadcast_to(chosen, (len(self._ranks), chosen.shape[1]))
-        counts = self._sizes[self._ranks, None]
+        counts = self._sizes[:, None]
         for j, place in np.argwhere((chosen < 0) | (chosen >= np.maximum(counts, 1))):
             raise ArgumentError(
                 f"batch contains the position {chosen[j, place]}, but rank {self._ranks[j]} has "

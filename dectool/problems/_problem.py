@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from abc import ABC
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial
 from typing import Any, ClassVar, NamedTuple
 
@@ -79,6 +79,10 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
     Overriding a public method of any problem changes everything that uses it: minibatch gradients,
     metrics, and the optimum if the objective changes. During a minibatch, ``super().grad`` and
     ``super().value`` evaluate only its samples.
+
+    On real processes, a subclass is called only with the process's own rank, so it may read its
+    shard from a local disk. That holds unless the run needs the optimum, or the class overrides
+    `objective`, `gradient` or `gap`. An override of `initial` is called for all ranks.
 
     To evaluate all ranks in one call, implement ``_values(X, rows)`` and ``_grads(X, rows)`` on
     arrays of shape (k, batch, dim), where ``rows`` indexes the k ranks, and set ``vectorized``.
@@ -553,6 +557,20 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
     @property
     def _has_samples(self) -> bool:
         return self._shard_sizes is not None or overrides(self, "sample_grad")
+
+    @property
+    def _source(self) -> Problem:
+        """The problem that has the data; ``self`` unless it wraps another."""
+        return self
+
+    def _count_samples(self, rows: Rows | Sequence[int]) -> IndexArray | None:
+        """Return the number of samples of some ranks, (k,); ``None`` if they have no positions."""
+        return None if self._shard_sizes is None else self._shard_sizes[rows]
+
+    def _count_largest(self) -> int:
+        """Return the number of samples in the largest shard; 1 if they have no positions."""
+        counts = self._count_samples(slice(None))
+        return 1 if counts is None else int(counts.max())
 
     def _explain_cpu_only(self) -> str:
         """Return why the problem cannot be evaluated on a device, and the fix; empty if it can."""

@@ -1,7 +1,8 @@
 """A real Slurm with two nodes, in a private network of this machine.
 
 ``python -m tests.hosts.slurm FOLDER MPI_DEFAULT`` runs it until its input ends, and prints a line
-when it is ready. It needs new network and mount namespaces.
+when it is ready. It needs new network and mount namespaces. Each node sees its own
+``FOLDER/NODE/local`` as ``FOLDER/local``.
 """
 
 import os
@@ -79,9 +80,11 @@ def main(folder, default):
         start("munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
         await_condition((folder / "munge.socket").exists)
         start("slurmctld", "-D")
+        (folder / "local").mkdir()
         for node in ("first", "second"):
-            (folder / node).mkdir()
-            start("slurmd", "-D", "-N", node)
+            (folder / node / "local").mkdir(parents=True)
+            mount = f"mount --bind {folder / node / 'local'} {folder / 'local'}"
+            start("unshare", "--mount", "sh", "-c", f"{mount} && exec slurmd -D -N {node}")
         await_condition(is_idle)
         print("ready", flush=True)
         sys.stdin.read()

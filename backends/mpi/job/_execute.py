@@ -6,13 +6,21 @@ import itertools
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dectool._utils._cores import core_numbers
-from dectool.backends._jobs._endings import FAILED, RETURNED, STOPPED, UNWOUND, PeerFailed
+from dectool.backends._jobs._endings import (
+    FAILED,
+    RETURNED,
+    STOPPED,
+    UNWOUND,
+    PeerFailed,
+    StalledError,
+)
 from dectool.backends._jobs._pack import pack_value
-from dectool.backends._jobs._records import StepRecord, observation
+from dectool.backends._jobs._records import StepRecord
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
 from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.devices._choice import assign_gpu
@@ -23,7 +31,7 @@ from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._objects import gather, post_object, receive_objects
 from dectool.backends.mpi.messages._progress_thread import ProgressThread, threads_may_call
-from dectool.backends.mpi.messages._records import StepRecorder
+from dectool.backends.mpi.messages._records import deliver
 from dectool.backends.mpi.messages._send_flusher import SendFlusher
 from dectool.backends.mpi.messages._stalls import StallWatch
 from dectool.backends.mpi.messages._stop_agreement import StopAgreement
@@ -68,6 +76,7 @@ class RankOutcome(NamedTuple):
     bytes: int
     unreceived: Sequence[tuple[int, int, Any]]
     records: Sequence[StepRecord]
+    was_cut_short: bool
     transports: dict[int, str]
     checksums: dict[tuple[int, bool], int]
     recorder: TraceRecorder | None
@@ -85,7 +94,8 @@ class RankOptions(NamedTuple):
     seeds: bool = True
 
 
-class JobSpec(NamedTuple):
+@dataclass
+class JobSpec:
     """What the driver sends to the ranks for one run.
 
     Attributes:
@@ -95,6 +105,7 @@ class JobSpec(NamedTuple):
         modules: Names of the user's own modules.
         job: The pickled program, arguments and settings. A rank loads them inside the run, which
             reports an error in that like any other.
+        common: Length of the part of ``job`` that all ranks get; the observer of rank 0 follows.
     """
 
     paths: list[str]
@@ -102,6 +113,7 @@ class JobSpec(NamedTuple):
     options: RankOptions
     modules: set[str]
     job: bytes
+    common: int
 
 
 def execute(
@@ -181,9 +193,8 @@ def execute(
             if options.local_size is None:
                 settings = settings._replace(node_sizes=nodes.sizes)
             session.deterministic = settings.deterministic
-            records = StepRecorder(engine, settings.observer, reached)
             with seeded_process(settings.seed, world.rank) if options.seeds else nullcontext():
-                outcome = _run(program, args, settings, engine, local_size, local_ranks, records)
+                outcome = _run(program, args, settings, engine, local_size, local_ranks, reached)
             ending = RETURNED
         except StopRequested as stop:
             ending = UNWOUND
@@ -218,8 +229,14 @@ def execute(
         return None
     assert outcome is not None
     assert settings is not None
+    # Asynchronous ranks that were stopped at different steps may have left messages.
+    unreceived = [] if outcome.was_cut_short else unreceived
     outcomes = gather(world, outcome._replace(unreceived=unreceived))
-    return None if outcomes is None else _merge_outcomes(outcomes, settings)
+    try:
+        return None if outcomes is None else _merge_outcomes(outcomes, settings)
+    except Exception as error:  # of the observer, which the other ranks must learn of
+        failed(error)
+        return None
 
 
 def _run(
@@ -229,7 +246,7 @@ def _run(
     engine: MPIEngine,
     local_size: int,
     node: Sequence[int],
-    records: StepRecorder,
+    reached: Callable[[int], None],
 ) -> RankOutcome:
     """Run the program, complete what it has left pending, and return this rank's outcome.
 
@@ -237,7 +254,8 @@ def _run(
     on its device; it excludes background operations and window requests that remain.
     """
     rank = engine.comm.rank
-    clock = MPIClock(engine, settings, records)
+    clock = MPIClock(engine, settings, reached)
+    records = clock.records
     comm = Communicator(MPIOperations(engine, clock, local_size=local_size), settings)
     if settings.trace:
         start_recording(engine, node)
@@ -247,6 +265,10 @@ def _run(
         value = _ambient.call(program, comm, args)
     # The observer has ended the run early, which is not a failure.
     except StopRun:
+        value = None
+    except StalledError:  # it has waited for a rank that the observer has stopped
+        if not records.has_stopped:
+            raise
         value = None
     # Wait for the work on the GPU before reading the clock.
     engine.devices.finish()
@@ -267,6 +289,7 @@ def _run(
         bytes=nbytes,
         unreceived=(),  # known only once all ranks have ended
         records=records.kept,
+        was_cut_short=records.has_stopped and records.is_asynchronous,
         transports=engine.devices.transports,
         checksums=engine.ledger.checksums if engine.ledger else {},
         recorder=engine.recorder,
@@ -294,14 +317,10 @@ def _common_start(engine: MPIEngine, node: Sequence[int]) -> float:
 
 
 def _merge_outcomes(outcomes: Sequence[RankOutcome], settings: Settings) -> Outcome:
-    """Combine the outcomes of all ranks, and replay their records to the observer."""
+    """Combine the outcomes of all ranks, and pass their last records to the observer."""
     observer = settings.observer
-    # A live observer has already received its records during the run.
-    if observer is not None and not observer.live:
-        # A record is what one rank reported at one step. `collect` returns true to end the run.
-        for records in zip(*(outcome.records for outcome in outcomes), strict=True):
-            if observer.collect(observation(records)):
-                break
+    if observer is not None:
+        deliver(observer, [outcome.records for outcome in outcomes])
     recorders = [outcome.recorder for outcome in outcomes if outcome.recorder is not None]
     return Outcome(
         values=[outcome.value for outcome in outcomes],
@@ -312,7 +331,7 @@ def _merge_outcomes(outcomes: Sequence[RankOutcome], settings: Settings) -> Outc
         # NCCL transfers on which two ranks disagree take precedence over unreceived host messages.
         unreceived=mismatches([outcome.checksums for outcome in outcomes])
         or [lost for outcome in outcomes for lost in outcome.unreceived],
-        observer=observer,
+        observer=None if observer is None else observer.conclude(),
         transports={
             (rank, other): transport
             for rank, outcome in enumerate(outcomes)

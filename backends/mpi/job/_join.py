@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import signal
 import sys
 import threading
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
 
 _OUTPUT_DELAY = 1.0
 """Time allowed for the launcher to forward the last output of a job [s]."""
+
+_LARGE = 1 << 20
+"""Size from which an array of the outcome is broadcast by itself [byte]."""
 
 _thread: int | None = None
 """Identifier of the thread that made the first run."""
@@ -130,10 +134,26 @@ def _join(
     # No entry is an error, so these ranks were asked to stop ("unwound").
     if any(failures.values()):
         raise RunStoppedError
-    # The observer may hold functions of a script, which pickle cannot send.
-    packed_outcome = broadcast(world, None if outcome is None else dumps(outcome))
-    shared: Outcome = unpickle_result(packed_outcome, "communicator")
+    shared = _share_outcome(world, outcome)
     return shared._replace(values=values_on_demand(shared.values))
+
+
+def _share_outcome(world: MPI.Intracomm, outcome: Outcome | None) -> Outcome:
+    """Return the outcome of rank 0 on all ranks, without a second copy of its large arrays."""
+    arrays: list[memoryview] = []
+
+    def stays_in_band(buffer: pickle.PickleBuffer) -> bool:
+        is_small = buffer.raw().nbytes < _LARGE
+        if not is_small:
+            arrays.append(buffer.raw())
+        return is_small
+
+    # A state may hold classes of a script, which pickle cannot send.
+    packed = broadcast(world, None if outcome is None else dumps(outcome, stays_in_band))
+    count = world.bcast(len(arrays))
+    buffers = [broadcast(world, None if world.rank else arrays[k]) for k in range(count)]
+    shared: Outcome = unpickle_result(packed, "communicator", buffers)
+    return shared
 
 
 def _ignore_step(step: int) -> None:

@@ -26,7 +26,7 @@ from dectool.backends._jobs._modules import (
     find_loaded,
     warn_of_differences,
 )
-from dectool.backends._jobs._pack import pack_job, source_of, unpack_values
+from dectool.backends._jobs._pack import pack_job_and_observer, source_of, unpack_values
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
 from dectool.backends.mpi.job._execute import JobSpec, RankOptions
 from dectool.backends.mpi.job._handover import map_result
@@ -34,6 +34,7 @@ from dectool.backends.mpi.job._pipes import CHUNK
 from dectool.backends.mpi.job._streams import FrameStreams, RankFrame
 from dectool.backends.mpi.job._watch import ParentWatch
 from dectool.backends.mpi.job._worker import SIZE
+from dectool.backends.mpi.messages._records import RemoteObserver
 from dectool.communicator import Observer, Outcome, Settings
 from dectool.communicator._supervision import STOP_TIMEOUT, RunStoppedError, Supervisor
 from dectool.errors import BackendError
@@ -117,7 +118,12 @@ class Processes:
             Exception: The program's exception on the lowest rank that failed.
         """
         # Ranks import the user's modules from their files, so changes made since are sent along.
-        job = pack_job(program, args, settings, changes(self._changed))
+        changed = changes(self._changed)
+        # An observer may hold the values of all ranks, so only rank 0 gets it.
+        observer = settings.observer
+        remote: Any = observer and RemoteObserver.of(observer)
+        for_all = settings._replace(observer=remote)
+        job, common = pack_job_and_observer(program, args, for_all, changed, observer)
         options = RankOptions(settings.stall_timeout, settings.timeout, settings.local_size)
         spec = JobSpec(
             paths=list(sys.path),
@@ -125,6 +131,7 @@ class Processes:
             options=options,
             modules=set(find_loaded()),
             job=job,
+            common=common,
         )
         content = pickle.dumps(spec)
         # During the run, the supervisor handles stop signals by passing them on to the ranks.

@@ -16,6 +16,7 @@ import struct
 import sys
 import time
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from dectool._utils._processes import end_with_parent
@@ -151,7 +152,9 @@ class _RankProcess:
             group = self._group(size)
             # Register this greenlet as the program to stop, which `reset` clears after each job.
             _stop.install_handlers()
-            self._run(broadcast(group, packed), group)
+            spec = _share_job(packed, group)
+            del packed
+            self._run(spec, group)
             _stop.reset()  # a request to stop must not carry over to the next job
 
     def _await_job(self) -> tuple[int, memoryview | None]:
@@ -190,9 +193,8 @@ class _RankProcess:
             self._groups[size] = self._world.Create_group(members)
         return self._groups[size]
 
-    def _run(self, packed: Any, world: MPI.Intracomm) -> None:
-        """Run a pickled :class:`JobSpec` on ``world``, and report the outcome or the failure."""
-        spec: JobSpec = unpickle(packed, "parent or child")
+    def _run(self, spec: JobSpec, world: MPI.Intracomm) -> None:
+        """Run a job on ``world``, and report the outcome or the failure."""
         # Tracebacks can then show the lines of a program that has no file, as in a notebook.
         for name, lines in spec.sources.items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
@@ -211,7 +213,8 @@ class _RankProcess:
 
         def unpack() -> Any:
             """Apply the driver's changes to modules, and load program, arguments and settings."""
-            unpacked = unpack_job(spec.job)
+            job, spec.job = spec.job, b""  # the run must not hold its arguments twice
+            unpacked = unpack_job(job, with_observer=len(job) > spec.common)
             report_settings()
             return unpacked
 
@@ -266,6 +269,17 @@ class _RankProcess:
 
     def _send_frame(self, kind: str, content: bytes = b"") -> None:
         write_all(self._report, encode_frame(kind, content))
+
+
+def _share_job(packed: memoryview | None, world: MPI.Intracomm) -> JobSpec:
+    """Return the job of which rank 0 has the pickle; the others get only its common part."""
+    spec: JobSpec
+    if packed is None:
+        spec = unpickle(broadcast(world, None), "parent or child")
+    else:
+        spec = unpickle(packed, "parent or child")
+        broadcast(world, pickle.dumps(replace(spec, job=spec.job[: spec.common])))
+    return spec
 
 
 def _unname_shared_memory(world: MPI.Intracomm) -> None:

@@ -69,6 +69,7 @@ class MPIMailbox:
         # How each rank ended whose last message has arrived, such as RETURNED.
         self.ended: dict[int, int] = {}
         self.is_stopping = False  # whether the ranks have begun to agree on where to stop
+        self.pauses = 0  # the number of pauses for records that ranks have asked for
         self.failed = False  # whether any rank has ended with an error
         self.messages = 0  # messages that the program has sent
         self.bytes = 0  # their payload
@@ -254,6 +255,9 @@ class MPIMailbox:
             return self._receive_first_packet()
         if tag == _wire.STOPPING:
             self.is_stopping = True
+            return self._receive_first_packet()
+        if tag == _wire.PAUSE:
+            self.pauses = max(self.pauses, json.loads(first.tobytes()))
             return self._receive_first_packet()
         if tag == _wire.END:
             # The byte tells how the rank ended; UNWOUND means that it was asked to stop.

@@ -1,76 +1,314 @@
-"""Recording the values that a program passes to the run's observer."""
+"""Passing the records of a run to its observer on rank 0, without a trace in the run's time.
+
+Each rank keeps its records until a *pause*, in which rank 0 gets the blocks of all ranks and the
+observer measures them. Clocks stand still in a pause, and the ranks leave it as far apart as they
+have entered it, so that they wait for each other as they would have without it.
+
+Synchronous ranks pause after the same record. Asynchronous ranks pause wherever they are when one
+of them asks for it: between two steps, or while they wait. Rank 0 then keeps the records that a
+slower rank has yet to take.
+"""
 
 from __future__ import annotations
 
+import math
+import pickle
 import time
-from collections.abc import Callable
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 
+from dectool.backends._jobs._endings import UNWOUND
 from dectool.backends._jobs._records import StepRecord, observation
+from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._objects import post_object, receive_objects
-from dectool.communicator import Observer, StopRun
+from dectool.communicator import Observer, StopRun, _stop
+
+if TYPE_CHECKING:
+    from dectool.backends.mpi.operations._clock import MPIClock
 
 _CHANNEL = ("record",)
+_BLOCK_BYTES = 1 << 22
+_BLOCK_RECORDS = 1024
+"""Limits of a rank's block; it has at least one record."""
+_INTERVAL = 1.0
+"""Time after which an asynchronous rank passes on its records, so that the run can stop [s]."""
+_POLL = 1e-3
+"""Time between two checks for a pause or its end [s]."""
 
 
+@final
+class RemoteObserver(NamedTuple):
+    """What the other ranks know of the observer of rank 0; see :class:`Observer`."""
+
+    live: bool
+    asynchronous: bool
+    waits: bool
+
+    @staticmethod
+    def of(observer: Observer) -> RemoteObserver:
+        """Return the properties of an observer."""
+        return RemoteObserver(observer.live, observer.asynchronous, observer.waits)
+
+
+class _Block(NamedTuple):
+    """What a rank sends in a pause.
+
+    Attributes:
+        records: Its records.
+        time: Its time [s]; infinite if it has finished.
+        length: The number of records that its next block may have.
+        taken: The number of its records so far.
+    """
+
+    records: list[StepRecord]
+    time: float
+    length: int
+    taken: int
+
+
+class _Verdict(NamedTuple):
+    """Whether the run stops, the blocks' least time and length, and their most records taken."""
+
+    stops: bool
+    earliest: float
+    length: int
+    taken: int
+
+
+@final
 class StepRecorder:
-    """Buffers records until the run ends; if it may stop early, rank 0 gathers each immediately.
+    """One rank's records, and its part in the pauses.
 
     Args:
         engine: Sends the records, which do not count as messages.
-        observer: Receives the records; ``None`` if nothing is recorded.
+        clock: The rank's clock.
+        observer: Receives the records on rank 0; ``None`` if nothing is recorded.
         reached: Called on rank 0 with each recorded step.
+
+    Attributes:
+        kept: The records since the last pause; those of a run's end go with its outcome.
+        measure: If set, all ranks call it in a pause, each with its value of the same record, and
+            the observer gets the results. It may use non-blocking collectives.
+        has_stopped: Whether the observer has ended the run.
+        is_asynchronous: Whether the ranks pause at different steps.
     """
 
     def __init__(
-        self, engine: MPIEngine, observer: Observer | None, reached: Callable[[int], None]
+        self,
+        engine: MPIEngine,
+        clock: MPIClock,
+        observer: Observer | None,
+        reached: Callable[[int], None],
     ) -> None:
-        """Collect the values that a rank records at its steps, for the run's observer."""
         self._engine = engine
-        self._observer = observer  # `None` if nothing is recorded
-        self._reached = reached  # called on rank 0 with each recorded step, to show progress
-        self.kept: list[StepRecord] = []  # records that the observer gets only after the run
+        self._clock = clock
+        self._observer = observer
+        self._reached = reached
+        self.kept: list[StepRecord] = []
+        self.measure: Callable[[Any], Any] | None = None
+        self.has_stopped = False
+        self.is_asynchronous = observer is not None and observer.asynchronous
+        self._is_first = engine.comm.rank == 0
+        self._waiting = [deque[StepRecord]() for _ in range(engine.comm.size * self._is_first)]
+        self._length = 1  # the first pause determines it
+        self._pauses = 0
+        self._paused_at = 0.0  # the run's time at the last pause [s]
+        self._is_pausing = False
+        self._has_finished = False
+        self._have_all_finished = False
+        self._taken = 0
+        self._last = math.inf  # the number of records after which this rank stops
 
-    def take(self, step: int, value: Any, now: float, forget: Callable[[float], None]) -> None:
-        """Record a value.
+    def begin(self) -> None:
+        """Let pauses interrupt the waits of an asynchronous rank from now on."""
+        if self.is_asynchronous:
+            self._engine.meanwhile.append(self._pause_in_wait)
 
-        A live observer may stop the run, so it gets the values of all ranks now, which is
-        collective. For any other, the record is kept until the run ends.
-
-        Args:
-            step: The step.
-            value: This rank's value.
-            now: Time since the start of the run [s].
-            forget: Called with the seconds that recording took, to exclude them from the run's
-                time.
+    def take(self, step: int, value: Any) -> None:
+        """Record a value, and pause if that is due; the clock must stand still.
 
         Raises:
             StopRun: The observer ends the run.
         """
         if self._observer is None:
             return
-        before = time.perf_counter()
-        if self._engine.comm.rank == 0:
-            self._reached(step)
-        record = StepRecord(step, value, now, *self._engine.sent)
-        if not self._observer.live:
-            self.kept.append(record)
+        self._taken += 1
+        now = self._clock.now()
+        if not (self.has_stopped and self.is_asynchronous):
+            self.kept.append(StepRecord(step, value, now, *self._engine.sent))
+        if self.has_stopped:
+            self._stop_if_due()
             return
-        stops = self._gather(self._observer, record)
-        forget(time.perf_counter() - before)
-        if stops:
+        if self._is_first:
+            self._reached(step)
+        is_due = now > self._paused_at + _INTERVAL if self.is_asynchronous else self._observer.live
+        if is_due or len(self.kept) >= self._length:
+            self.flush()
+
+    def flush(self) -> None:
+        """Pass on the kept records now; synchronous ranks must all call it.
+
+        Raises:
+            StopRun: The observer ends the run.
+        """
+        if self.kept and not self.has_stopped:
+            self._request_pause()
+        self._stop_if_due()
+
+    def poll(self) -> None:
+        """Take part in a pause that an asynchronous rank has asked for.
+
+        Raises:
+            StopRun: The observer has ended the run.
+        """
+        self._engine.ready(())
+        self._stop_if_due()
+
+    def _stop_if_due(self) -> None:
+        if self._taken >= self._last:
             raise StopRun
 
-    def _gather(self, observer: Observer, record: StepRecord) -> bool:
-        """Pass the records of all ranks to the observer on rank 0; return whether the run stops."""
+    def finish(self) -> None:
+        """Take part in the pauses that remain after this rank's last record."""
+        if not self.is_asynchronous:
+            if self.measure is not None:
+                self.flush()
+            return
+        self._has_finished = True
+        if not self.has_stopped:
+            self._request_pause()
+        while not (self._have_all_finished or self.has_stopped):
+            self._engine.sleep(_POLL)
+            self._check_for_stop()
+
+    def scatter(self, select: Callable[[Any, int], Any]) -> Any:
+        """Return ``select(observer, rank)``, which rank 0 computes for each rank; collective."""
+        if not self._is_first:
+            return receive_objects(self._engine, [0], _CHANNEL)[0]
+        for rank in range(1, self._engine.comm.size):
+            post_object(self._engine, select(self._observer, rank), rank, _CHANNEL)
+        return select(self._observer, 0)
+
+    def _request_pause(self) -> None:
         engine = self._engine
-        size = self._engine.comm.size
-        if engine.comm.rank:
-            post_object(engine, record, 0, _CHANNEL)
-            return bool(receive_objects(engine, [0], _CHANNEL)[0])
-        records = [record, *receive_objects(engine, range(1, size), _CHANNEL)]
-        stops = observer.collect(observation(records))
-        for rank in range(1, size):
-            post_object(engine, stops, rank, _CHANNEL)
-        return stops
+        if self.is_asynchronous and not self._is_requested:
+            engine.pauses = self._pauses + 1
+            for rank in set(range(engine.comm.size)) - {engine.comm.rank}:
+                engine.send_note(rank, engine.pauses, _wire.PAUSE)
+        self._pause()
+
+    @property
+    def _is_requested(self) -> bool:
+        return self._engine.pauses > self._pauses
+
+    def _pause_in_wait(self) -> tuple[()]:
+        if self._is_requested and not (self._is_pausing or self._engine.in_background):
+            self._pause()
+        return ()
+
+    def _pause(self) -> None:
+        """Stop the clock, and take part in one pause and in any that begin before its turn."""
+        clock = self._clock
+        self._is_pausing = True
+        with clock.paused():
+            self._paused_at = clock.now()
+            self._exchange()
+            while self.is_asynchronous and not self.has_stopped:
+                release = time.perf_counter() + clock.delay
+                clock.delay = 0.0
+                while not self._is_requested and (left := release - time.perf_counter()) > 0.0:
+                    self._engine.sleep(min(left, _POLL))
+                if not self._is_requested:
+                    break
+                self._exchange()
+        self._is_pausing = False
+
+    def _exchange(self) -> None:
+        """Pass the blocks of all ranks to the observer, and get its verdict; collective."""
+        assert self._observer is not None
+        self._pauses += 1
+        records, self.kept = self.kept, []
+        length = _BLOCK_RECORDS if records else self._length
+        if records and (self.is_asynchronous or not self._observer.live):
+            length = min(length, max(1, _BLOCK_BYTES // _count_bytes(records[-1])))
+        if self.measure is not None:
+            records = self._align(records) if self.is_asynchronous else records
+            records = [record._replace(value=self.measure(record.value)) for record in records]
+        now = math.inf if self._has_finished else self._clock.now()
+        blocks = self._gather(_Block(records, now, length, self._taken))
+        verdict = self._judge(self._observer, blocks) if self._is_first else self._await_verdict()
+        if verdict.stops:
+            self.has_stopped = True
+            # Ranks that wait for each other end at the same record, which none has passed yet.
+            must_align = self.is_asynchronous and self._observer.waits
+            self._last = verdict.taken + 1 if must_align else 0
+        self._have_all_finished = verdict.earliest == math.inf
+        self._length = verdict.length
+        self._clock.delay = 0.0 if self._has_finished else now - verdict.earliest
+
+    def _gather(self, content: Any) -> list[Any]:
+        """Return the objects of all ranks on rank 0, and nothing on the others."""
+        engine = self._engine
+        if self._is_first:
+            return [content, *receive_objects(engine, range(1, engine.comm.size), _CHANNEL)]
+        post_object(engine, content, 0, _CHANNEL)
+        return []
+
+    def _select_complete(self, taken: list[list[StepRecord]]) -> list[list[StepRecord]]:
+        """Return each rank's records of the steps that all have reached, and keep the others."""
+        for waiting, records in zip(self._waiting, taken, strict=True):
+            waiting += records
+        count = min(map(len, self._waiting))
+        return [[waiting.popleft() for _ in range(count)] for waiting in self._waiting]
+
+    def _align(self, records: list[StepRecord]) -> list[StepRecord]:
+        """Leave records with rank 0, and return this rank's of the steps that all have reached."""
+        taken = self._gather(records)
+        complete = self._select_complete(taken) if self._is_first else []
+        own: list[StepRecord] = self.scatter(lambda _, rank: complete[rank])
+        return own
+
+    def _judge(self, observer: Observer, blocks: list[_Block]) -> _Verdict:
+        """Let the observer measure the complete records, and send its verdict to the others."""
+        others = range(1, len(blocks))
+        for rank in others:
+            post_object(self._engine, "arrived", rank, _CHANNEL)
+        taken = [block.records for block in blocks]
+        stops = deliver(observer, self._select_complete(taken) if self.measure is None else taken)
+        _, times, lengths, counts = zip(*blocks, strict=True)
+        verdict = _Verdict(stops, min(times), min(lengths), max(counts))
+        for rank in others:
+            post_object(self._engine, verdict, rank, _CHANNEL)
+        return verdict
+
+    def _await_verdict(self) -> _Verdict:
+        """Return the verdict; once all blocks have arrived, metrics may take any time."""
+        engine = self._engine
+        receive_objects(engine, [0], _CHANNEL)
+        key, slow_at = (0, _CHANNEL), time.perf_counter() + 50 * _POLL
+        engine.block(lambda: key in engine.unclaimed or time.perf_counter() > slow_at, tuple)
+        while key not in engine.unclaimed:
+            engine.sleep(_POLL)
+            self._check_for_stop()
+        verdict: _Verdict = receive_objects(engine, [0], _CHANNEL)[0]
+        return verdict
+
+    def _check_for_stop(self) -> None:
+        """End a wait without a timeout if a signal has stopped this rank or another."""
+        if UNWOUND in self._engine.ended.values():
+            raise _stop.begin_unwinding()
+        _stop.check()
+
+
+def deliver(observer: Observer, taken: Sequence[Sequence[StepRecord]]) -> bool:
+    """Pass each rank's records of the same steps to the observer; return whether the run stops."""
+    return any(observer.collect(observation(records)) for records in zip(*taken, strict=True))
+
+
+def _count_bytes(record: StepRecord) -> int:
+    """Return the size of a record's pickle, without copying its arrays."""
+    arrays: list[pickle.PickleBuffer] = []
+    size = len(pickle.dumps(record, pickle.HIGHEST_PROTOCOL, buffer_callback=arrays.append))
+    return size + sum(memoryview(array).nbytes for array in arrays)

@@ -32,6 +32,8 @@ SCRIPT_ENDED = 5
 """Tags of the notes that prove a deadlock, and of a script's final step count; both are JSON."""
 STOPPING = 6
 """Tag of the note that calls a rank to agree on where to stop."""
+PAUSE = 7
+"""Tag of the note that calls an asynchronous rank to a pause, whose number it has as JSON."""
 
 INLINE = 64 * 1024
 """Maximum payload of the first packet [byte]."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, final
 
@@ -19,17 +19,26 @@ class MPIClock(WallClock):
     Args:
         engine: The engine of this rank.
         settings: The settings of the run.
-        records: Records observed values.
+        reached: Called on rank 0 with each recorded step.
+
+    Attributes:
+        records: Passes observed values to the run's observer.
     """
 
-    def __init__(self, engine: MPIEngine, settings: Settings, records: StepRecorder) -> None:
+    def __init__(
+        self, engine: MPIEngine, settings: Settings, reached: Callable[[int], None]
+    ) -> None:
         super().__init__(settings, engine.comm.rank)
         self._engine = engine
-        self._records = records
+        self.records = StepRecorder(engine, self, settings.observer, reached)
 
     def elapse(self, seconds: float) -> None:
         """Sleep, and receive messages meanwhile."""
+        end = self.now() + seconds
         self._engine.sleep(seconds)
+        # A pause for records may have interrupted the sleep, and does not count toward it.
+        while self._paused_at is None and (left := end - self.now()) > 0.0:
+            self._engine.sleep(left)
 
     @property
     def bytes_sent(self) -> int:
@@ -38,23 +47,14 @@ class MPIClock(WallClock):
 
     def observe(self, step: int, value: Any) -> None:
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
-        self._records.take(step, value, self.now(), self._exclude_time)
+        with self.paused():
+            self.records.take(step, value)
 
     @contextmanager
     def uncounted(self) -> Iterator[None]:
         """Leave the messages of a block out of the run's counts."""
-        messages = self._engine.messages
-        nbytes = self._engine.bytes
+        engine = self._engine
+        messages, nbytes = engine.sent
         yield
-        self._engine.messages = messages
-        self._engine.bytes = nbytes
-
-    @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Leave the duration of a block out of the run's time."""
-        before = self.now()
-        yield
-        self._exclude_time(self.now() - before)
-
-    def _exclude_time(self, seconds: float) -> None:
-        self.start += seconds
+        engine.messages -= engine.sent[0] - messages
+        engine.bytes -= engine.sent[1] - nbytes

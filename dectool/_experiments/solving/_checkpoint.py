@@ -3,8 +3,8 @@
 A checkpoint is a `History` file of status "unfinished", written to a temporary file that then
 replaces the old one: one format and one reader, without pickle. It holds a recorded state, so
 ``checkpoint_every`` is a multiple of ``record_every``, and the records of a resumed run are equal
-too. None is written at step 0. A run with checkpoints records while it goes on, as one with
-``stop`` does, and all clocks stand still meanwhile.
+too. None is written at step 0. The checkpoint of a signal may end with an extra record, which a
+resumed run drops. All clocks stand still while one is written.
 
 All records so far are written each time, some 100 bytes each, so that one file has everything and
 may be copied away; to write the new ones alone would take a second file.
@@ -13,10 +13,12 @@ may be copied away; to write the new ones alone would take a second file.
 from __future__ import annotations
 
 import copy
+import itertools
 import math
 import os
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -26,8 +28,9 @@ from dectool._experiments.solving._among import Judged
 from dectool._io._lookup import exists, is_directory
 from dectool._io._paths import expand_home
 from dectool._utils._checks import check_int
-from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
-from dectool.history import History
+from dectool._utils._tasks import may_be_task
+from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
+from dectool.history import UNFINISHED, History
 from dectool.metrics import measure
 from dectool.problems import Problem
 
@@ -100,14 +103,76 @@ def _check_target(file: Path) -> Path:
     return file
 
 
+class Continuation(NamedTuple):
+    """What the arguments ``resume`` and ``x0`` of a solve mean in this process.
+
+    Attributes:
+        resume: The history or the path to resume; ``None`` if the run starts anew.
+        x0: The initial iterates, unless the run's own checkpoint has replaced them.
+        is_own: Whether ``resume`` has named the run's own checkpoint, which need not exist.
+    """
+
+    resume: Any
+    x0: Any
+    is_own: bool
+
+
+def find_continuation(resume: Any, checkpoint: Any, x0: Any) -> Continuation:
+    """Return what a run starts from; the same call may serve its first job and all later ones."""
+    if not all(isinstance(path, (str, os.PathLike)) for path in (resume, checkpoint)):
+        return Continuation(resume, x0, is_own=False)
+    file = _check_path("resume", resume)
+    if os.path.realpath(file) != os.path.realpath(_check_path("checkpoint", checkpoint)):
+        return Continuation(resume, x0, is_own=False)
+    return Continuation(resume, None, True) if exists(file) else Continuation(None, x0, True)
+
+
+def is_missing(resume: Any) -> bool:
+    """Return whether an argument ``resume`` names a file that does not exist."""
+    return isinstance(resume, (str, os.PathLike)) and not exists(_check_path("resume", resume))
+
+
+def has_stopped(history: History | None, stop: Any) -> bool:
+    """Return whether a history has ended at thresholds, and also meets those in ``stop``."""
+    if history is None or history.status != "stopped" or not isinstance(stop, Mapping):
+        return False
+    return all(history.last.get(name, math.nan) <= limit for name, limit in stop.items())
+
+
+def name_backup(path: Path, first: int) -> Path | None:
+    """Return a free name for an unfinished checkpoint that a run from step ``first`` would undo."""
+    with suppress(OSError, DataError):
+        stored = History._read(path, with_values=False)
+        if stored.status == UNFINISHED and stored.step > first:
+            endings = itertools.chain([""], (f"-{number}" for number in itertools.count(2)))
+            names = (path.with_stem(f"{path.stem}.step-{stored.step}{end}") for end in endings)
+            return next(name for name in names if not exists(name))
+    return None
+
+
+def warn_of_restart(checkpoint: Checkpoint, first: int) -> None:
+    """Warn if a run from step ``first`` replaces the checkpoint of one that has come further."""
+    if backup := name_backup(checkpoint.path, first):
+        warnings.warn(
+            f"checkpoint={str(checkpoint.path)!r} holds an unfinished run, but this one starts at "
+            f"step {first}; its first checkpoint moves that file to {backup.name}. To continue the "
+            "run instead, pass the same path as resume= too",
+            RuntimeWarning,
+            stacklevel=3,
+        )
+
+
 def nodes_of(schedule: Schedule) -> list[str] | None:
     """Return the node of each rank as text, or ``None`` if the topology does not name its nodes."""
     topology = schedule._base or schedule.at(0)
     return None if topology._labels is None else [str(label) for label in topology.labels]
 
 
-def warn_of_changes(history: History, judged: Judged, about: Mapping[str, Any]) -> None:
-    """Warn if a resumed run has settings that are easily forgotten, or another objective."""
+def warn_of_changes(history: History, judged: Judged | None, about: Mapping[str, Any]) -> None:
+    """Warn if a resumed run has settings that are easily forgotten, or another objective.
+
+    The objective is that of ``judged``; ``None`` if this process is not to evaluate it.
+    """
     for name in ("topology", "batch_size", "seed"):
         if history.about.get(name, about[name]) != about[name]:
             warnings.warn(
@@ -123,21 +188,29 @@ def warn_of_changes(history: History, judged: Judged, about: Mapping[str, Any]) 
             RuntimeWarning,
             stacklevel=3,
         )
-        return
-    # Problems of one name may differ in their data. The objective of a costly or a user's own
-    # problem may be random, which two evaluations show.
-    X, stored = np.asarray(history.state["x"], np.float64), history.last["objective"]
-    values = (measure(judged.problem, judged.rows(X), optimum=False)["objective"] for _ in range(2))
+    elif judged is not None:
+        X = judged.rows(np.asarray(history.state["x"], np.float64))
+        if message := describe_other_objective(
+            history.last["objective"],
+            lambda: measure(judged.problem, X, optimum=False)["objective"],
+        ):
+            warnings.warn(message, RuntimeWarning, stacklevel=3)
+
+
+def describe_other_objective(stored: float, evaluate: Callable[[], float]) -> str | None:
+    """Return a warning if the objective at the end of a resumed run is not the stored one.
+
+    Problems of one name may differ in their data. The objective of a costly or a user's own
+    problem may be random, which two evaluations show.
+    """
     with np.errstate(all="ignore"):
-        is_close = math.isclose(now := next(values), stored, rel_tol=1e-4, abs_tol=1e-12)
-        differs = math.isfinite(stored) and not is_close and next(values) == now
-    if differs:
-        warnings.warn(
-            f"resume ends with the objective {stored:.6g}, but this problem has {now:.6g} there; "
-            "pass the same problem, or check=False to continue on another",
-            RuntimeWarning,
-            stacklevel=3,
-        )
+        is_close = math.isclose(now := evaluate(), stored, rel_tol=1e-4, abs_tol=1e-12)
+        if is_close or not math.isfinite(stored) or evaluate() != now:
+            return None
+    return (
+        f"resume ends with the objective {stored:.6g}, but this problem has {now:.6g} there; pass "
+        "the same problem, or check=False to continue on another"
+    )
 
 
 def check_nodes(history: History | None, schedule: Schedule) -> None:
@@ -176,8 +249,8 @@ def check_windows(argument: str, algorithm: str, fields: Sequence[str]) -> None:
         )
 
 
-def read_resume(resume: Any) -> History:
-    """Return the history to resume, read from its file if a path is given.
+def read_resume(resume: Any, *, with_values: bool = True) -> History:
+    """Return the history to resume; if a path is given, it is read with or without its state.
 
     Raises:
         ArgumentError: The file does not exist.
@@ -193,14 +266,22 @@ def read_resume(resume: Any) -> History:
         )
     file = _check_path("resume", resume)
     if not exists(file):
+        shared = ". In a job, all ranks must see the file" if may_be_task() else ""
         raise ArgumentError(
-            f"resume={str(resume)!r}: file {file} does not exist; omit resume to start from scratch"
+            f"resume={str(resume)!r}: file {file} does not exist; omit resume to start from "
+            f"scratch, or pass the same path as checkpoint= too{shared}"
         )
-    return History.load(file)
+    return History._read(file, with_values=with_values)
 
 
 def check_resume(
-    resume: Any, algorithm: Algorithm, problem: Problem, steps: int, x0: Any
+    resume: Any,
+    algorithm: Algorithm,
+    problem: Problem,
+    steps: int,
+    x0: Any,
+    *,
+    with_values: bool = True,
 ) -> History | None:
     """Return the history to resume, if there is one; see :func:`read_resume`.
 
@@ -210,7 +291,7 @@ def check_resume(
     """
     if resume is None:
         return None
-    history = read_resume(resume)
+    history = read_resume(resume, with_values=with_values)
     what = "resume" if history is resume else f"resume={str(resume)!r}"
     if x0 is not None:
         raise ArgumentError(
@@ -239,6 +320,8 @@ def check_resume(
             f"{what} was interrupted at step {history.step}, of which only x was kept; start a new "
             "run with x0=history.x, or pass checkpoint= to runs that you may want to resume"
         )
+    if not with_values:
+        return history
     state = algorithm._restored(history.state, history.step, history.about["parameters"])
     if state is history.state:
         return history

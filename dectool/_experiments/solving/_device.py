@@ -75,14 +75,19 @@ def check_device(device: Any, problem: Problem, backend: str) -> SolveDevice | N
         )
     if name.startswith("cpu"):
         return None
-    if reason := problem._explain_cpu_only():
-        raise ArgumentError(f"device={name!r}, but {reason}, or omit device")
+    check_problem(name, problem)
     if isinstance(problem, NoProblem) and backend != "mpi":
         raise ArgumentError(
             f"device={name!r}, but there is no problem, which is all that backend={backend!r} "
             "evaluates on a device; use backend='mpi' to run the steps there, or omit device"
         )
     return SolveDevice(name, runs_steps=backend == "mpi")
+
+
+def check_problem(name: str, problem: Problem) -> None:
+    """Raise an ``ArgumentError`` if a problem cannot be evaluated on the device of this name."""
+    if reason := problem._explain_cpu_only():
+        raise ArgumentError(f"device={name!r}, but {reason}, or omit device")
 
 
 def _find_gpu(name: str) -> Any:

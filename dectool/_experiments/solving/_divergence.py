@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -18,7 +18,16 @@ GROWTH = 1.5
 """Factor by which diverging iterates grow in the second half of a run; linear growth has 2."""
 
 
-def find_far_away(columns: _Columns, problem: Problem, variance: float) -> str | None:
+class Scales(NamedTuple):
+    """A problem's ``heterogeneity`` and ``_stiffness``, which depend on all shards."""
+
+    heterogeneity: float
+    stiffness: float
+
+
+def find_far_away(
+    columns: _Columns, problem: Problem, variance: float, scales: Scales | None = None
+) -> str | None:
     r"""Describe the end of a run if it is where no convergent method comes.
 
     That is, farther from the optimum than at any record before, and more than :data:`FAR` times
@@ -30,6 +39,7 @@ def find_far_away(columns: _Columns, problem: Problem, variance: float) -> str |
         columns: All records of the run.
         problem: The problem of the ranks that are measured.
         variance: Expected squared norm of the noise in a gradient.
+        scales: Those of the problem, if this process cannot compute them.
     """
     last, n = float(columns["distance"][-1]), problem.size
     if math.isnan(last):
@@ -39,10 +49,11 @@ def find_far_away(columns: _Columns, problem: Problem, variance: float) -> str |
     known = max(distances[0], math.sqrt(n) * float(np.linalg.norm(problem.optimum)))
     if not last > FAR * known or last < distances.max():
         return None
+    heterogeneity, stiffness = scales or Scales(problem.heterogeneity, problem._stiffness)
     has_constants = problem._has_curvature and not problem._redefined
-    bounds = (problem.mu_min, problem.mu, problem.L) if has_constants else (problem._stiffness,)
+    bounds = (problem.mu_min, problem.mu, problem.L) if has_constants else (stiffness,)
     curvature = next((c for c in bounds if c > 0.0), math.inf)
-    minima = math.sqrt(n * (problem.heterogeneity + variance)) / curvature
+    minima = math.sqrt(n * (heterogeneity + variance)) / curvature
     if not last > FAR * max(known, minima) > 0.0:
         return None
     return (

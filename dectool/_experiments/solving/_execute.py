@@ -21,7 +21,9 @@ from dectool._experiments.solving._rank_axis import (
     note_rank_axis,
     warn_of_rank_axis,
 )
+from dectool._experiments.solving._recorder import Conclusion, HistoryRecorder
 from dectool._experiments.solving._stateless import is_stateless, protect_arrays
+from dectool._experiments.solving._streams import name_saved
 from dectool._experiments.solving._undo import prepare_undo
 from dectool._experiments.solving._vectorize import (
     check_batchable,
@@ -34,7 +36,6 @@ from dectool._utils._origin import is_builtin, is_vectorized
 
 if TYPE_CHECKING:
     from dectool._experiments.solving._program import Program
-    from dectool._experiments.solving._recorder import HistoryRecorder
     from dectool.algorithms import Algorithm
     from dectool.communicator import Outcome
 
@@ -64,7 +65,7 @@ def execute(
     backend: Any,
     start: Callable[..., Outcome],
     new_recorder: Callable[[], HistoryRecorder],
-) -> Outcome:
+) -> Conclusion:
     """Run the program.
 
     Args:
@@ -87,8 +88,8 @@ def execute(
     except NotVectorized as error:
         stop = error
     else:
-        observer: Any = outcome.observer
-        if program.has_rank_axis and observer.has_drawn_outside():
+        history = outcome.history
+        if program.has_rank_axis and history is not None and name_saved(history._streams):
             _warn_of_draws(
                 f"{run.who} has vectorized = True and draws from a generator other than comm.rng, "
                 f"so 'stacked' and the other backends draw different numbers; {USE_RNG}"
@@ -121,7 +122,7 @@ class _Run:
         self._recorder = self._new_recorder()
         self._variables = SharedVariables(self._program.algorithm, self._recorder)
 
-    def run_at_once(self) -> Outcome:
+    def run_at_once(self) -> Conclusion:
         """Call each step once for all ranks, or raise :class:`NotVectorized`."""
         algorithm = self._program.algorithm
         if is_vectorized(algorithm):
@@ -138,7 +139,7 @@ class _Run:
             except NotVectorized as second:  # it has passed the index, unless that was no cause
                 raise (second if second.args[1] not in ("", first.args[1]) else first) from None
 
-    def run_with_channel(self, channel: Any) -> Outcome:
+    def run_with_channel(self, channel: Any) -> Conclusion:
         """Run all ranks at once if no code can tell that from "sim", which also raises errors."""
         program, recorder = self._program, self._recorder
         code = (channel, *self._code, program.schedule, recorder.stop, *recorder.metrics.values())
@@ -150,7 +151,7 @@ class _Run:
             self._reset_records()
         return self.attempt("per rank")
 
-    def fall_back(self, stop: NotVectorized) -> Outcome:
+    def fall_back(self, stop: NotVectorized) -> Conclusion:
         """Call each step for each rank, and warn of the reason."""
         program, algorithm = self._program, self._program.algorithm
         reason, fix = explain(self.who, stop), stop.args[1]
@@ -184,7 +185,7 @@ class _Run:
             _warn_once(algorithm, reason)
         return outcome
 
-    def attempt(self, path: str) -> Outcome:
+    def attempt(self, path: str) -> Conclusion:
         """Run the program on one path; if that cannot go on, undo what it has changed."""
         program, backend = self._program, self._backend
         self._recorder.about["execution"] = path
@@ -209,7 +210,7 @@ class _Run:
                 self._variables.watch(batched=batched) if is_watched else nullcontext(),
                 watch_attributes(algorithm) if is_own else nullcontext(),
             ):
-                return self._start(ranks, backend=backend, observer=self._recorder)
+                outcome = self._start(ranks, backend=backend, observer=self._recorder)
         except NotVectorized:
             set_global_states(before)
             program.instances.reset()
@@ -220,6 +221,14 @@ class _Run:
             raise
         finally:
             program.generators.forget()
+        # On MPI the recorder was in the process of rank 0, which sends only its conclusion.
+        returned = outcome.observer
+        conclusion = returned.conclude() if isinstance(returned, HistoryRecorder) else returned
+        if not isinstance(conclusion, Conclusion):
+            return Conclusion(None, [], [])
+        if conclusion.history is not None:
+            conclusion.history.faults = outcome.faults
+        return conclusion
 
 
 def _warn_of_draws(message: str) -> None:

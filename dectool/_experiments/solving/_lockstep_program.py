@@ -12,6 +12,7 @@ from dectool._experiments.solving._lockstep import Lockstep
 from dectool._experiments.solving._lockstep_rank import RankCommunicator, RankOracle
 from dectool._experiments.solving._program import Program, bind_hyperparameters
 from dectool._experiments.solving._report import Reporter
+from dectool._experiments.solving._start import select_start
 from dectool._experiments.solving._streams import UNUSED, Draws, save_streams
 from dectool._utils._batched import NotVectorized
 from dectool.algorithms._states import gather
@@ -76,9 +77,10 @@ class _Rank:
         program, comm = self._program, self._comm
         _ambient.program.set(comm)  # each greenlet has a context of its own
         self._draws = Draws(program.generators, watches_globals=True, simulated=self._rng_state)
+        start = select_start(program.start, program.resume, comm.rank)
         if program.resume is not None:
-            return program.restore(comm)
-        return self._algorithm_at(0).init(comm, np.array(program.start[comm.rank]), self.grad)
+            return program.restore(comm, start)
+        return self._algorithm_at(0).init(comm, start.x, self.grad)
 
     def step(self, k: int, state: Any) -> Any:
         algorithm = self._algorithm_at(k)

@@ -31,7 +31,7 @@ def stand_in(x0: Any, topology: Any, resume: Any, batch_size: Any) -> NoProblem:
             "solve needs a problem, or x0= if the algorithm has its own data; pass "
             "x0=np.zeros((n, d)) for n ranks with d variables each"
         )
-    shape = np.shape(x0 if resume is None else read_resume(resume).x0)
+    shape = np.shape(x0 if resume is None else read_resume(resume, with_values=False).x0)
     given = f"x0 has shape {shape}" if resume is None else f"resume has iterates of shape {shape}"
     n = None if topology is None else as_schedule(topology).size
     if not shape or 0 in shape:

@@ -12,9 +12,13 @@ import numpy as np
 
 from dectool._experiments.solving._attributes import Instances
 from dectool._experiments.solving._by_rank import ArraysByRank
-from dectool._experiments.solving._device import SolveDevice, mention_idle_gpus
+from dectool._experiments.solving._device import SolveDevice, check_problem, mention_idle_gpus
 from dectool._experiments.solving._pace import Duration, by_common_time, by_steps, by_time
-from dectool._experiments.solving._report import DeviceReporter, Reporter
+from dectool._experiments.solving._process_report import ProcessReporter
+from dectool._experiments.solving._report import Reporter
+from dectool._experiments.solving._shard_meter import Measurement, create_side_communicator
+from dectool._experiments.solving._shards import load_shards, loads_shards, share_largest
+from dectool._experiments.solving._start import RankStart, select_start
 from dectool._experiments.solving._streams import Draws, name_saved, restore_streams, save_streams
 from dectool._experiments.solving._vectorize import (
     VectorizedCommunicator,
@@ -27,7 +31,8 @@ from dectool._runtime._generators import OwnGenerators
 from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms import Algorithm, State
-from dectool.algorithms._states import select, snapshot
+from dectool.algorithms._states import snapshot
+from dectool.backends._jobs._records import WallClock
 from dectool.communicator import _ambient
 from dectool.communicator._used_graphs import UsedGraphs
 from dectool.problems import Oracle, Problem
@@ -35,7 +40,6 @@ from dectool.problems import Oracle, Problem
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
     from dectool._experiments.solving._channel import UsersChannel
-    from dectool._experiments.solving._device_meter import Measurement
     from dectool.communicator import Communicator
     from dectool.history import History
     from dectool.topology import Schedule
@@ -50,8 +54,9 @@ class Program:
         algorithm: The algorithm.
         problem: The problem.
         schedule: The topology of each step.
-        start: The starting points, (n, dim).
-        resume: The history to continue, if any.
+        start: The starting points, (n, dim), or one for all ranks, (1, dim). On MPI it may be
+            ``None``; the recorder then has what each rank starts from, and rank 0 sends it.
+        resume: The history to continue, if any; without ``start``, it lacks its state.
         batch_size: Number of samples in a minibatch.
         sampler: Name of the generator of minibatches.
         steps: Number of the last step, or of the last record of a timed run.
@@ -61,12 +66,14 @@ class Program:
         common_duration: The length of a timed run whose ranks take the same steps.
         seed: Seed of the run.
         may_stop: Whether the run may end at any record, and then needs its whole state.
+        saves: Whether the run writes checkpoints.
         reports_state: Whether the recorder needs the whole state at every record.
         indexes_by_rank: Whether arrays of one item per rank are batched, for ``a[comm.rank]``.
         checked: Whether a user's code on "stacked" is guarded against mixing the ranks.
         channel: The function that alters messages, if any.
         device: The device of the problem, unless that is the CPU.
-        measurement: What the ranks measure themselves, if the steps run on the device too.
+        measurement: What the ranks measure themselves, if they do.
+        is_spread: Whether no process may evaluate the local function of another rank.
         mentions_gpus: Whether rank 0 logs that its GPUs are idle.
     """
 
@@ -84,12 +91,14 @@ class Program:
     common_duration: Duration | None = None
     seed: int = 0
     may_stop: bool = False
+    saves: bool = False
     reports_state: bool = False
     indexes_by_rank: bool = False
     checked: bool = True
     channel: UsersChannel | None = None
     device: SolveDevice | None = None
     measurement: Measurement | None = None
+    is_spread: bool = False
     mentions_gpus: bool = False
     instances: Instances = field(init=False)
     generators: OwnGenerators = field(init=False)
@@ -112,7 +121,7 @@ class Program:
         if self.mentions_gpus and comm.rank == 0:
             mention_idle_gpus()
         device = None if self.device is None else self.device.open()
-        if device is None or self.measurement is None:
+        if self.device is None or device is None or not self.device.runs_steps:
             self._run(comm, None)
             return
         with device.as_current():
@@ -124,13 +133,18 @@ class Program:
         batched = stacked and self.checked and not is_vectorized(algorithm)
         is_guarded = stacked and not self.has_rank_axis
         has_own_code = not is_builtin(type(algorithm)) or self.problem._has_own_code
+        is_process = isinstance(comm._clock, WallClock)
+        if is_process:
+            start = self._prepare_process(comm)
+        else:
+            start = select_start(self.start, self.resume, comm.rank)
         if not stacked:
             self._give_generators(comm)
         elif is_guarded:
             self.generators.turn("all ranks")
         may_draw = has_own_code or bool(algorithm._schedules()) or self.channel is not None
         draws = Draws(self.generators, watches_globals=may_draw)
-        grad = self.create_oracle(comm)
+        grad = self.create_oracle(comm, start.draws)
         if self.channel is not None:
             self.channel.attach(comm, lambda: grad.step)
         seen: Any = (
@@ -154,6 +168,8 @@ class Program:
                 return run_vectorized(getattr(current, name), size, seen[0], value, seen[1])
 
         def step(k: int, state: State) -> Any:
+            if poll is not None:
+                poll()
             comm._topology = self.schedule.at(k) if static is None else static
             grad._step = k
             comm._exchanges.begin_step(graphs)
@@ -165,28 +181,46 @@ class Program:
 
         save = partial(save_streams, comm._clock, np.size(comm.rank), draws)
         on_host = Reporter(self, comm, grad, batched, save, draws=draws if is_guarded else None)
-        reporter: Any = on_host
+        process = ProcessReporter(on_host, device, start) if is_process else None
+        poll = None if process is None else process.poll
         wrap: Callable[[Any], Any] = batch_state if batched else _unchanged
-        if device is not None and self.measurement is not None:
-            reporter = DeviceReporter(reporter, device, self.measurement)
+        if device is not None:
             wrap = device.upload_state
 
         comm.topology = self.schedule.at(self.first)
         if self.resume is None:
-            state = call(0, "init", wrap(np.array(self.start[comm.rank])))
+            state = call(0, "init", wrap(start.x))
         else:
             if is_guarded and (kind := name_saved(self.resume._streams)):
                 raise draws_outside(kind)
             if stacked and len(set(self.past_draws)) > 1:
                 raise NotVectorized("has drawn different numbers of minibatches on its ranks", "")
-            state = self.restore(comm, wrap)
-        with on_host.confirm_records():
-            if self.duration is None:
-                self.take_steps(comm, step, reporter.report, state)
+            state = self.restore(comm, start, wrap)
+        del start
+        report = (process or on_host).report
+        with on_host.confirm_records() if process is None else process.record():
+            if self.duration is not None:
+                by_time(comm, step, report, state, self.duration)
             else:
-                by_time(comm, step, reporter.report, state, self.duration)
-        if device is not None:
-            reporter.finish()
+                every_step = process is not None and process.sees_every_step
+                self.take_steps(comm, step, report, state, every_step=every_step)
+
+    def _prepare_process(self, comm: Communicator) -> RankStart:
+        """Load a real process's shard, and return what it starts from; that takes no run time."""
+        clock: Any = comm._clock
+        with clock.paused(), clock.uncounted():
+            if loads_shards(self.problem):
+                load_shards(self.problem, comm.rank)
+                if self.is_spread:
+                    share_largest(create_side_communicator(comm, "shards"), self.problem)
+                if self.device is not None:
+                    check_problem(self.device.name, self.problem._source)
+            if self.start is not None:
+                return select_start(self.start, self.resume, comm.rank)
+            start: RankStart = clock.records.scatter(
+                lambda recorder, rank: select_start(recorder.start, recorder.resume, rank)
+            )
+            return start
 
     @property
     def first(self) -> int:
@@ -207,13 +241,14 @@ class Program:
             draws = self.past_draws[0 if np.ndim(comm.rank) else comm.rank]
         return Oracle(comm, self.problem, self.batch_size, draws, sampler=self.sampler)
 
-    def restore(self, comm: Communicator, wrap: Callable[[Any], Any] | None = None) -> State:
-        """Continue the random streams of the resumed run; return a copy of its state."""
+    def restore(
+        self, comm: Communicator, start: RankStart, wrap: Callable[[Any], Any] | None = None
+    ) -> State:
+        """Continue the random streams of the resumed run; return its state."""
         past = self.resume
         assert past is not None
-        restore_streams(comm, past._streams, self.generators)
-        fields = snapshot(past.state) if np.ndim(comm.rank) else select(past.state, comm.rank)
-        fields, same = (wrap or _unchanged)(fields), past.about.get("aliases", {})
+        restore_streams(comm, start.streams, self.generators)
+        fields, same = (wrap or _unchanged)(start.state), past.about.get("aliases", {})
         return State(**{name: fields[same.get(name, name)] for name in fields})
 
     def take_steps(
@@ -222,8 +257,10 @@ class Program:
         step: Callable[[int, Any], Any],
         observe: Callable[[int, Any], None],
         state: Any,
+        *,
+        every_step: bool = False,
     ) -> None:
-        """Take the steps from :attr:`first` on, and observe the states that are recorded."""
+        """Take the steps from :attr:`first` on, and observe all states or the recorded ones."""
         if self.common_duration is not None:
             by_common_time(comm, step, observe, state, self.common_duration)
             return
@@ -234,7 +271,7 @@ class Program:
             state,
             first=self.first,
             stop=self.steps,
-            record_every=self.record_every,
+            record_every=1 if every_step else self.record_every,
             fresh=self.resume is None,
         )
 

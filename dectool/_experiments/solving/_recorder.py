@@ -3,30 +3,31 @@
 from __future__ import annotations
 
 import math
+import os
 import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
 from dectool._experiments.solving._among import Judged, judged_by
-from dectool._experiments.solving._checkpoint import Checkpoint, check_windows
+from dectool._experiments.solving._checkpoint import Checkpoint, check_windows, name_backup
 from dectool._experiments.solving._divergence import find_far_away, find_growth
 from dectool._experiments.solving._interrupt import attach_history
 from dectool._experiments.solving._mean_count import MeanCount
 from dectool._experiments.solving._meter import Meter, join_columns
 from dectool._experiments.solving._pace import Duration
 from dectool._experiments.solving._report import Report
-from dectool._experiments.solving._streams import UNUSED, SideStreams, name_saved
+from dectool._experiments.solving._start import find_previous, repeat_start
+from dectool._experiments.solving._streams import UNUSED, SideStreams
 from dectool._experiments.solving._timer import RecordTimer
 from dectool._io._atomic import remove_drafts
 from dectool.algorithms import State
 from dectool.algorithms._states import encode, gather, snapshot
 from dectool.communicator import Observation
-from dectool.communicator._used_graphs import describe_split
-from dectool.fault_report import FaultReport
+from dectool.communicator._used_graphs import UsedGraphs, describe_split
 from dectool.history import UNFINISHED, History
 from dectool.metrics import Metrics, _takes_state, measure_own
 from dectool.problems import Problem
@@ -37,7 +38,29 @@ _Array = np.ndarray[Any, Any]
 _COSTS = ("step", "time", "bytes", "messages", "gradients", "communication_rounds")
 
 _LONG_RUN = 60.0
-"""Time [s] after which rank 0 warns of CPU fallbacks itself, instead of the caller at the end."""
+"""Time [s] after which rank 0 gives the ranks' warnings, instead of the caller at the end."""
+
+
+class Conclusion(NamedTuple):
+    """All that a solve returns to its caller, who may be in another process.
+
+    Attributes:
+        history: The history, or ``None`` if there is no record.
+        warnings: Those that have not been given yet.
+        graphs: The graphs that each rank has used.
+    """
+
+    history: History | None
+    warnings: list[str]
+    graphs: list[UsedGraphs]
+
+    def describe_split(self, schedule: Schedule, least: int) -> str | None:
+        """Return a warning if the graphs of at least this many steps do not connect the ranks."""
+        if self.history is None or all(used.steps < least for used in self.graphs):
+            return None
+        name = self.history.about["algorithm"]
+        message = describe_split(self.graphs, name, schedule, schedule.size)
+        return message and f"{message}. Pass check=False if this is intended"
 
 
 @final
@@ -48,7 +71,7 @@ class HistoryRecorder:
     Args:
         problem: The problem to solve.
         steps: Number of the last step, or of the last record of a timed run.
-        start: The starting points, flat.
+        start: The starting points, (n, dim), or one for all ranks, (1, dim).
         about: Description of the run; see :class:`dectool.History`.
         among: The ranks to measure, as long as they are alive.
         metrics: The user's metrics, by name.
@@ -59,7 +82,9 @@ class HistoryRecorder:
         checkpoint: File and interval of checkpoints.
         duration: The times of the records, if the run is timed.
         timer: Selects the records of a timed run whose ranks report every step.
-        live: Whether it needs each record during the run.
+        live: Whether the ranks wait for it at each record.
+        asynchronous: Whether the ranks step at their own pace.
+        waits: Whether a step may wait for another rank.
         defers: Whether nothing changes the problem during the run; see :class:`Meter`.
     """
 
@@ -77,6 +102,8 @@ class HistoryRecorder:
     duration: Duration | None
     timer: RecordTimer | None
     live: bool
+    asynchronous: bool
+    waits: bool
     defers: bool
 
     def __post_init__(self) -> None:
@@ -96,15 +123,18 @@ class HistoryRecorder:
         self._norm = math.nan
         self._offset = {"time": 0.0, "bytes": 0, "messages": 0, "gradients": 0}
         self._survivors: dict[tuple[int, ...], Judged] = {}
-        previous = None if resume is None else np.ascontiguousarray(resume.state["x"], np.float64)
+        self._previous = None if resume is None else find_previous(resume)
+        previous = self._previous
+        previous = None if previous is None else np.ascontiguousarray(previous, np.float64)
         self._meter = Meter(
             self.among, self.optimum, self._streams.call, previous, defers=self.defers
         )
-        self._first = _norm(self.among.rows(self.start))
+        self._past = {} if resume is None else resume.records
         self._resumed = 0.0
+        if resume is not None and resume._previous is not None and resume.step < self.steps:
+            self._past = {name: column[:-1] for name, column in self._past.items()}  # it is extra
         if resume is not None and previous is not None and 2 * resume.step <= self.steps:
             self._resumed = _norm(self.among.rows(previous))
-        self.faults: FaultReport | None = None
         self._last: Observation | None = None
         self._gradients = np.zeros(problem.size, np.int64)
         past_rounds = 0.0 if resume is None else resume.last["communication_rounds"]
@@ -119,21 +149,13 @@ class HistoryRecorder:
         self.advance: Callable[[int], None] = _unseen
         self._status = "completed"
         self._where = ""
+        self._has_written = False
         if self.checkpoint is not None:
             remove_drafts(self.checkpoint.path)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state without the progress bar, which cannot go to another process."""
         return {**self.__dict__, "advance": _unseen}
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether it has no record, not even of a resumed run."""
-        return self._last is None and self.resume is None
-
-    def has_drawn_outside(self) -> bool:
-        """Return whether a rank has drawn from a generator other than ``comm.rng``."""
-        return bool(name_saved(self._gather()[2]))
 
     def collect(self, observation: Observation) -> bool:
         """Measure one step; return whether to stop."""
@@ -188,6 +210,7 @@ class HistoryRecorder:
         """Take a record; in a timed run, the observation's ``step`` is the record's index."""
         step = observation.step
         reports, alive = _reports(observation)
+        count, before = len(self._costs), self._x
         # Otherwise the run has ended at a record without the state, which the ranks send now.
         if self._status == "completed":
             if self._last and self._last.stacked and step <= self._step:
@@ -208,14 +231,19 @@ class HistoryRecorder:
         self._last = observation
         self._reported = len(self._costs)
         if reports[0].summary is not None and observation.time > _LONG_RUN:
-            self._warn_of_fallbacks()
+            for message in self._list_new_warnings():
+                warnings.warn(message, RuntimeWarning, stacklevel=3)
         if self._status == "diverged":
             return True  # the last finite checkpoint stays, as this state cannot be resumed
         if step == self.steps and self._status == "completed" and (where := self._diverged()):
             self._status = "diverged"
             self._where = where
-        if reports[0].is_whole or self._status != "stopped":
-            self._write_checkpoint(step)
+        if reports[0].is_extra:
+            before = self._previous if before is None else before
+            self._save_extra(reports, before)
+            self._truncate(count, before)
+        elif reports[0].is_whole or self._status != "stopped":
+            self._write_checkpoint(step, is_due=reports[0].is_saved)
         return self._status == "stopped"
 
     def _take(
@@ -227,7 +255,8 @@ class HistoryRecorder:
         observation: Observation | None = None,
     ) -> None:
         """Add a record, and decide whether the run ends there."""
-        summary = None if observation is None else _reports(observation)[0][0].summary
+        report = None if observation is None else _reports(observation)[0][0]
+        summary = None if report is None else report.summary
         norm = 0.0
         nonfinite = None
         if summary is not None:
@@ -259,7 +288,7 @@ class HistoryRecorder:
         if nonfinite is not None:
             self._status = "diverged"
             self._where = f"x of rank {nonfinite} at step {costs[0]:.0f} is not finite"
-        elif self.stop is not None:
+        elif self.stop is not None and not (report and report.is_extra):
             is_far = summary is None and self._exceeds_limits(x, before)
             if not is_far and self.stop(self._complete_last()):
                 self._status = "stopped"
@@ -280,13 +309,13 @@ class HistoryRecorder:
             record["change"] = math.nan
         return record | self._own[-1] if self.metrics else record
 
-    def _warn_of_fallbacks(self) -> None:
-        """Warn once of each line that has needed the host on any rank."""
-        for report in () if self._last is None else _reports(self._last)[0]:
-            for message in report.fallbacks:
-                if message not in self._warned:
-                    self._warned.add(message)
-                    warnings.warn(message, RuntimeWarning, stacklevel=4)
+    def _list_new_warnings(self) -> list[str]:
+        """Return the ranks' warnings, each only once in the run."""
+        reports = [] if self._last is None else _reports(self._last)[0]
+        messages = dict.fromkeys(text for report in reports for text in report.warnings)
+        new = [message for message in messages if message not in self._warned]
+        self._warned.update(new)
+        return new
 
     def _find_survivors(self, alive: _Array) -> Judged | None:
         """Return the ranks to measure while some are lost; ``None`` if none of them is left."""
@@ -312,9 +341,12 @@ class HistoryRecorder:
         """Describe the end of a run, if it has diverged."""
         columns = self._complete_columns()
         if self.optimum:
-            return find_far_away(columns, self.among.problem, self.problem.smooth._variance)
-        early = max(self._first, self._resumed, *self._early)
-        return find_growth(columns, self._first, early, self._norm)
+            assert self._last is not None
+            summary = _reports(self._last)[0][0].summary
+            scales = None if summary is None else summary.scales
+            return find_far_away(columns, self.among.problem, self.problem.smooth._variance, scales)
+        first = _norm(self.among.rows(repeat_start(self.start, self.problem.size)))
+        return find_growth(columns, first, max(first, self._resumed, *self._early), self._norm)
 
     def _count_gradients(
         self, observation: Observation, reports: list[Report], alive: _Array | None
@@ -330,7 +362,7 @@ class HistoryRecorder:
         return int(self._offset["gradients"]) + int(self._gradients.sum())
 
     def _sum_gradients(self, each: Any) -> int:
-        total = np.add.reduce(each) if isinstance(each, np.ndarray) else each * len(self.start)
+        total = np.add.reduce(each) if isinstance(each, np.ndarray) else each * self.problem.size
         return int(self._offset["gradients"]) + int(total)
 
     def _count_rounds(
@@ -345,46 +377,48 @@ class HistoryRecorder:
             return self.duration.time_of(observation.step)
         return observation.time + self._offset["time"]
 
-    def _write_checkpoint(self, step: int) -> None:
+    def _write_checkpoint(self, step: int, *, is_due: bool) -> None:
         if self.checkpoint is None:
             return
         assert self._last is not None
         check_windows("checkpoint", self.about["algorithm"], _reports(self._last)[0][0].windows)
         ends = step == self.steps or self._status == "stopped"
-        if ends or (step > 0 and step % self.checkpoint.every == 0):
-            history = self._history(self._status if ends else UNFINISHED)
-            try:
-                history.save(self.checkpoint.path)
-            except OSError as error:
-                attach_history(error, history)
-                raise
+        if ends or is_due or (step > 0 and step % self.checkpoint.every == 0):
+            self._save(self._history(self._status if ends else UNFINISHED))
         elif step == 0:  # a state that cannot be saved is reported before any work is lost
             for name, value in self._gather()[0].items():
                 encode(value, name, {})
 
-    def warn_if_split(self, schedule: Schedule, period: int) -> None:
-        """Warn if the run's graphs do not connect its ranks; ``period`` is the algorithm's."""
-        if self._last is None:
-            return
-        used = [one for report in _reports(self._last)[0] for one in report.graphs]
-        # The steps before a resume may have had graphs or collectives that a shorter part lacks.
-        least = max(period, 0 if self.resume is None else self.resume.step)
-        if all(one.steps < least for one in used):
-            return
-        if message := describe_split(used, self.about["algorithm"], schedule, self.problem.size):
-            hint = "Pass check=False if this is intended"
-            warnings.warn(f"{message}. {hint}", RuntimeWarning, stacklevel=3)
+    def _save_extra(self, reports: list[Report], previous: Any) -> None:
+        """Write a checkpoint that ends with an extra record, given the iterates before that."""
+        check_windows("checkpoint", self.about["algorithm"], reports[0].windows)
+        history = self._history(UNFINISHED)
+        summaries = [report.summary for report in reports if report.summary is not None]
+        history._previous = np.stack([one.previous for one in summaries]) if summaries else previous
+        self._save(history)
 
-    def history(self) -> History:
-        """Return the history; warn if the run has diverged, or has fallen back to the CPU."""
-        self._warn_of_fallbacks()
+    def _save(self, history: History) -> None:
+        assert self.checkpoint is not None
+        path, first = self.checkpoint.path, 0 if self.resume is None else self.resume.step
+        try:
+            if not self._has_written and (backup := name_backup(path, first)):
+                os.replace(path, backup)
+            history.save(path)
+        except OSError as error:
+            attach_history(error, history)
+            raise
+        self._has_written = True
+
+    def conclude(self) -> Conclusion:
+        """Return the history, with warnings if the run has diverged or a rank has any."""
+        if self._last is None and self.resume is None:
+            return Conclusion(None, [], [])
+        messages = self._list_new_warnings()
         if self._status == "diverged":
-            warnings.warn(
-                f"{self.about['algorithm']} diverged: {self._where}; use a smaller lr",
-                RuntimeWarning,
-                stacklevel=3,
-            )
-        return self._history(self._status)
+            messages.append(f"{self.about['algorithm']} diverged: {self._where}; use a smaller lr")
+        reports = [] if self._last is None else _reports(self._last)[0]
+        graphs = [used for report in reports for used in report.graphs]
+        return Conclusion(self._history(self._status), messages, graphs)
 
     def interrupted(self) -> History | None:
         """Return the history up to an interrupt, which may have come in the middle of a record.
@@ -411,10 +445,11 @@ class HistoryRecorder:
             new["change"] = np.where(np.diff(new["step"], prepend=-1), new["change"], math.nan)
         new |= {name: np.array([own[name] for own in self._own]) for name in self.metrics}
         # A resumed run may have other metrics than the history before it.
-        return join_columns([{} if self.resume is None else self.resume.records, new])
+        return join_columns([self._past, new])
 
     def _history(self, status: str) -> History:
-        x0 = self.start.reshape(self.problem.size, *self.problem.shape)
+        size = self.problem.size
+        x0 = repeat_start(self.start, size).reshape(size, *self.problem.shape)
         state, draws, streams = self._gather()
         about = {**self.about, "gradients": draws}
         if self._last is not None:
@@ -423,7 +458,7 @@ class HistoryRecorder:
             about |= {name: value for name, value in more.items() if value}
         elif self.resume is not None and "aliases" in self.resume.about:
             about["aliases"] = self.resume.about["aliases"]
-        history = History(self._complete_columns(), state, x0, status, about, self.faults)
+        history = History(self._complete_columns(), state, x0, status, about)
         history._streams = streams
         return history
 

@@ -14,24 +14,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 
 import numpy as np
 
-from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
-from dectool._experiments.solving._device_meter import DeviceMeter, Measurement, Summary
+from dectool._device_arrays._placement import is_device_array
 from dectool._experiments.solving._streams import Draws
 from dectool._experiments.solving._vectorize import draws_outside, gather_state
 from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import State
 from dectool.algorithms._states import map_leaves, snapshot
-from dectool.communicator import StopRun, Window
+from dectool.communicator import Window
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator._used_graphs import UsedGraphs
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
-    from dectool._device_arrays._device import ArrayDevice
     from dectool._experiments.solving._program import Program
     from dectool._experiments.solving._recorder import HistoryRecorder
-    from dectool.backends.mpi.operations._clock import MPIClock
+    from dectool._experiments.solving._shard_meter import Summary
     from dectool.communicator import Communicator
     from dectool.problems import Oracle
 
@@ -55,12 +53,14 @@ class Report(NamedTuple):
         aliases: For a field of the state that is the same array as an earlier one, that one's name.
         windows: The fields that hold windows, which ``state`` has only by name.
         is_whole: Whether ``state`` is a copy of the whole state, with its streams and aliases.
-        fallbacks: The warnings of CPU fallbacks so far, if the run has a device.
+        warnings: The rank's warnings so far for the caller, such as those of CPU fallbacks.
         summary: The default metrics, if the ranks compute them; ``state`` may then lack x.
         rounds: Number of communication rounds in this run; an array if the ranks have their own.
         steps: Number of steps, if the rank runs at its own pace for a duration.
         graphs: The graphs that its steps have used, if the state is whole.
-        wall_time: The rank's time [s], if it is a real process.
+        wall_time: The rank's real time [s], if that leaves out its waits for slower ranks.
+        is_saved: Whether a signal has asked for a checkpoint at this step.
+        is_extra: Whether the step is recorded only for that checkpoint.
     """
 
     state: Mapping[str, Any]
@@ -70,12 +70,14 @@ class Report(NamedTuple):
     aliases: dict[str, str]
     windows: list[str]
     is_whole: bool
-    fallbacks: Sequence[str] = ()
+    warnings: Sequence[str] = ()
     summary: Summary | None = None
     rounds: Any = 0
     steps: int = 0
     graphs: Sequence[UsedGraphs] = ()
     wall_time: float | None = None
+    is_saved: bool = False
+    is_extra: bool = False
 
 
 @final
@@ -106,7 +108,9 @@ class Reporter:
         self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
         self._held: tuple[int, int] | None = None
         self._records = 0
+        self.notes: list[str] = []  # warnings for the caller
         self._clock = cast(Any, self.comm._clock)
+        self.omits_waits = not self._clock.virtual  # whether ranks wait in a record, uncharged
         is_timed = self.program.duration or self.program.common_duration
         self._recorder: HistoryRecorder | None = None
         if self.comm.backend == "stacked" and not (is_timed or self.program.reports_state):
@@ -116,14 +120,16 @@ class Reporter:
         """Keep the counts from before a step, for the records whose times fall within it."""
         self._held = step, self.comm._exchanges.rounds
 
-    def report(self, step: int, state: State) -> None:
-        """Report the state after a number of steps.
+    def report(
+        self, step: int, state: State, *, is_saved: bool = False, is_extra: bool = False
+    ) -> None:
+        """Report the state after a number of steps; see :class:`Report` for the flags.
 
         The whole state is copied only if the run may be resumed from it, or a metric reads it.
         """
         program = self.program
         x = self.copy_iterate(state)
-        keep = step % program.keep_every == 0 or step == program.steps
+        keep = step % program.keep_every == 0 or step == program.steps or is_saved
         recorder = self._recorder
         self._records += 1
         if recorder and not keep and self._records > FIRST_REPORTS and self._records % _BLOCK:
@@ -137,7 +143,7 @@ class Reporter:
         self._check_draws()
         windows: list[str] = []
         if keep or program.reports_state:
-            values, windows = _name_windows(self._gathered(state))
+            values, windows = name_windows(self._gathered(state))
             # On "stacked" the recorder has read the state before the next step changes it.
             values = snapshot(values) if keep or not self._stacked else values
         elif self._stacked and np.isfinite(x).all():
@@ -147,7 +153,8 @@ class Reporter:
             if not is_builtin(type(program.algorithm)):  # its next step may change them in place
                 values = snapshot(values)
         values["x"] = x
-        self.comm._clock.observe(step, self.describe(state, values, windows, keep))
+        report = self.describe(state, values, windows, keep, is_saved=is_saved, is_extra=is_extra)
+        self.comm._clock.observe(step, report)
 
     def _check_draws(self) -> None:
         if self.draws is not None and (kind := self.draws.name_used()):
@@ -171,14 +178,14 @@ class Reporter:
         return shared
 
     def describe(
-        self, state: State, values: dict[str, Any], windows: list[str], keep: bool
+        self, state: State, values: dict[str, Any], windows: list[str], keep: bool, **flags: Any
     ) -> Report:
         """Return the report of some values of a state; with ``keep``, they are all of it."""
         program = self.program
         grad = self.grad
         streams = self.save_streams() if keep else []
         aliases = _find_aliases(state) if keep and not is_builtin(type(program.algorithm)) else {}
-        fallbacks = () if program.device is None else program.device.fallbacks
+        fallbacks = [] if program.device is None else program.device.fallbacks
         logs = [self.comm._exchanges, *self.rank_logs] if keep else []
         return Report(
             values,
@@ -188,11 +195,12 @@ class Reporter:
             aliases,
             windows,
             keep,
-            fallbacks,
+            [*self.notes, *fallbacks],
             rounds=self._count_rounds(),
             steps=0 if self._held is None else self._held[0],
-            wall_time=None if self.comm._clock.virtual else self.comm._clock.now(),
+            wall_time=self._clock.now() if self.omits_waits else None,
             graphs=[log.graphs for log in logs if log.graphs is not None],
+            **flags,
         )
 
     def _gathered(self, state: State) -> dict[str, Any]:
@@ -223,67 +231,6 @@ class Reporter:
         return x
 
 
-@final
-class DeviceReporter:
-    """Reports the metrics of a rank whose state is on a GPU, and the state only where it is needed.
-
-    Args:
-        reporter: The rank's reporter.
-        device: Its device.
-        measurement: What the ranks measure.
-    """
-
-    def __init__(self, reporter: Reporter, device: ArrayDevice, measurement: Measurement) -> None:
-        program = reporter.program
-        comm = reporter.comm
-        previous = None if program.resume is None else program.resume.state["x"][comm.rank]
-        self._reporter = reporter
-        self._device = device
-        self._measurement = measurement
-        self._meter = DeviceMeter(comm, device, program.problem, measurement, previous)
-        self._clock = cast("MPIClock", comm._clock)
-        self._deferred: list[tuple[Any, Summary, dict[str, Any]]] = []
-
-    def report(self, step: int, state: State) -> None:
-        """Report the state after a number of steps."""
-        program = self._reporter.program
-        x = self._reporter.copy_iterate(state)
-        self._device.synchronize()  # the time of the record includes the GPU's work
-        summary = Summary()
-        if not self._measurement.is_deferred:
-            self._meter.measure(x, summary)
-        is_checkpoint = program.keep_every < program.steps and step % program.keep_every == 0
-        keep = is_checkpoint or step == program.steps or program.common_duration is not None
-        try:
-            self._observe(step, state, x, summary, keep)
-        except StopRun:
-            if not keep:  # the history ends here, so it needs the state after all
-                self._observe(step, state, x, summary, keep=True)
-            raise
-
-    def _observe(self, step: int, state: State, x: Any, summary: Summary, keep: bool) -> None:
-        values: dict[str, Any] = {}
-        windows: list[str] = []
-        with self._clock.paused():
-            if keep or self._reporter.program.reports_state:
-                values, windows = _name_windows({**state, "x": x})
-                values = snapshot(map_arrays(to_host, values))
-            elif self._measurement.needs_iterates:
-                values["x"] = to_host(x)
-            if self._measurement.is_deferred:
-                self._deferred.append((to_host(x), summary, values))
-        report = self._reporter.describe(state, values, windows, keep)
-        self._clock.observe(step, report._replace(summary=summary))
-
-    def finish(self) -> None:
-        """Complete the deferred reports, which stay in this process until the program returns."""
-        for x, summary, values in self._deferred:
-            self._meter.measure(x, summary)
-            if summary.nonfinite is not None:  # the history ends here
-                values["x"] = x
-                return
-
-
 def _select_small(values: dict[str, Any], most: int) -> dict[str, Any]:
     """Return the numbers, and the arrays of at most ``most`` elements."""
     return {
@@ -293,7 +240,7 @@ def _select_small(values: dict[str, Any], most: int) -> dict[str, Any]:
     }
 
 
-def _name_windows(values: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
+def name_windows(values: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Return the values with a text in place of each window, and the fields that have any.
 
     A window is a handle of a running rank, which can be neither copied nor sent.

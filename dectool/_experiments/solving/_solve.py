@@ -6,7 +6,7 @@ import math
 import os
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -19,14 +19,18 @@ from dectool._experiments.solving._checkpoint import (
     check_checkpoint,
     check_nodes,
     check_resume,
+    find_continuation,
+    has_stopped,
     nodes_of,
     warn_of_changes,
+    warn_of_restart,
 )
 from dectool._experiments.solving._device import check_device
 from dectool._experiments.solving._interrupt import KeepRecords
 from dectool._experiments.solving._no_problem import stand_in
 from dectool._experiments.solving._oracle import check_oracle
 from dectool._experiments.solving._pace import check_duration, check_pace, count_period
+from dectool._experiments.solving._placement import Placement
 from dectool._experiments.solving._timer import RecordTimer
 from dectool._runtime._arguments import checked_faults, default_backend
 from dectool._runtime._pool import TIMEOUT, BaseCluster
@@ -38,9 +42,7 @@ from dectool.fault_report import FaultReport
 from dectool.history import History
 from dectool.metrics import KNOWN, NEED_OPTIMUM, Metrics, _takes_state, check_known, check_metrics
 from dectool.problems import Problem
-from dectool.problems._differentiable import is_tensor
 from dectool.problems._oracle import check_batch_size
-from dectool.problems._overrides import overrides
 from dectool.problems._samplers import check_sampler
 from dectool.problems.objectives._on_device import evaluate_on
 from dectool.topology import Schedule, Topology, as_schedule, ring
@@ -133,7 +135,8 @@ def solve(
         seed: Seed for all sources of randomness.
         x0: Initial iterates, of shape ``(n, *shape)``, or ``shape`` to use the same on all ranks;
             default: the problem's initial points, usually zeros. Without a problem, only a vector
-            stands for all ranks.
+            stands for all ranks. If ``resume`` is the run's own checkpoint, x0 serves only the
+            first job.
         batch_size: Number of samples per stochastic gradient; default: the whole shard. A minibatch
             is a deterministic function of the seed, the rank and the number of earlier draws.
         sampler: Generator of the minibatches: "philox", or "legacy" for those of dectool 0.4 and
@@ -143,8 +146,9 @@ def solve(
             the iterates of all ranks, of shape ``(n, *shape)``, and returns a number, or one per
             rank, of which the mean is recorded. Rows of crashed ranks are NaN. A function with a
             second required parameter, as in ``lambda X, state: ...``, also gets a copy of the whole
-            state, in the form of ``history.state``. Metrics take no simulated time. On "mpi" and
-            "elastic", they run in the process of rank 0.
+            state, in the form of ``history.state``. Recording is not part of the run's time, on
+            any backend. Metrics run in the process of rank 0 on "mpi", and in the caller's on
+            "elastic".
         among: The ranks by which the run is judged, such as the honest ones: their numbers, or a
             boolean mask; default: all. The built-in metrics, ``stop`` and divergence are those of
             these ranks, relative to their own optimum, and so is the mean of a metric per rank.
@@ -159,18 +163,25 @@ def solve(
             "step" is their mean number of steps.
         stop: Early stopping criterion, checked at each record: thresholds such as ``{"gap": 1e-6}``
             (every named metric must be at or below its threshold), or a function of the record.
+            The history ends at that record. Asynchronous ranks on real processes do not wait for
+            the check, so they may stop late, and their further steps are discarded.
         check: Whether to raise if the topology or the local functions violate the algorithm's
-            assumptions, and to warn if a resumed run has other settings, or if the graphs that
-            the run has used do not connect its ranks.
+            assumptions, and to warn if a resumed run has other settings, if the tasks of an MPI job
+            have built different runs, or if the graphs that the run has used do not connect its
+            ranks.
         progress: Whether to show a progress bar; default: on a terminal and in a notebook.
         resume: A history of the same algorithm and problem to resume from, or the path of a saved
             history or checkpoint. The iterates are bitwise identical to those of an uninterrupted
             run, on any backend, and agree up to rounding on another device. All clocks continue
-            from the last record.
+            from the last record. If it is the same path as ``checkpoint``, one call serves every
+            job: the run starts if the file does not exist yet, and a finished run takes no more
+            steps. In a job of ``mpiexec`` or ``srun``, all ranks must see the file.
         checkpoint: A file to which state and records are written during the run, so that a killed
             run can be resumed; for a directory, ``checkpoint.npz`` inside it. The file is replaced
             atomically and loads like any history, with status "unfinished" until the run ends. A
-            run that diverges keeps its last finite checkpoint.
+            run that diverges keeps its last finite checkpoint. Only rank 0 writes it. Without
+            ``resume``, the run starts anew, warns of an unfinished checkpoint, and keeps that as
+            ``NAME.step-K.npz``. For signals, see the note below.
         checkpoint_every: Steps between checkpoints, a multiple of ``record_every``.
         ranks_per_node: Number of ranks per node; see :func:`dectool.run`.
         timeout: Maximum wall-clock time [s] that a rank waits for a message before raising ("mpi"
@@ -202,6 +213,14 @@ def solve(
             pass ``checkpoint`` to a run that you may want to resume.
 
     Note:
+        On real processes with ``checkpoint``, SIGTERM, SIGUSR1 and SIGUSR2 make the ranks agree on
+        a step and save it, which takes about three more steps. Then the process ends as by SIGTERM.
+        A resumed run drops the extra record of that checkpoint. If a rank has its own handler for
+        the signal, that is called instead of ending the run; an exception that it raises waits for
+        the save. Asynchronous ranks stop without a save if the slowest does not reach the step of
+        the fastest within 15 s, and so does an elastic run unless ``missing`` is "error".
+
+    Note:
         A ``channel`` is called for each array of a message, which need not be an iterate: gradient
         tracking also sends its tracker, and push-sum its weight.
 
@@ -231,18 +250,21 @@ def solve(
         ('stopped', 1.0)
     """
     from dectool._experiments.solving._channel import check_channel
-    from dectool._experiments.solving._device_meter import Measurement
     from dectool._experiments.solving._execute import execute
     from dectool._experiments.solving._program import Program
     from dectool._experiments.solving._recorder import HistoryRecorder
+    from dectool._experiments.solving._shard_meter import Measurement
+    from dectool._experiments.solving._shards import is_local, load_shards
     from dectool._experiments.solving._stateless import is_stateless
+    from dectool._experiments.solving._tasks import join_tasks
     from dectool._runtime._seeded_schedule import seed_schedule
     from dectool.algorithms import check_needs
 
     backend = default_backend(network) if backend is None else backend
     if topology is not None:
         topology = convert_topology(topology)
-    problem = stand_in(x0, topology, resume, batch_size) if problem is None else problem
+    given = find_continuation(resume, checkpoint, x0)
+    problem = stand_in(given.x0, topology, given.resume, batch_size) if problem is None else problem
     counted = {"record_every": record_every, "resume": resume, "checkpoint": checkpoint}
     limit = check_duration(algorithm, steps, duration, record_interval, counted)
     steps = steps if limit is None else limit.records
@@ -254,20 +276,33 @@ def solve(
     ranks = check_among(among, problem.size)
     judged = judged_by(problem, ranks)
     rule = stop_rule(stop, problem, metrics)
-    history = check_resume(resume, algorithm, problem, steps, x0)
+    tasks = join_tasks(problem.size, timeout, env) if backend == "mpi" and not hosts else None
+    backend_name = backend.backend if isinstance(backend, BaseCluster) else backend
+    place = Placement(backend_name, algorithm, missing, tasks)
+    if tasks is not None:
+        tasks.check_resume(given.resume)
+    history = check_resume(
+        given.resume, algorithm, problem, steps, given.x0, with_values=place.records_here
+    )
+    first = 0 if history is None else history.step
+    is_over = given.is_own and has_stopped(history, stop)
+    steps = first if is_over else steps
     check_nodes(history, schedule)
     sampler = check_sampler(sampler, None if history is None else history.about)
-    target = check_checkpoint(checkpoint, checkpoint_every, record_every)
+    find_target = partial(check_checkpoint, checkpoint, checkpoint_every, record_every)
+    target = find_target() if tasks is None else tasks.call_on_first(find_target)
     check_pace(algorithm, backend, resume, checkpoint)
     users_channel = check_channel(channel, history, check=check)
     if check:
         check_needs(algorithm.name, algorithm.needs, schedule)
     check_oracle(algorithm, problem, batch_size, check)
-    backend_name = backend.backend if isinstance(backend, BaseCluster) else backend
+    if not place.can_measure_on_ranks:
+        load_shards(problem)
     gpu = check_device(device, problem, backend_name)
-    start = starting_points(problem, x0) if history is None else history.x0
-    optimum = find_optimum(judged.problem, optimum, stop if isinstance(stop, Mapping) else ())
-    flat = start.reshape(problem.size, problem.dim)
+    start = place.find_start(problem, given.x0, history)
+    limits = stop if isinstance(stop, Mapping) else {}
+    optimum = find_optimum(judged.problem, optimum, limits, on_ranks=place.can_measure_on_ranks)
+    is_spread = place.can_measure_on_ranks and is_local(problem, optimum=optimum)
     about = {
         "algorithm": algorithm.name,
         "parameters": _plain(algorithm.parameters()),
@@ -286,7 +321,9 @@ def solve(
     if ranks is not None:
         about["among"] = ranks
     if history is not None and check:
-        warn_of_changes(history, judged, about)
+        warn_of_changes(history, judged if place.records_here and not is_spread else None, about)
+    if target is not None and place.records_here:
+        warn_of_restart(target, first)
     if users_channel is not None:
         about["channel"] = users_channel.name
     if nodes := nodes_of(schedule):
@@ -304,22 +341,26 @@ def solve(
         }
     common = limit if algorithm.waits else None
     reports_state = any(map(_takes_state, metrics.values()))
-    # With reports_state, ranks would otherwise keep the states of all records until the end.
-    is_live = rule is not None or target is not None or reports_state or common is not None
+    on_gpus = gpu is not None and gpu.runs_steps
+    is_live = place.is_live(
+        is_timed=limit is not None,
+        needs_each=rule is not None or reports_state or on_gpus,
+        needs_some=target is not None or is_spread,
+    )
     keep_every = target.every if target is not None else steps or 1
-    measurement = None
+    on_host = problem
     if gpu is not None:
         problem = evaluate_on(gpu.open, problem)
         judged = judged._replace(problem=evaluate_on(gpu.open, judged.problem))
-    if gpu is not None and gpu.runs_steps:
-        is_live |= algorithm.waits and not algorithm.asynchronous
-        measurement = Measurement(judged, optimum, not is_live, needs_iterates=bool(metrics))
+    expected = None
+    if history is not None and check and is_spread and history.about.get("among") == ranks:
+        expected = history.last["objective"]
+    measurement = Measurement(judged, optimum, bool(metrics), expected)
     program = Program(
         algorithm,
         problem,
         schedule,
-        flat,
-        history,
+        *place.select_for_ranks(start, history),
         batch_size,
         sampler,
         steps,
@@ -329,12 +370,21 @@ def solve(
         common_duration=common,
         seed=seed,
         may_stop=rule is not None or common is not None,
+        saves=target is not None,
         reports_state=reports_state,
         channel=users_channel,
         device=gpu,
-        measurement=measurement,
+        measurement=measurement if on_gpus or is_spread else None,
+        is_spread=is_spread,
         mentions_gpus=device is None and backend_name == "mpi",
     )
+    if tasks is not None:
+        settings = {name: about[name] for name in ("seed", "batch_size", "sampler")}
+        settings["algorithm"] = algorithm.name, about["parameters"]
+        differences = tasks.list_differences(settings, program, start, on_host)
+        for message in differences if check else ():
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        start = start if place.records_here else start[:0].copy()
     run = partial(
         start_run,
         n=problem.size,
@@ -358,18 +408,20 @@ def solve(
         recorder = HistoryRecorder(
             problem,
             program.steps,
-            flat,
+            start,
             about,
             among=judged,
             metrics=metrics,
             optimum=optimum,
             stop=rule,
-            limits=stop if isinstance(stop, Mapping) else {},
+            limits=limits,
             resume=history,
             checkpoint=target,
             duration=limit,
             timer=None if common is None else RecordTimer(common),
             live=is_live,
+            asynchronous=place.is_asynchronous(on_gpus=on_gpus),
+            waits=algorithm.waits,
             defers=not problem._has_own_code or all(map(is_stateless, callbacks)),
         )
         recorder.advance = advance
@@ -379,19 +431,21 @@ def solve(
     # An overflow is reported once, as a divergence.
     quiet = np.errstate(over="ignore", invalid="ignore")
     bar = progress_bar(progress, algorithm.name, steps, "steps" if limit is None else "records")
-    with nullcontext() if gpu is None else closing(gpu):
-        with UsersTraceback(), KeepRecords(recorders), bar as advance, quiet:
-            outcome = execute(program, backend, run, new_recorder)
-        # On a real backend the recorder was in the process of rank 0, which sends it back.
-        if not isinstance(outcome.observer, HistoryRecorder) or outcome.observer.is_empty:
-            raise BackendError(
-                f"backend {backend_name!r} has returned no records; its Clock.observe must pass "
-                "them to settings.observer, and its start function return that as Outcome.observer"
-            )
-        outcome.observer.faults = outcome.faults
-        if check:
-            outcome.observer.warn_if_split(schedule, count_period(algorithm))
-        return outcome.observer.history()
+    frees_gpu = nullcontext() if gpu is None else closing(gpu)
+    with frees_gpu, UsersTraceback(), KeepRecords(recorders), bar as advance, quiet:
+        conclusion = execute(program, backend, run, new_recorder)
+    if conclusion.history is None:
+        raise BackendError(
+            f"backend {backend_name!r} has returned no records; its Clock.observe must pass them "
+            "to settings.observer, and its start function return that as Outcome.observer"
+        )
+    # The steps before a resume may have had graphs or collectives that a shorter part lacks.
+    split = check and conclusion.describe_split(schedule, max(count_period(algorithm), first))
+    for message in [split, *conclusion.warnings] if split else conclusion.warnings:
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
+    if is_over:
+        conclusion.history.status = "stopped"
+    return conclusion.history
 
 
 def _check_faulty(resume: Any, checkpoint: Any) -> None:
@@ -419,13 +473,16 @@ def _plain(value: Any) -> Any:
     return value if value is None or isinstance(value, (str, int, float)) else repr(value)
 
 
-def find_optimum(problem: Problem, wanted: Any, columns: Collection[str]) -> bool:
+def find_optimum(
+    problem: Problem, wanted: Any, columns: Collection[str], *, on_ranks: bool = False
+) -> bool:
     """Compute the optimum if it is wanted; return whether it is known.
 
     Args:
         problem: The problem.
         wanted: The argument ``optimum`` of :func:`solve`.
         columns: Metrics that the run must have.
+        on_ranks: Whether shards that a function loads must stay with their ranks.
 
     Raises:
         ArgumentError: It is required, but was declined or cannot be found.
@@ -440,8 +497,15 @@ def find_optimum(problem: Problem, wanted: Any, columns: Collection[str]) -> boo
         raise ArgumentError(f"optimum=False, but {needed[0]!r} needs it; use 'grad_norm' instead")
     if not (wanted or needed or (wanted is None and problem.has_optimum)):
         return False
+    from dectool._experiments.solving._shards import forbid_search, load_shards, loads_shards
+
     try:
-        _ = problem.optimal_value
+        if on_ranks and loads_shards(problem):
+            with forbid_search():
+                _ = problem.optimum  # the ranks compute its value
+        else:
+            load_shards(problem)
+            _ = problem.optimal_value
     except ArgumentError as error:
         if wanted or needed:
             raise
@@ -497,36 +561,6 @@ def check_limits(
             )
     if problem is not None:
         check_known(problem, {name: limits[name] for name in limits if name not in metrics}, what)
-
-
-def starting_points(problem: Problem, x0: Any) -> np.ndarray[Any, Any]:
-    r"""Return the initial iterates, (n, \*shape).
-
-    Raises:
-        ArgumentError: ``x0`` has another shape, or is not finite.
-    """
-    if x0 is None and overrides(problem, "initial"):
-        # An override may be written for one rank, or only for the array of all.
-        with suppress(AttributeError, IndexError, TypeError):
-            x0 = [problem.initial(rank) for rank in range(problem.size)]
-        if x0 is None or np.shape(x0[0]) != problem.shape:
-            x0 = problem.initial(np.arange(problem.size))
-    if x0 is None:
-        return np.asarray(problem.initial(np.arange(problem.size)))
-    if is_tensor(x0):
-        x0 = x0.numpy(force=True)
-    points = np.array(x0, dtype=np.float64 if np.asarray(x0).dtype.kind in "iub" else None)
-    shape = (problem.size, *problem.shape)
-    if points.shape == problem.shape:
-        points = np.broadcast_to(points, shape).copy()
-    if points.shape != shape:
-        raise ArgumentError(
-            f"x0 has shape {points.shape}; expected {shape} (one point for each rank), or "
-            f"{problem.shape} (the same for all)"
-        )
-    if points.dtype.kind != "f" or not np.isfinite(points).all():
-        raise ArgumentError(f"x0 (dtype {points.dtype}) must contain finite real numbers")
-    return points
 
 
 def _check_schedule(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, final
 
 import numpy as np
@@ -129,8 +129,10 @@ def save_streams(clock: Clock, rows: int, draws: Draws | None = None) -> list[di
     return found
 
 
-def restore_streams(comm: Communicator, saved: list[dict[str, Any]], own: OwnGenerators) -> None:
-    """Continue the streams that :func:`save_streams` returned, one entry per rank of the run."""
+def restore_streams(
+    comm: Communicator, saved: Mapping[int, dict[str, Any]], own: OwnGenerators
+) -> None:
+    """Continue the streams that :func:`save_streams` returned, given by rank."""
     for row, rank in enumerate(np.atleast_1d(comm.rank).tolist() if saved else ()):
         for name, state in saved[rank]["comm"].items():
             rng = comm.rng(name.removeprefix(_SHARED), shared=name.startswith(_SHARED))

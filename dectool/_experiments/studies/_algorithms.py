@@ -24,10 +24,10 @@ from dectool._experiments.solving._solve import (
     check_numbers,
     find_optimum,
     solve,
-    starting_points,
     stop_rule,
     usual_interval,
 )
+from dectool._experiments.solving._start import starting_points
 from dectool._experiments.studies._arguments import Sweep, combinations, format_swept, named
 from dectool._experiments.studies._checkpoints import find_files, with_files
 from dectool._experiments.studies._execution import Execution, Group, Outcome, Trial

@@ -18,6 +18,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._experiments.solving._shards import loads_shards
 from dectool._experiments.studies._effects import watch_effects
 from dectool._experiments.studies._execution import Outcome
 from dectool._experiments.studies._joint_run import JointRun, Member
@@ -204,7 +205,7 @@ def _can_join(member: Member) -> bool:
         and not any(map(_takes_state, options.get("metrics", {}).values()))
         and (network is None or network.node_sizes is None)
         and (is_builtin(type(algorithm)) or not is_vectorized(algorithm))
-        and not member.problem._is_costly
+        and not (member.problem._is_costly or loads_shards(member.problem))
     )
 
 

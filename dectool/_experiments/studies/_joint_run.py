@@ -14,7 +14,7 @@ from dectool._experiments.solving._among import Judged, judged_by
 from dectool._experiments.solving._divergence import find_far_away, find_growth
 from dectool._experiments.solving._meter import Columns, Meter, join_columns
 from dectool._experiments.solving._oracle import check_oracle
-from dectool._experiments.solving._solve import starting_points
+from dectool._experiments.solving._start import starting_points
 from dectool._experiments.solving._vectorize import (
     VectorizedCommunicator,
     VectorizedOracle,

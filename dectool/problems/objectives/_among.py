@@ -85,6 +85,10 @@ class Among(Problem):
     def _takes_batches(self) -> bool:
         return super()._takes_batches and self._whole._takes_batches
 
+    @property
+    def _source(self) -> Problem:
+        return self._whole._source
+
     def __repr__(self) -> str:
         return f"Among({self._whole!r}, {self._chosen.tolist()})"
 

@@ -103,6 +103,10 @@ class Composite(Problem):
     def _has_curvature(self) -> bool:
         return self._smooth._has_curvature and not self._smooth._redefined
 
+    @property
+    def _source(self) -> Problem:
+        return self._smooth._source
+
     def __repr__(self) -> str:
         return f"Composite({self._smooth!r}, {self._regularizer!r})"
 

@@ -30,6 +30,7 @@ from dectool.problems.objectives._batched_loss import (
     Column,
 )
 from dectool.problems.objectives._data_problem import Partition
+from dectool.problems.objectives._on_demand import Loader, OnDemand
 
 
 def from_functions(
@@ -59,6 +60,13 @@ def from_functions(
     NumPy functions without side effects are called once for all ranks, if the shards or minibatches
     are small and have equal shapes. The results are bitwise those of one call per rank.
 
+    If ``data`` is a function, a process calls it once for each rank that it runs, before the first
+    step: on "mpi" and "elastic" for its own rank, and in a simulation for all. Real processes thus
+    cannot search for the optimum, and record the gap only if it is given. :func:`dectool.solve`
+    seeds the generators that the function does not create itself from ``seed`` and the rank, so
+    that a shard is the same on every backend. An elastic run loads all shards in the calling
+    process too, if its algorithm is asynchronous or ``missing`` is not "error".
+
     A problem keeps its optimum once that is computed, so create a new one after you change the data
     or a variable that the functions read.
 
@@ -66,7 +74,8 @@ def from_functions(
         loss: Function ``loss(x, shard)``. It may instead take the items of a tuple as separate
             arguments, as in ``loss(x, A, y)``.
         data: One shard per rank: an array, or a tuple or dict of arrays, such as ``(A, y)``. Or a
-            `Dataset`, which is split into shards ``(X, y)``. Default: the shard is the rank.
+            function of the rank that returns its shard. Or a `Dataset`, which is split into shards
+            ``(X, y)``. Default: the shard is the rank.
         shape: Shape of x.
         grad: Gradient of ``loss``, with the same arguments. It is compared once with a finite
             difference, and a mismatch causes a warning.
@@ -74,9 +83,9 @@ def from_functions(
             differences. Only proximal methods, the optimum and :mod:`dectool.theory` use it.
         optimum: The minimizer, if known; runs then record the gap and the distance.
         curvature: Smoothness and strong convexity constants, for ``Algorithm.for_problem``.
-        n: Number of ranks; required unless ``data`` has one shard per rank.
+        n: Number of ranks; required unless ``data`` is a sequence of shards.
         partition: How to split a `Dataset`; see `DataProblem`.
-        seed: Seed for a random partition given by name.
+        seed: Seed for a random partition given by name, or for a function ``data``.
         name: Name for tables and messages; default: the name of ``loss``.
 
     Raises:
@@ -107,9 +116,32 @@ def from_functions(
     minimizer = None if optimum is None else real_array(optimum, "optimum")
     if minimizer is not None and minimizer.shape != sizes:
         raise ArgumentError(f"optimum has shape {minimizer.shape}; expected shape={sizes}")
-    shards = _check_shards(data, n, partition, seed)
     name = name or getattr(loss, "__name__", "loss").strip("<>")
+    if callable(data) and not np.iterable(data):
+        if n is None:
+            raise ArgumentError("data is a function of the rank; pass the number of ranks as n=")
+        Differentiable("loss", loss, grad)  # checks them before any process starts
+        create = partial(_from_loaded, loss, grad, hessian, sizes, name)
+        loader = Loader(data, check_int("seed", seed, 0))
+        return OnDemand(create, loader, n, sizes, minimizer, curvature, name)
+    shards = _check_shards(data, n, partition, seed)
     return FromFunctions(loss, grad, hessian, shards, sizes, minimizer, curvature, name)
+
+
+def _from_loaded(
+    loss: Callable[..., Any],
+    grad: Callable[..., Any] | None,
+    hessian: Callable[..., Any] | None,
+    shape: tuple[int, ...],
+    name: str,
+    loaded: dict[int, Any],
+) -> Problem:
+    """Return the problem of the shards that a function has loaded, by rank."""
+    shards = _check_shards([*loaded.values()], None, "contiguous", 0)
+    for rank, shard in zip(loaded, shards, strict=True):
+        if {_length(leaf) for leaf in _leaves(shard)} - {None} == {0}:
+            raise ArgumentError(f"data({rank}) has no samples; each rank needs at least one")
+    return FromFunctions(loss, grad, hessian, shards, shape, None, None, name)
 
 
 @final

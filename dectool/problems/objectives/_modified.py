@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, final
 
 import numpy as np
@@ -70,6 +70,16 @@ class _Modified(FiniteSum):
     @property
     def _has_curvature(self) -> bool:
         return self._base._has_curvature
+
+    @property
+    def _source(self) -> Problem:
+        return self._base._source
+
+    def _count_samples(self, rows: Rows | Sequence[int]) -> IndexArray | None:
+        return self._base._count_samples(rows)
+
+    def _count_largest(self) -> int:
+        return self._base._count_largest()
 
     def _explain_cpu_only(self) -> str:
         return super()._explain_cpu_only() or self._base._explain_cpu_only()

@@ -1,0 +1,186 @@
+"""``solve`` on MPI as on a cluster: the memory of a rank, and recorded against simulated time.
+
+    python -m benchmarks.cluster memory
+    python -m benchmarks.cluster time
+    .venv-cuda/bin/python -m benchmarks.cluster memory --stub     # on the CUDA stub; also for time
+
+The stub's GPU memory is host memory, so a rank's shard counts twice there.
+"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import resource
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+import dectool
+from dectool import algorithms, problems, sim, topology
+
+DIM, SAMPLES = 50_000, 250
+"""A shard of 95 MiB, and iterates of 0.4 MiB."""
+MIB = 1 << 20
+RANKS = 4
+
+
+def read_peak() -> float:
+    """Return the peak resident memory of this process [MiB]."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
+
+
+def load_shard(rank: int) -> tuple[Any, Any]:
+    rng = np.random.default_rng(rank)
+    A = rng.standard_normal((SAMPLES, DIM))
+    A /= DIM**0.5
+    return A, rng.standard_normal(SAMPLES)
+
+
+def loss(x: Any, A: Any, y: Any) -> Any:
+    return 0.5 * np.mean((A @ x - y) ** 2)
+
+
+def gradient(x: Any, A: Any, y: Any) -> Any:
+    return (A @ x - y) @ A / len(y)
+
+
+@dataclass(frozen=True)
+class Tracking(algorithms.Algorithm):
+    """The README's class, which also keeps its process's peak memory and the time of day."""
+
+    lr: float = 0.03
+
+    def init(self, comm: Any, x: Any, grad: Any) -> Any:
+        g = grad(x)
+        return algorithms.State(x=x, y=g, g=g, peak=0.0, clock=0.0)
+
+    def step(self, comm: Any, s: Any, grad: Any) -> Any:
+        x = comm.neighbor_allreduce(s.x - self.lr * s.y)
+        g = grad(x)
+        y = comm.neighbor_allreduce(s.y + g - s.g)
+        return algorithms.State(x=x, y=y, g=g, peak=read_peak(), clock=time.time())
+
+
+@dataclass(frozen=True)
+class OwnPace(algorithms.Algorithm):
+    """Asynchronous gossip: a rank averages with the latest values that its neighbors have put."""
+
+    lr: float = 0.03
+    asynchronous = True
+    waits = False
+
+    def init(self, comm: Any, x: Any, grad: Any) -> Any:
+        return algorithms.State(x=x, window=comm.window(x, "x"), clock=0.0)
+
+    def step(self, comm: Any, s: Any, grad: Any) -> Any:
+        x = s.window.update() - self.lr * grad(s.x)
+        s.window.put(x)
+        return algorithms.State(x=x, window=s.window, clock=time.time())
+
+
+@dataclass(frozen=True)
+class Alone(algorithms.Algorithm):
+    """Asynchronous steps without windows, which a checkpoint could not store."""
+
+    asynchronous = True
+    waits = False
+
+    def init(self, comm: Any, x: Any, grad: Any) -> Any:
+        return algorithms.State(x=x, clock=0.0)
+
+    def step(self, comm: Any, s: Any, grad: Any) -> Any:
+        return algorithms.State(x=s.x - 0.03 * grad(s.x), clock=time.time())
+
+
+@contextmanager
+def start_ranks(n: int, env: dict[str, str]) -> Iterator[dectool.Cluster]:
+    """Start processes that have run a small problem, and so have imported what a run needs."""
+    with dectool.Cluster(n, env=env) as cluster:
+        if env:
+            cluster.run(lambda comm: bool(importlib.import_module("tests.cuda.stub.kernels")))
+        small = problems.from_functions(
+            loss, lambda rank: (np.eye(3), np.ones(3)), n=n, shape=3, grad=gradient
+        )
+        device = "cuda" if env else "cpu"
+        dectool.solve(Tracking(), small, steps=2, backend=cluster, device=device, batch_size=2)
+        yield cluster
+
+
+def measure_memory(env: dict[str, str], steps: int) -> None:
+    shard, state = 8 * SAMPLES * DIM / MIB, 3 * 8 * DIM / MIB
+    goal = (2.5 if env else 1.5) * shard + state
+    print(f"peak memory above an idle rank [MiB]; shard {shard:.0f}, goal {goal:.0f}")
+    print("ranks  steps  idle  rank 0  others")
+    for n, count in ((2, steps), (2, 10 * steps), (4, steps), (8, steps), (8, 10 * steps)):
+        with start_ranks(n, env) as cluster:
+            idle = np.array(cluster.run(lambda comm: read_peak()).values)
+            problem = problems.from_functions(loss, load_shard, n=n, shape=DIM, grad=gradient)
+            options: dict[str, Any] = {"batch_size": 4, "device": "cuda" if env else "cpu"}
+            history = dectool.solve(Tracking(), problem, steps=count, backend=cluster, **options)
+        added = history.state["peak"] - idle
+        print(f"{n:5}{count:7}{idle.max():6.0f}{added[0]:8.0f}{added[1:].max():8.0f}", flush=True)
+
+
+def measure_slowly(X: Any) -> float:
+    time.sleep(0.05)
+    return float(np.abs(X).max())
+
+
+def measure_time(env: dict[str, str], steps: int) -> None:
+    problem = problems.Quadratic.random(RANKS, 10, seed=0)
+    compute = sim.PerRank({0: 2.0}, sim.Exponential(0.03))
+    common: dict[str, Any] = {"topology": topology.ring(RANKS), "steps": steps, "compute": compute}
+    print("method        option            simulated [s]  recorded [s]  ratio  lead [s]  ratio")
+    with start_ranks(RANKS, env) as cluster, tempfile.TemporaryDirectory() as folder:
+        options: dict[str, dict[str, Any]] = {
+            "none": {},
+            "stop=": {"stop": {"gap": -1.0}},
+            "checkpoint=": {"checkpoint": Path(folder, "run.npz"), "checkpoint_every": 1},
+            "record_every=10": {"record_every": 10},
+            "metrics= of 50 ms": {"metrics": {"slow": measure_slowly}},
+            "both and stop=": {"metrics": {"slow": measure_slowly}, "stop": {"gap": -1.0}},
+        }
+        if env:
+            options |= {f"GPU, {name}": {**one, "device": "cuda"} for name, one in options.items()}
+        for kind, method in (("synchronous", Tracking()), ("asynchronous", OwnPace())):
+            simulated = dectool.solve(method, problem, backend="sim", **common).last["time"]
+            plain = None
+            for name, option in options.items():
+                is_saved = method.asynchronous and "checkpoint" in option
+                history = dectool.solve(
+                    Alone() if is_saved else method,
+                    problem,
+                    backend=cluster,
+                    check=False,
+                    **{"device": "cpu", **common, **option},
+                )
+                seconds, lead = history.last["time"], np.ptp(history.state["clock"])
+                plain = plain or (seconds, lead)
+                row = f"{kind:14}{name:23}{simulated:8.2f}{seconds:14.2f}{seconds / plain[0]:7.2f}"
+                print(row + method.asynchronous * f"{lead:10.2f}{lead / plain[1]:7.2f}", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("table", choices=["memory", "time"])
+    parser.add_argument("--steps", type=int, default=50)
+    parser.add_argument("--stub", action="store_true", help="use the GPUs of the CUDA stub")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        env = {}
+        if options.stub:
+            from tests.cuda import stub
+
+            env = stub.build(Path(folder)) | {"GLOO_SOCKET_IFNAME": "lo"}
+        (measure_memory if options.table == "memory" else measure_time)(env, options.steps)
+
+
+if __name__ == "__main__":
+    main()

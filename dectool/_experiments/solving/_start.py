@@ -1,0 +1,110 @@
+"""Where the ranks of a solve start: at their initial points, or at the state of a history."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from dectool.errors import ArgumentError
+from dectool.problems import Problem
+from dectool.problems._differentiable import is_tensor
+from dectool.problems._overrides import overrides
+
+if TYPE_CHECKING:
+    from dectool.history import History
+
+_Array = np.ndarray[Any, Any]
+
+
+class RankStart(NamedTuple):
+    """What a rank starts from, or all ranks on "stacked".
+
+    Attributes:
+        x: A copy of its initial point; ``None`` in a resumed run.
+        state: A copy of its stored state; empty in a new run.
+        streams: The stored states of random generators, by rank.
+        draws: Number of minibatches that it has drawn.
+        previous: Its iterate at the last regular record, if there is one.
+    """
+
+    x: Any
+    state: dict[str, Any]
+    streams: dict[int, dict[str, Any]]
+    draws: int
+    previous: Any
+
+
+def select_start(start: Any, resume: History | None, rank: Any) -> RankStart:
+    """Return the start of a rank or of all, given the points (n, dim) or one for all (1, dim)."""
+    from dectool.algorithms._states import select, snapshot
+
+    if resume is None:
+        return RankStart(np.array(start[rank % len(start)]), {}, {}, 0, None)
+    ranks = np.atleast_1d(rank).tolist()
+    streams = {i: resume._streams[i] for i in ranks} if resume._streams else {}
+    draws = streams.get(ranks[0], {}).get("draws", resume.about["gradients"])
+    state = snapshot(resume.state) if np.ndim(rank) else select(resume.state, rank)
+    return RankStart(None, state, streams, draws, find_previous(resume)[rank])
+
+
+def find_previous(resume: History) -> Any:
+    """Return the iterates (n, dim) to which the next "change" refers, if they were read."""
+    return resume.state.get("x") if resume._previous is None else resume._previous
+
+
+def starting_points(problem: Problem, x0: Any) -> _Array:
+    r"""Return the initial iterates, (n, \*shape).
+
+    Raises:
+        ArgumentError: ``x0`` has another shape, or is not finite.
+    """
+    return repeat_start(_check_points(problem, x0), problem.size)
+
+
+def repeat_start(points: _Array, size: int) -> _Array:
+    """Return the points of all ranks, given these or one for all."""
+    return points if len(points) == size else np.repeat(points, size, axis=0)
+
+
+def find_compact_start(problem: Problem, x0: Any) -> _Array:
+    """Return :func:`starting_points`, but only the first if all are equal."""
+    is_own = any(overrides(problem._source, name) for name in ("initial", "_starts"))
+    if x0 is None and not (is_own or overrides(problem, "initial")):
+        first = problem.initial(0)
+        if all(_are_same(problem.initial(rank), first) for rank in range(1, problem.size)):
+            return first[None]
+    points = _check_points(problem, x0)
+    is_common = len(points) > 1 and all(_are_same(point, points[0]) for point in points[1:])
+    return points[:1].copy() if is_common else points
+
+
+def _are_same(first: _Array, second: _Array) -> bool:
+    return first.tobytes() == second.tobytes()
+
+
+def _check_points(problem: Problem, x0: Any) -> _Array:
+    r"""Return a copy of the initial iterates: (n, \*shape), or (1, \*shape) if x0 is one point."""
+    if x0 is None and overrides(problem, "initial"):
+        # An override may be written for one rank, or only for the array of all.
+        with suppress(AttributeError, IndexError, TypeError):
+            x0 = [problem.initial(rank) for rank in range(problem.size)]
+        if x0 is None or np.shape(x0[0]) != problem.shape:
+            x0 = problem.initial(np.arange(problem.size))
+    if x0 is None:
+        return np.asarray(problem.initial(np.arange(problem.size)))
+    if is_tensor(x0):
+        x0 = x0.numpy(force=True)
+    points = np.array(x0, dtype=np.float64 if np.asarray(x0).dtype.kind in "iub" else None)
+    shape = (problem.size, *problem.shape)
+    if points.shape == problem.shape:
+        points = np.ascontiguousarray(points)[None]
+    elif points.shape != shape:
+        raise ArgumentError(
+            f"x0 has shape {points.shape}; expected {shape} (one point for each rank), or "
+            f"{problem.shape} (the same for all)"
+        )
+    if points.dtype.kind != "f" or not np.isfinite(points).all():
+        raise ArgumentError(f"x0 (dtype {points.dtype}) must contain finite real numbers")
+    return points

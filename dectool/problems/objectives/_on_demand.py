@@ -1,0 +1,190 @@
+"""A problem whose shards are loaded by the processes that evaluate them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dectool.errors import ArgumentError
+from dectool.problems._arrays import FloatArray, IndexArray, Rows
+from dectool.problems._finite_sum import FiniteSum
+from dectool.problems._problem import Curvature, Problem
+
+_refusal: ContextVar[str] = ContextVar("refusal", default="")
+
+
+@contextmanager
+def refuse_loading(message: str) -> Iterator[None]:
+    """Raise an ``ArgumentError`` if the block needs a shard that this process has not loaded."""
+    token = _refusal.set(message)
+    try:
+        yield
+    finally:
+        _refusal.reset(token)
+
+
+@final
+class Loader:
+    """The user's function, and what it has loaded; a pickle or a key has only the function.
+
+    It has slots so that the search for the generators of a run does not enter it: loading is no
+    part of a step.
+
+    Args:
+        function: Returns the shard of a rank.
+        seed: Seed of the generators that the function does not create itself.
+
+    Attributes:
+        shards: The loaded shards, by rank.
+        single: The problems of single shards, by rank.
+        whole: The problem of all shards, once several ranks have been evaluated together.
+        largest: Number of samples in the largest shard, if the ranks have told each other.
+    """
+
+    __slots__ = ("function", "largest", "seed", "shards", "single", "whole")
+
+    def __init__(self, function: Callable[[int], Any], seed: int) -> None:
+        self.function = function
+        self.seed = seed
+        self.shards: dict[int, Any] = {}
+        self.single: dict[int, Problem] = {}
+        self.whole: Problem | None = None
+        self.largest: int | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Loader, (self.function, self.seed)
+
+    def load(self, rank: int) -> Any:
+        """Return the shard of a rank."""
+        if rank not in self.shards:
+            if message := _refusal.get():
+                raise ArgumentError(message)
+            try:
+                shard = self.function(rank)
+            except Exception as error:
+                error.add_note(f"in data({rank}), which loads the shard of rank {rank}")
+                raise
+            if shard is None:
+                raise ArgumentError(f"data({rank}) returned None; it must return the rank's shard")
+            self.shards[rank] = shard
+        return self.shards[rank]
+
+
+@final
+class OnDemand(FiniteSum):
+    """The result of :func:`from_functions` for a function of the rank.
+
+    It passes each call to an ordinary problem: that of one rank's shard, or that of all shards once
+    several ranks are evaluated together, as in a simulation.
+
+    Args:
+        create: Returns the problem of some shards, given by rank.
+        loader: Loads the shards.
+        size: Number of ranks n.
+        shape: Shape of one rank's variable.
+        optimum: The minimizer, if it is known.
+        curvature: The smoothness and strong convexity constants, if they are known.
+        name: Name for tables and messages.
+    """
+
+    def __init__(
+        self,
+        create: Callable[[dict[int, Any]], Problem],
+        loader: Loader,
+        size: int,
+        shape: tuple[int, ...],
+        optimum: NDArray[np.float64] | None,
+        curvature: Curvature | None,
+        name: str,
+    ) -> None:
+        super().__init__(size, shape, name)
+        self._create = create
+        self._loader = loader
+        self._optimum = optimum
+        self._constants = curvature
+
+    def __repr__(self) -> str:
+        return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
+
+    @property
+    def has_optimum(self) -> bool:
+        """Whether the optimum was given."""
+        return self._optimum is not None
+
+    @property
+    def _has_own_code(self) -> bool:
+        return True
+
+    @property
+    def _has_curvature(self) -> bool:
+        return self._constants is not None
+
+    @property
+    def _has_samples(self) -> bool:
+        """Whether the shards have samples; that is assumed until one is loaded."""
+        return all(part._has_samples for part in self._list_parts())
+
+    @property
+    def _takes_batches(self) -> bool:
+        whole = self._loader.whole
+        return whole is not None and whole._takes_batches
+
+    def _list_parts(self) -> Iterable[Problem]:
+        loader = self._loader
+        return loader.single.values() if loader.whole is None else [loader.whole]
+
+    def _select(self, rows: Rows | Sequence[int]) -> tuple[Problem, Any]:
+        """Return a problem that has the shards of some ranks, and their rows in it."""
+        loader = self._loader
+        if loader.whole is None:
+            ranks = self._ranks[rows].tolist()
+            if len(set(ranks)) == 1:
+                rank = ranks[0]
+                if rank not in loader.single:
+                    loader.single[rank] = self._create({rank: loader.load(rank)})
+                return loader.single[rank], [0] * len(ranks)
+            loader.whole = self._create({rank: loader.load(rank) for rank in range(self.size)})
+            loader.single.clear()
+        return loader.whole, rows
+
+    def _count_samples(self, rows: Rows | Sequence[int]) -> IndexArray | None:
+        part, within = self._select(rows)
+        return part._count_samples(within)
+
+    def _count_largest(self) -> int:
+        return self._loader.largest or super()._count_largest()
+
+    def _explain_cpu_only(self) -> str:
+        return next(filter(None, (part._explain_cpu_only() for part in self._list_parts())), "")
+
+    def _curvature(self) -> Curvature:
+        assert self._constants is not None
+        return self._constants
+
+    def _solve(self) -> NDArray[np.float64]:
+        return super()._solve() if self._optimum is None else self._optimum.flatten()
+
+    def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
+        part, within = self._select(rows)
+        return part._values(X, within)
+
+    def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
+        part, within = self._select(rows)
+        return part._grads(X, within)
+
+    def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
+        part, within = self._select(rows)
+        return part._hessians(X, within)
+
+    def _batch_values(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
+        part, within = self._select(rows)
+        return part._batch_values(X, within, chosen)
+
+    def _batch_grads(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
+        part, within = self._select(rows)
+        return part._batch_grads(X, within, chosen)
