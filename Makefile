@@ -176,6 +176,8 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.windows
 	$(BIN)/python -m benchmarks.compat
 	$(BIN)/python -m benchmarks.stragglers
+	$(BIN)/python -m benchmarks.cluster memory
+	$(BIN)/python -m benchmarks.cluster time
 	$(BIN)/python -m benchmarks.hosts
 	$(BIN)/python -m benchmarks.training
 	$(BIN)/python -m benchmarks.paired

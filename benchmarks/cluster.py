@@ -53,36 +53,40 @@ def gradient(x: Any, A: Any, y: Any) -> Any:
 
 @dataclass(frozen=True)
 class Tracking(algorithms.Algorithm):
-    """The README's class, which also keeps its process's peak memory and the time of day."""
+    """The README's class, which also keeps its process's peak memory."""
 
     lr: float = 0.03
 
     def init(self, comm: Any, x: Any, grad: Any) -> Any:
         g = grad(x)
-        return algorithms.State(x=x, y=g, g=g, peak=0.0, clock=0.0)
+        return algorithms.State(x=x, y=g, g=g, peak=0.0)
 
     def step(self, comm: Any, s: Any, grad: Any) -> Any:
         x = comm.neighbor_allreduce(s.x - self.lr * s.y)
         g = grad(x)
         y = comm.neighbor_allreduce(s.y + g - s.g)
-        return algorithms.State(x=x, y=y, g=g, peak=read_peak(), clock=time.time())
+        return algorithms.State(x=x, y=y, g=g, peak=read_peak())
 
 
 @dataclass(frozen=True)
 class OwnPace(algorithms.Algorithm):
-    """Asynchronous gossip: a rank averages with the latest values that its neighbors have put."""
+    """Asynchronous gossip: a rank averages with the latest values that its neighbors have put.
+
+    Its state has the time of day at the end of each step.
+    """
 
     lr: float = 0.03
+    resumable = False
     asynchronous = True
     waits = False
 
     def init(self, comm: Any, x: Any, grad: Any) -> Any:
-        return algorithms.State(x=x, window=comm.window(x, "x"), clock=0.0)
+        return algorithms.State(x=x, window=comm.window(x, "x"), ends=np.empty(0))
 
     def step(self, comm: Any, s: Any, grad: Any) -> Any:
         x = s.window.update() - self.lr * grad(s.x)
         s.window.put(x)
-        return algorithms.State(x=x, window=s.window, clock=time.time())
+        return algorithms.State(x=x, window=s.window, ends=np.append(s.ends, time.time()))
 
 
 @dataclass(frozen=True)
@@ -93,10 +97,10 @@ class Alone(algorithms.Algorithm):
     waits = False
 
     def init(self, comm: Any, x: Any, grad: Any) -> Any:
-        return algorithms.State(x=x, clock=0.0)
+        return algorithms.State(x=x, ends=np.empty(0))
 
     def step(self, comm: Any, s: Any, grad: Any) -> Any:
-        return algorithms.State(x=s.x - 0.03 * grad(s.x), clock=time.time())
+        return algorithms.State(x=s.x - 0.03 * grad(s.x), ends=np.append(s.ends, time.time()))
 
 
 @contextmanager
@@ -133,38 +137,45 @@ def measure_slowly(X: Any) -> float:
     return float(np.abs(X).max())
 
 
+def count_lead(history: dectool.History) -> int:
+    """Return the steps that the slowest rank has yet to take when the fastest one finishes."""
+    ends = history.state["ends"]
+    return int((ends > ends[:, -1].min()).sum(axis=1).max())
+
+
 def measure_time(env: dict[str, str], steps: int) -> None:
     problem = problems.Quadratic.random(RANKS, 10, seed=0)
     compute = sim.PerRank({0: 2.0}, sim.Exponential(0.03))
     common: dict[str, Any] = {"topology": topology.ring(RANKS), "steps": steps, "compute": compute}
-    print("method        option            simulated [s]  recorded [s]  ratio  lead [s]  ratio")
+    common["check"] = False
+    print("method    option                      simulated [s]  recorded [s]  ratio  lead [steps]")
     with start_ranks(RANKS, env) as cluster, tempfile.TemporaryDirectory() as folder:
+        slow = {"metrics": {"slow": measure_slowly}}
         options: dict[str, dict[str, Any]] = {
             "none": {},
             "stop=": {"stop": {"gap": -1.0}},
             "checkpoint=": {"checkpoint": Path(folder, "run.npz"), "checkpoint_every": 1},
             "record_every=10": {"record_every": 10},
-            "metrics= of 50 ms": {"metrics": {"slow": measure_slowly}},
-            "both and stop=": {"metrics": {"slow": measure_slowly}, "stop": {"gap": -1.0}},
+            "metrics= of 50 ms": slow,
+            "metrics= and stop=": {**slow, "stop": {"gap": -1.0}},
         }
         if env:
-            options |= {f"GPU, {name}": {**one, "device": "cuda"} for name, one in options.items()}
-        for kind, method in (("synchronous", Tracking()), ("asynchronous", OwnPace())):
+            on_gpus = {f"GPU, {name}": {**one, "device": "cuda"} for name, one in options.items()}
+            options = {"none": {}, **on_gpus}
+        for method in (Tracking(), OwnPace(), Alone()):
             simulated = dectool.solve(method, problem, backend="sim", **common).last["time"]
             plain = None
             for name, option in options.items():
-                is_saved = method.asynchronous and "checkpoint" in option
+                if option and method.asynchronous and ("checkpoint" in option) != method.resumable:
+                    continue
                 history = dectool.solve(
-                    Alone() if is_saved else method,
-                    problem,
-                    backend=cluster,
-                    check=False,
-                    **{"device": "cpu", **common, **option},
+                    method, problem, backend=cluster, **{"device": "cpu", **common, **option}
                 )
-                seconds, lead = history.last["time"], np.ptp(history.state["clock"])
-                plain = plain or (seconds, lead)
-                row = f"{kind:14}{name:23}{simulated:8.2f}{seconds:14.2f}{seconds / plain[0]:7.2f}"
-                print(row + method.asynchronous * f"{lead:10.2f}{lead / plain[1]:7.2f}", flush=True)
+                seconds = history.last["time"]
+                plain = plain or seconds
+                row = f"{method.name:10}{name:28}{simulated:13.2f}{seconds:14.2f}"
+                row += f"{seconds / plain:7.2f}"
+                print(f"{row}{count_lead(history):14}" if method.asynchronous else row, flush=True)
 
 
 def main() -> None:
@@ -178,6 +189,7 @@ def main() -> None:
         if options.stub:
             from tests.cuda import stub
 
+            importlib.import_module("torch")  # it loads a library that NVRTC cannot find itself
             env = stub.build(Path(folder)) | {"GLOO_SOCKET_IFNAME": "lo"}
         (measure_memory if options.table == "memory" else measure_time)(env, options.steps)
 

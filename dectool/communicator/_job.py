@@ -36,7 +36,7 @@ class Observer(Protocol):
 
     @property
     def live(self) -> bool:
-        """Whether an observation may end the run, so that it must be delivered during the run."""
+        """Whether an observation may end the run, so that it must be delivered without delay."""
         ...
 
     @property

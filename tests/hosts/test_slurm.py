@@ -48,6 +48,7 @@ def slurm(request):
                     file.unlink()
                 return done.returncode, output
 
+            run.folder = folder
             yield run
 
 

@@ -93,7 +93,12 @@ def test_a_comparison_equals_its_solves():
     ring = topology.ring(N)
     options = {"steps": 5, "batch_size": 2}
     runs = dectool.compare(
-        [algorithms.DGD(lr=0.1)], create(), topologies=[ring], seeds=range(3), processes=1, **options
+        [algorithms.DGD(lr=0.1)],
+        create(),
+        topologies=[ring],
+        seeds=range(3),
+        processes=1,
+        **options,
     )
     for run in runs:
         alone = dectool.solve(algorithms.DGD(lr=0.1), create(), seed=run.seed, **options)

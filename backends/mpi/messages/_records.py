@@ -110,6 +110,7 @@ class StepRecorder:
         self.measure: Callable[[Any], Any] | None = None
         self.has_stopped = False
         self.is_asynchronous = observer is not None and observer.asynchronous
+        self._has_blocks = observer is not None and (observer.asynchronous or not observer.live)
         self._is_first = engine.comm.rank == 0
         self._waiting = [deque[StepRecord]() for _ in range(engine.comm.size * self._is_first)]
         self._length = 1  # the first pause determines it
@@ -143,8 +144,8 @@ class StepRecorder:
             return
         if self._is_first:
             self._reached(step)
-        is_due = now > self._paused_at + _INTERVAL if self.is_asynchronous else self._observer.live
-        if is_due or len(self.kept) >= self._length:
+        is_due = not self.is_asynchronous or now > self._paused_at + _INTERVAL
+        if (is_due and self._observer.live) or len(self.kept) >= self._length:
             self.flush()
 
     def flush(self) -> None:
@@ -231,7 +232,7 @@ class StepRecorder:
         self._pauses += 1
         records, self.kept = self.kept, []
         length = _BLOCK_RECORDS if records else self._length
-        if records and (self.is_asynchronous or not self._observer.live):
+        if records and self._has_blocks:
             length = min(length, max(1, _BLOCK_BYTES // _count_bytes(records[-1])))
         if self.measure is not None:
             records = self._align(records) if self.is_asynchronous else records
@@ -273,7 +274,7 @@ class StepRecorder:
     def _judge(self, observer: Observer, blocks: list[_Block]) -> _Verdict:
         """Let the observer measure the complete records, and send its verdict to the others."""
         others = range(1, len(blocks))
-        for rank in others:
+        for rank in others if self._has_blocks else ():
             post_object(self._engine, "arrived", rank, _CHANNEL)
         taken = [block.records for block in blocks]
         stops = deliver(observer, self._select_complete(taken) if self.measure is None else taken)
@@ -284,14 +285,13 @@ class StepRecorder:
         return verdict
 
     def _await_verdict(self) -> _Verdict:
-        """Return the verdict; once all blocks have arrived, metrics may take any time."""
+        """Return the verdict; once all blocks have arrived, measuring them may take any time."""
         engine = self._engine
-        receive_objects(engine, [0], _CHANNEL)
-        key, slow_at = (0, _CHANNEL), time.perf_counter() + 50 * _POLL
-        engine.block(lambda: key in engine.unclaimed or time.perf_counter() > slow_at, tuple)
-        while key not in engine.unclaimed:
-            engine.sleep(_POLL)
-            self._check_for_stop()
+        if self._has_blocks:
+            receive_objects(engine, [0], _CHANNEL)
+            while (0, _CHANNEL) not in engine.unclaimed:
+                engine.sleep(_POLL)
+                self._check_for_stop()
         verdict: _Verdict = receive_objects(engine, [0], _CHANNEL)[0]
         return verdict
 

@@ -57,19 +57,22 @@ class Placement:
         # A rank that waits for another inside NCCL could not do so.
         return not (self.is_synchronous or (on_gpus and self.algorithm.waits))
 
-    def is_live(self, *, is_timed: bool, needs_each: bool, needs_some: bool) -> bool:
-        """Return whether the ranks wait for the recorder at each record.
+    def is_live(self, *, is_timed: bool, needs_each: bool, needs_some: bool, on_gpus: bool) -> bool:
+        """Return whether the recorder gets each record without delay.
 
         Args:
             is_timed: Whether the run has a duration.
-            needs_each: Whether each record may stop the run, has the whole state, or is on GPUs.
+            needs_each: Whether each record may stop the run, or has the whole state.
             needs_some: Whether the run writes checkpoints, or its ranks measure themselves.
+            on_gpus: Whether the steps run on GPUs.
         """
         if is_timed and self.algorithm.waits:  # the recorder ends all ranks at one step
             return True
-        if self.backend == "mpi":  # otherwise its ranks pass on their records in blocks
-            return needs_each and self.is_synchronous
-        if self.backend == "elastic" and not self.algorithm.waits:
+        if on_gpus and self.algorithm.waits:  # asynchronous ranks then meet only after a block
+            return self.is_synchronous
+        if self.backend == "mpi":
+            return needs_each
+        if self.backend == "elastic" and not self.algorithm.waits:  # the launcher stops them late
             return False
         return needs_each or needs_some
 

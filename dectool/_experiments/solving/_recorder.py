@@ -82,7 +82,7 @@ class HistoryRecorder:
         checkpoint: File and interval of checkpoints.
         duration: The times of the records, if the run is timed.
         timer: Selects the records of a timed run whose ranks report every step.
-        live: Whether the ranks wait for it at each record.
+        live: Whether it needs each record without delay.
         asynchronous: Whether the ranks step at their own pace.
         waits: Whether a step may wait for another rank.
         defers: Whether nothing changes the problem during the run; see :class:`Meter`.

@@ -344,8 +344,9 @@ def solve(
     on_gpus = gpu is not None and gpu.runs_steps
     is_live = place.is_live(
         is_timed=limit is not None,
-        needs_each=rule is not None or reports_state or on_gpus,
+        needs_each=rule is not None or reports_state,
         needs_some=target is not None or is_spread,
+        on_gpus=on_gpus,
     )
     keep_every = target.every if target is not None else steps or 1
     on_host = problem
