@@ -88,8 +88,10 @@ def copy_to_host(tensor: torch.Tensor) -> _Array:
 def copy_to_device(array: _Array, place: torch.device) -> torch.Tensor:
     """Return a new contiguous tensor; this waits for the device only if the array is large."""
     dtype = TORCH_DTYPES[array.dtype]
-    if place.type != "cuda" or array.nbytes > _MOST_PINNED:
+    if place.type != "cuda":
         return torch.from_numpy(np.array(array, NUMPY_DTYPES[dtype], order="C")).to(place)
+    if array.nbytes > _MOST_PINNED:  # such as a shard, which the host should not hold twice
+        return torch.from_numpy(np.require(array, NUMPY_DTYPES[dtype], ["C", "W"])).to(place)
     with torch.cuda.device(place):  # pinning creates a context on the current GPU
         pinned = torch.empty(array.shape, dtype=dtype, device="cpu", pin_memory=True)
     pinned.numpy()[...] = array

@@ -197,6 +197,19 @@ def warn_of_changes(history: History, judged: Judged | None, about: Mapping[str,
             warnings.warn(message, RuntimeWarning, stacklevel=3)
 
 
+def warn_of_unused_parameters(history: History, parameters: Mapping[str, Any]) -> None:
+    """Warn of changed numbers among the hyperparameters of a run that has no step left."""
+    for name, stored in history.about.get("parameters", {}).items():
+        given = parameters.get(name)
+        if isinstance(stored, int | float) and isinstance(given, int | float) and given != stored:
+            warnings.warn(
+                f"resume holds a finished run with {name}={stored!r}, so no step is taken with "
+                f"{name}={given!r}; use another file to start a new run",
+                RuntimeWarning,
+                stacklevel=3,
+            )
+
+
 def describe_other_objective(stored: float, evaluate: Callable[[], float]) -> str | None:
     """Return a warning if the objective at the end of a resumed run is not the stored one.
 

@@ -41,7 +41,8 @@ def forbid_search() -> AbstractContextManager[None]:
     """Return a context in which the optimum cannot be searched on shards that a function loads."""
     return refuse_loading(
         "the search for the optimum needs all shards, and a real process loads only its own. Pass "
-        "the minimizer to from_functions as optimum=, or judge the run by 'grad_norm'"
+        "the minimizer to from_functions as optimum= and use neither among= nor a penalty, which "
+        "change it; or judge the run by 'grad_norm'"
     )
 
 

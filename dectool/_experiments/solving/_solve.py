@@ -24,6 +24,7 @@ from dectool._experiments.solving._checkpoint import (
     nodes_of,
     warn_of_changes,
     warn_of_restart,
+    warn_of_unused_parameters,
 )
 from dectool._experiments.solving._device import check_device
 from dectool._experiments.solving._interrupt import KeepRecords
@@ -322,6 +323,10 @@ def solve(
         about["among"] = ranks
     if history is not None and check:
         warn_of_changes(history, judged if place.records_here and not is_spread else None, about)
+    if history is not None and first == steps > 0:
+        if check:
+            warn_of_unused_parameters(history, algorithm.parameters())
+        about["parameters"] = history.about.get("parameters", about["parameters"])
     if target is not None and place.records_here:
         warn_of_restart(target, first)
     if users_channel is not None:
