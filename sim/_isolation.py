@@ -40,8 +40,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dectool.errors import ArgumentTypeError
-from dectool.sim._code import (
+from dectool._utils._code import (
     assigned_in,
     globals_in,
     is_dectool,
@@ -50,6 +49,7 @@ from dectool.sim._code import (
     may_change,
     names_in,
 )
+from dectool.errors import ArgumentTypeError
 from dectool.sim._containers import (
     BUILTIN,
     Collected,

@@ -13,12 +13,12 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._code import globals_in, is_dectool, names_in
 from dectool._utils._installed import is_installed
 from dectool.backends._jobs import _hashing
 from dectool.backends._jobs._hashing import Hasher, is_users
 from dectool.backends._jobs._imports import add_imported_files
 from dectool.backends._jobs._modules import changes
-from dectool.sim._code import globals_in, is_dectool, names_in
 
 Variable = tuple[str, str]
 """The name of a module, and a name in it."""

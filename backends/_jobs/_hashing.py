@@ -20,8 +20,8 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._code import is_dectool, is_user_module, names_in
 from dectool.backends._jobs._source_text import describe_source
-from dectool.sim._code import is_dectool, is_user_module, names_in
 
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
 

@@ -11,8 +11,8 @@ from functools import lru_cache
 from pathlib import Path
 from types import CodeType
 
+from dectool._utils._code import is_dectool
 from dectool._utils._installed import is_installed
-from dectool.sim._code import is_dectool
 
 
 def add_imported_files(code: CodeType, package: str | None, files: dict[str, bytes]) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import final
 
-from dectool._runtime._generators import OwnGenerators, seed_globals
-from dectool._runtime._reach import find_reachable, list_names
 from dectool._utils._origin import is_builtin
+from dectool.communicator._generators import OwnGenerators, seed_globals
+from dectool.communicator._reach import find_reachable, list_names
 from dectool.errors import TopologyError
 from dectool.topology import Schedule, Topology
 from dectool.topology._schedule import _CACHED

@@ -26,7 +26,6 @@ from dectool._experiments.solving._vectorize import (
     gather_state,
     run_vectorized,
 )
-from dectool._runtime._generators import OwnGenerators, changed_since, global_states
 from dectool._runtime._run import run
 from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
@@ -34,6 +33,7 @@ from dectool.algorithms import Algorithm, State
 from dectool.algorithms._algorithm import _state
 from dectool.algorithms._states import ByRank, gather, map_leaves, select, snapshot
 from dectool.communicator import Communicator
+from dectool.communicator._generators import OwnGenerators, changed_since, global_states
 from dectool.errors import ArgumentError
 from dectool.problems import Oracle
 from dectool.topology import Schedule

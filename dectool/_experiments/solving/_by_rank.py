@@ -14,10 +14,10 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._runtime._reach import find_reachable, list_names
 from dectool._utils._batched import Batched
+from dectool._utils._code import globals_in
 from dectool.algorithms import Algorithm
-from dectool.sim._code import globals_in
+from dectool.communicator._reach import find_reachable, list_names
 
 _Variable = tuple[Callable[[], Any], Callable[[Any], None]]
 

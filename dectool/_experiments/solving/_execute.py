@@ -30,9 +30,9 @@ from dectool._experiments.solving._vectorize import (
     explain,
     is_mixing_product,
 )
-from dectool._runtime._generators import USE_RNG, global_states, set_global_states
 from dectool._utils._batched import PER_RANK, NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
+from dectool.communicator._generators import USE_RNG, global_states, set_global_states
 
 if TYPE_CHECKING:
     from dectool._experiments.solving._program import Program

@@ -18,11 +18,11 @@ import greenlet
 import numpy as np
 
 from dectool._experiments.solving._vectorize import VectorizedCommunicator
-from dectool._runtime._generators import OwnGenerators
 from dectool._utils._batched import RANKS, Batched, NotVectorized, combine
 from dectool._utils._greenlets import create_greenlet
 from dectool.algorithms._states import _like, _parts
 from dectool.communicator import Communicator
+from dectool.communicator._generators import OwnGenerators
 from dectool.communicator.arrays._packing import own, pack, row_bytes, unpack
 from dectool.problems import Oracle
 from dectool.sim._global_rng import RNGState

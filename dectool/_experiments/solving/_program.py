@@ -27,13 +27,13 @@ from dectool._experiments.solving._vectorize import (
     draws_outside,
     run_vectorized,
 )
-from dectool._runtime._generators import OwnGenerators
 from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import snapshot
 from dectool.backends._jobs._records import WallClock
 from dectool.communicator import _ambient
+from dectool.communicator._generators import OwnGenerators
 from dectool.communicator._used_graphs import UsedGraphs
 from dectool.problems import Oracle, Problem
 

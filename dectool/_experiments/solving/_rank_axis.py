@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from dectool._runtime._reach import find_reachable, list_names
+from dectool._utils._code import is_dectool
+from dectool.communicator._reach import find_reachable, list_names
 from dectool.errors import ArgumentTypeError, DectoolError
-from dectool.sim._code import is_dectool
 
 if TYPE_CHECKING:
     from dectool.algorithms import Algorithm

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dectool._experiments.solving._streams import SideStreams
-from dectool._runtime._generators import OwnGenerators, seed_globals
 from dectool._utils._origin import is_builtin
+from dectool.communicator._generators import OwnGenerators, seed_globals
 from dectool.problems import Problem
 from dectool.problems._overrides import overrides
 from dectool.problems.objectives._on_demand import OnDemand, refuse_loading

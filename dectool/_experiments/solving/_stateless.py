@@ -17,8 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from dectool._runtime._reach import find_reachable
-from dectool.sim._code import assigned_in, globals_in, is_dectool, is_user_module, names_in
+from dectool._utils._code import assigned_in, globals_in, is_dectool, is_user_module, names_in
+from dectool.communicator._reach import find_reachable
 
 _LIBRARIES = frozenset({"dataclasses", "dectool", "itertools", "math", "numpy", "scipy"})
 _DATA = (np.ndarray, dict, list, set)

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, TypeVar, final
 
 import numpy as np
 
-from dectool._runtime._generators import (
+from dectool.communicator import Clock, Communicator, seeded_process
+from dectool.communicator._generators import (
     LIBRARIES,
     OwnGenerators,
     changed_since,
     global_states,
     set_global_states,
 )
-from dectool.communicator import Clock, Communicator, seeded_process
 
 if TYPE_CHECKING:
     from dectool.sim._global_rng import RNGState

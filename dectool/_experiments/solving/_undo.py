@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._runtime._reach import find_reachable
+from dectool.communicator._reach import find_reachable
 from dectool.problems._differentiable import is_tensor
 
 _LARGEST = 1 << 27

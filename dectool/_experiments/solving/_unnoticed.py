@@ -17,12 +17,12 @@ from typing import Any
 import numpy as np
 
 from dectool._experiments.solving._execute import _EXPLAINED
-from dectool._runtime._generators import seed_globals
-from dectool._runtime._reach import find_reachable
+from dectool._utils._code import assigned_in
 from dectool._utils._origin import is_builtin
+from dectool.communicator._generators import seed_globals
+from dectool.communicator._reach import find_reachable
 from dectool.errors import UnsupportedOperation
 from dectool.problems._differentiable import is_tensor
-from dectool.sim._code import assigned_in
 
 _LARGEST = 1 << 24
 """Size [byte] above which an array counts as constant data."""

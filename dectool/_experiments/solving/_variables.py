@@ -23,10 +23,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._code import assigned_in, globals_in, is_dectool, is_user_module, names_in
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm
 from dectool.problems import Problem
-from dectool.sim._code import assigned_in, globals_in, is_dectool, is_user_module, names_in
 
 _LARGEST = 1 << 16
 """Number of items of an array or a container that are read."""

@@ -17,8 +17,6 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._runtime._generators import USE_RNG, find_creators
-from dectool._runtime._reach import find_reachable, list_names
 from dectool._utils._batched import (
     RANKS,
     STOPS,
@@ -27,11 +25,13 @@ from dectool._utils._batched import (
     combine,
     stacked,
 )
+from dectool._utils._code import globals_in, is_user_module
 from dectool.algorithms._states import ByRank, gather, map_leaves
 from dectool.communicator import Communicator
+from dectool.communicator._generators import USE_RNG, find_creators
+from dectool.communicator._reach import find_reachable, list_names
 from dectool.compression import Payload
 from dectool.problems._oracle import Batch, Oracle, check_vector
-from dectool.sim._code import globals_in, is_user_module
 from dectool.sim.stacked._shared_rng import DRAW_EQUALLY, UNEQUAL_DRAWS
 
 SAME_ON_ALL_RANKS = (

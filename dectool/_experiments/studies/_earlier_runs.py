@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._utils._code import is_dectool, names_in
 from dectool._utils._fields import list_fields
 from dectool.backends._jobs._fingerprint import fingerprint
 from dectool.backends._jobs._hashing import (
@@ -30,7 +31,6 @@ from dectool.backends._jobs._hashing import (
 )
 from dectool.comparison._run import Run
 from dectool.problems._samplers import LEGACY
-from dectool.sim._code import is_dectool, names_in
 
 if TYPE_CHECKING:
     from dectool._experiments.studies._execution import Execution, Outcome, Trial

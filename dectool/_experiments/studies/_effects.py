@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from dectool._experiments.solving._attributes import _differs
 from dectool._experiments.solving._variables import take_snapshot
 from dectool._experiments.studies._joint_run import Member
-from dectool._runtime._generators import OwnGenerators, changed_since, global_states
-from dectool._runtime._reach import find_reachable, list_names
 from dectool._utils._origin import is_builtin
 from dectool._utils._seed_use import watch_seeds
+from dectool.communicator._generators import OwnGenerators, changed_since, global_states
+from dectool.communicator._reach import find_reachable, list_names
 from dectool.problems import Problem
 
 _CODE = ("metrics", "stop", "channel", "topology", "network", "compute")

@@ -21,6 +21,7 @@ from dectool._experiments.studies._dispatch import DOUBT
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._grids import Method, Setting
 from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
+from dectool._utils._code import is_user_module
 from dectool._utils._columns import KEYS
 from dectool.backends._jobs._fingerprint import Variable, fingerprint, list_own_parts
 from dectool.backends._jobs._hashing import Hasher, is_users, list_closure
@@ -29,7 +30,6 @@ from dectool.communicator import seeded_process
 from dectool.comparison import Comparison, Run, _run
 from dectool.errors import ArgumentTypeError, BackendError, DectoolError
 from dectool.history import History
-from dectool.sim._code import is_user_module
 
 _SAMPLED = 10_000
 """Number of an array's elements that are compared before and after a run."""

@@ -18,7 +18,7 @@ from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
 from dectool._experiments.studies._storage import MARKER
-from dectool.sim._code import is_user_module
+from dectool._utils._code import is_user_module
 
 _ENTRIES = 1000
 _BUDGET = 10_000

@@ -30,8 +30,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from dectool._runtime._reach import _referents
-from dectool.sim._code import globals_in, is_dectool, is_user_module, names_in
+from dectool._utils._code import globals_in, is_dectool, is_user_module, names_in
+from dectool.communicator._reach import _referents
 from dectool.theory.proofs._symbols import Counter, Refusal
 
 _SKIPPED = (

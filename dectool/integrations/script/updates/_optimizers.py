@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
+from dectool._utils._code import names_in
 from dectool._utils._script_patches import OPTIMIZER_SUBCLASSES
 from dectool.errors import DectoolError, UnsupportedOperation
 from dectool.integrations.script import _state
@@ -33,7 +34,6 @@ from dectool.integrations.script.updates._workers import (
 from dectool.optim._ddp._optimizer_hooks import FORWARDING
 from dectool.optim._engine._fsdp import local
 from dectool.optim._engine._wrapping import find_inner
-from dectool.sim._code import names_in
 
 _REDUCTIONS = frozenset(
     {"all_reduce", "all_reduce_coalesced", "reduce", "reduce_scatter", "reduce_scatter_tensor"}

@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._code import globals_in, is_dectool, is_user_module, names_in
 from dectool._utils._origin import is_builtin
-from dectool.sim._code import globals_in, is_dectool, is_user_module, names_in
 from dectool.topology import Schedule
 
 

@@ -21,10 +21,10 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._runtime._reach import find_reachable, list_names
+from dectool._utils._code import is_dectool
 from dectool.communicator import process_seed
+from dectool.communicator._reach import find_reachable, list_names
 from dectool.compression import Compressor
-from dectool.sim._code import is_dectool
 
 _CREATING = {
     "default_rng",
