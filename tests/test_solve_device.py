@@ -14,6 +14,7 @@ from dectool._device_arrays._placement import is_device_array
 from dectool.cli import app
 from dectool.errors import ArgumentError
 from tests.devices import solves
+from tests.problems import models
 
 DGD = algorithms.DGD(0.05)
 
@@ -30,6 +31,11 @@ def mock_gpu(monkeypatch):
 )
 def test_every_kind_of_problem_gives_the_history_of_the_cpu(mock_gpu, name, backend):
     solves.check_case(name, backend)
+
+
+@pytest.mark.parametrize("dataset", [(models.INPUTS, models.LABELS), models.Jittered()])
+def test_a_model_in_training_mode_gives_the_history_of_the_cpu(mock_gpu, dataset):
+    models.check_device("stacked", ["batch norm", "control flow"], dataset)
 
 
 def test_values_and_gradients_get_points_and_data_on_the_device(mock_gpu):

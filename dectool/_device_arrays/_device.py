@@ -35,10 +35,14 @@ class ArrayDevice:
     Args:
         place: PyTorch's device; the CPU serves as a mock.
         warn: Called with a message, once for each line of code that needs the host.
+        batch_size: That of the run, by which an evaluation knows how many samples fit.
     """
 
-    def __init__(self, place: torch.device, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, place: torch.device, warn: Callable[[str], None], batch_size: int | None = None
+    ) -> None:
         self.place = place
+        self.batch_size = batch_size
         self._warn = warn
         self._noted: set[str] = set()
         self._cache: dict[Hashable, tuple[Any, Any]] = {}
@@ -82,6 +86,12 @@ class ArrayDevice:
         """Free the cached data, which refers to this object and so would outlive the run."""
         self._cache.clear()
         self._upload_constant.cache_clear()
+
+    def release(self) -> None:
+        """Free the cached data, and return PyTorch's unused memory to the GPU."""
+        self.clear_cache()
+        if self.place.type == "cuda":
+            torch.cuda.empty_cache()
 
     def wrap(self, tensor: torch.Tensor, *, is_scalar: bool = False) -> Any:
         """Return a device array that shares the memory of a tensor on this device."""

@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 current_device: ContextVar[ArrayDevice | None] = ContextVar("current_device", default=None)
 """The device of the running step, on which the communicator and the oracle return their results."""
 
+metric_device: ContextVar[Callable[[], ArrayDevice] | None] = ContextVar("metrics", default=None)
+"""Returns the device of the run whose metrics are being computed; those get NumPy arrays."""
+
 
 class DeviceArrayBase:
     """Identifies a ``DeviceArray`` without an import of PyTorch."""

@@ -19,7 +19,6 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 from torch.nn.modules.batchnorm import _NormBase
-from torch.nn.modules.dropout import _DropoutNd
 from torch.utils import _device, _python_dispatch
 
 from dectool._utils import _patches, _script_patches
@@ -86,9 +85,6 @@ def start_all_gather(group: Any, out: torch.Tensor, x: torch.Tensor) -> Any:
 
 NormBase = _NormBase
 """Base class of batch and instance normalization."""
-
-DropoutBase = _DropoutNd
-"""Base class of all dropout layers."""
 
 UNSAFE_VIEW = torch.ops.aten._unsafe_view.default
 """The view operator that ``matmul`` and ``reshape`` apply to their temporaries."""

@@ -121,17 +121,18 @@ class OwnGenerators:
         root: The code: an algorithm, a function, or a tuple of such.
         seed: Seed of the run.
         setup: A function of the code that is called only before the run.
+        reseeds: Whether to seed all generators, whatever their states before the run.
 
     Attributes:
         unseeded: Says where the code has generators that do not follow the seed; else empty.
     """
 
-    def __init__(self, root: Any, seed: int, setup: Any = None) -> None:
-        self._root, self._seed = root, seed
+    def __init__(self, root: Any, seed: int, setup: Any = None, *, reseeds: bool = False) -> None:
+        self._root, self._seed, self._reseeds = root, seed, reseeds
         reached = find_reachable(root)
         found = _select(reached)
         listed = {id(one) for value in reached if found for one in _select(_list_items(value))}
-        self._initial = [(_get_state(one), id(one) not in listed) for one in found]
+        self._initial = [(_get_state(one), reseeds or id(one) not in listed) for one in found]
         has_listed = not all(is_seeded for _, is_seeded in self._initial)
         self.unseeded = "has a list of random generators" if has_listed else ""
         if not has_listed:
@@ -165,10 +166,12 @@ class OwnGenerators:
         if holder in self._states:
             self.restore(self._states[holder])
             return
-        for generator, (initial, is_seeded) in zip(generators, self._initial, strict=True):
+        for index, generator in enumerate(generators):
+            initial, is_seeded = self._initial[index]
             _set_state(generator, initial)
             if is_seeded:
-                key = repr((self._seed, holder, _freeze(initial))).encode()
+                origin = index if self._reseeds else _freeze(initial)
+                key = repr((self._seed, holder, origin)).encode()
                 _seed(generator, int.from_bytes(hashlib.sha256(key).digest()[:8], "little"))
 
     def forget(self) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from types import SimpleNamespace
@@ -21,10 +22,11 @@ from dectool.problems._calling import ProblemCall, enter
 from dectool.problems._overrides import grads_of, overrides, values_of
 from dectool.problems._problem import Problem
 from dectool.problems._samplers import SAMPLERS, check_sampler
-from dectool.problems._sampling import Draw, batch_values_of
+from dectool.problems._sampling import Draw, batch_values_of, pass_generator
 
 _COMPUTED = (np.dtype(np.float64), np.dtype(np.float32))
 """Dtypes in which problems compute without a conversion."""
+_UNSEEDED = nullcontext()
 
 
 @dataclass(frozen=True, eq=False)
@@ -168,8 +170,11 @@ class Oracle:
             size, estimate = self._bound
             if estimate is not None and size == self.batch_size:
                 return self._call_bound(estimate, x, size)
-        call, draw = self._enter(x), self._draw(self.sample() if batch is None else batch)
-        G = self._smooth._estimates(call.X, call.rows, draw)
+        call = self._enter(x)
+        batch = self.sample() if batch is None else batch
+        draw = self._draw(batch)
+        with self._seed_passes(batch):
+            G = self._smooth._estimates(call.X, call.rows, draw)
         self._charge(call, draw.size)
         return call.answer(G, (self._dim,))
 
@@ -193,7 +198,8 @@ class Oracle:
     def full(self, x: Any) -> Any:
         """Return the exact gradient of f_i at x: on the whole shard, and without noise."""
         call = self._enter(x)
-        G = grads_of(self._smooth, call.X, call.rows)
+        with self._seed_passes(None):
+            G = grads_of(self._smooth, call.X, call.rows)
         self._charge(call, None)
         return call.answer(G, (self._dim,))
 
@@ -224,7 +230,8 @@ class Oracle:
             single = Draw(None, None, lambda j, purpose: draw.generator(j // b, purpose))
         else:
             single = self._given(chosen.reshape(-1, 1), lambda j, p: draw.generator(j // b, p))
-        G = self._smooth._estimates(X, rows, single).reshape(k, b, dim)
+        with self._seed_passes(batch):
+            G = self._smooth._estimates(X, rows, single).reshape(k, b, dim)
         if draw.indices is None:
             G = np.where((places < counts)[..., None], G, 0)
         self._charge(call, draw.size)
@@ -239,10 +246,11 @@ class Oracle:
         """
         call = self._enter(x)
         chosen = None if batch is None else self._draw(batch, each=True).indices
-        if chosen is None or not self._has_positions:
-            values = values_of(self._smooth, call.X, call.rows)
-        else:
-            values = batch_values_of(self._smooth, call.X, call.rows, chosen)
+        with self._seed_passes(batch):
+            if chosen is None or not self._has_positions:
+                values = values_of(self._smooth, call.X, call.rows)
+            else:
+                values = batch_values_of(self._smooth, call.X, call.rows, chosen)
         self._charge(call, None if chosen is None else chosen.shape[1], counted=False)
         return call.answer(values, ())
 
@@ -278,6 +286,13 @@ class Oracle:
         self.number += 1
         self._charge(self._enter(v), None)
         return as_array(result).reshape(np.shape(v))
+
+    def _seed_passes(self, batch: Any) -> AbstractContextManager[None]:
+        """Return a context in which a model is seeded by a drawn batch, or else by the step."""
+        if not self._smooth._is_costly:
+            return _UNSEEDED
+        key = ("pass", batch.number) if isinstance(batch, Batch) else ("step's pass", self._step)
+        return _set_pass_generator(lambda rank: generator(self._comm._clock.seed, rank, *key))
 
     def _unflatten(self, x: Any) -> Any:
         shape = self._problem.shape
@@ -360,6 +375,15 @@ class Oracle:
             clock.elapse(points * clock.draw(None))
         else:
             clock.elapse(used / (self.batch_size or np.maximum(self.samples, 1)) * clock.draw(None))
+
+
+@contextmanager
+def _set_pass_generator(create: Callable[[int], Any]) -> Iterator[None]:
+    token = pass_generator.set(create)
+    try:
+        yield
+    finally:
+        pass_generator.reset(token)
 
 
 def check_vector(batch: Any) -> Any:

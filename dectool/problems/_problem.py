@@ -572,6 +572,10 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         counts = self._count_samples(slice(None))
         return 1 if counts is None else int(counts.max())
 
+    def _describe_data(self) -> dict[str, str]:
+        """Return what a history says about the way in which the data is read."""
+        return {}
+
     def _explain_cpu_only(self) -> str:
         """Return why the problem cannot be evaluated on a device, and the fix; empty if it can."""
         replaced = ("value", "grad", "sample_grad", "objective", "gradient", "gap", "prox")

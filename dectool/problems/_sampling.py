@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 _RESTRICTED: ContextVar[tuple[Problem, IndexArray] | None] = ContextVar("minibatch", default=None)
 
+pass_generator: ContextVar[Callable[[int], Any] | None] = ContextVar("pass", default=None)
+"""While an oracle calls a model, returns a rank's new generator of the seeds for that pass."""
+
 
 class IntegerSource(Protocol):
     """The part of a random generator that `DataProblem.sample_grad` uses: ``integers``."""

@@ -11,6 +11,7 @@ import torch
 import dectool
 from examples import solve_on_gpus
 from tests.devices import programs, solves
+from tests.problems import models
 
 EXAMPLE = [sys.executable, "-m", solve_on_gpus.__name__]
 RANKS = max(2, torch.cuda.device_count())
@@ -27,6 +28,11 @@ def test_the_example(step):
 @pytest.mark.parametrize("name", solves.CASES)
 def test_every_kind_of_problem(name):
     solves.check_case(name, "stacked")
+
+
+@pytest.mark.parametrize("layer", ["batch norm", "convolution", "gru", "control flow"])
+def test_models_in_training_mode(layer):
+    models.check_device("stacked", [layer], models.Jittered())
 
 
 def test_the_same_class_as_a_strategy():

@@ -265,25 +265,12 @@ class Counting(nn.Linear):
         return super().forward(x)
 
 
-class Noisy(nn.Linear):
-    def forward(self, x):
-        return super().forward(x) + torch.randn(3)
-
-
-class Deciding(nn.Linear):
-    def forward(self, x):
-        y = super().forward(x)
-        return y if y.sum() > 0 else -y
-
-
 @pytest.mark.parametrize(
     ("model", "options", "parts"),
     [
-        (nn.Sequential(nn.Linear(3, 3), nn.Dropout(0.2)), {}, ["layer '1' is a Dropout", "eval()"]),
-        (nn.Sequential(nn.BatchNorm1d(3)), {}, ["layer '0' is a BatchNorm1d", "GroupNorm"]),
         (Counting(), {}, ["'calls' changes at each call", "eval()"]),
-        (Noisy(3, 3), {}, ["uses randomness in its forward pass"]),
-        (Deciding(3, 3), {}, ["control flow is not supported", "torch.where"]),
+        (nn.Sequential(Counting(), nn.Dropout()), {}, ["'0.calls' changes at each call"]),
+        (nn.utils.parametrizations.spectral_norm(nn.Linear(3, 3)), {}, ["changes at each call"]),
         (nn.Linear(5, 3), {}, ["Linear on inputs of shape (3,)", "shapes cannot be multiplied"]),
         (nn.Linear(3, 2), {}, ["labels from 0 to 2", "2 classes"]),
         (nn.Linear(3, 3).half(), {}, ["weight is torch.float16", "model.float()"]),

@@ -29,17 +29,19 @@ class SolveDevice:
     Attributes:
         name: Such as "cuda".
         runs_steps: Whether the steps run there too, and not only the problem.
+        batch_size: That of the run.
         fallbacks: A warning for each line of code that has needed the host in this process.
     """
 
-    def __init__(self, name: str, runs_steps: bool) -> None:
+    def __init__(self, name: str, runs_steps: bool, batch_size: int | None) -> None:
         self.name = name
         self.runs_steps = runs_steps
+        self.batch_size = batch_size
         self.fallbacks: list[str] = []
         self._opened: ArrayDevice | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return SolveDevice, (self.name, self.runs_steps)
+        return SolveDevice, (self.name, self.runs_steps, self.batch_size)
 
     def open(self) -> ArrayDevice:
         """Return the device of this process.
@@ -52,16 +54,18 @@ class SolveDevice:
             place = _find_gpu(self.name)
             from dectool._device_arrays._device import ArrayDevice
 
-            self._opened = ArrayDevice(place, self.fallbacks.append)
+            self._opened = ArrayDevice(place, self.fallbacks.append, self.batch_size)
         return self._opened
 
     def close(self) -> None:
         """Free the problem's data on the device."""
         if self._opened is not None:
-            self._opened.clear_cache()
+            self._opened.release()
 
 
-def check_device(device: Any, problem: Problem, backend: str) -> SolveDevice | None:
+def check_device(
+    device: Any, problem: Problem, backend: str, batch_size: int | None = None
+) -> SolveDevice | None:
     """Return the device of a run, or ``None`` for the CPU; the ranks check that it exists.
 
     Raises:
@@ -81,7 +85,7 @@ def check_device(device: Any, problem: Problem, backend: str) -> SolveDevice | N
             f"device={name!r}, but there is no problem, which is all that backend={backend!r} "
             "evaluates on a device; use backend='mpi' to run the steps there, or omit device"
         )
-    return SolveDevice(name, runs_steps=backend == "mpi")
+    return SolveDevice(name, runs_steps=backend == "mpi", batch_size=batch_size)
 
 
 def check_problem(name: str, problem: Problem) -> None:

@@ -12,8 +12,10 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import metric_device
 from dectool._experiments.solving._among import Judged, judged_by
 from dectool._experiments.solving._checkpoint import Checkpoint, check_windows, name_backup
+from dectool._experiments.solving._device import SolveDevice
 from dectool._experiments.solving._divergence import find_far_away, find_growth
 from dectool._experiments.solving._interrupt import attach_history
 from dectool._experiments.solving._mean_count import MeanCount
@@ -85,6 +87,7 @@ class HistoryRecorder:
         live: Whether it needs each record without delay.
         asynchronous: Whether the ranks step at their own pace.
         waits: Whether a step may wait for another rank.
+        device: The device of the run, on which a metric may evaluate a model.
         defers: Whether nothing changes the problem during the run; see :class:`Meter`.
     """
 
@@ -104,6 +107,7 @@ class HistoryRecorder:
     live: bool
     asynchronous: bool
     waits: bool
+    device: SolveDevice | None
     defers: bool
 
     def __post_init__(self) -> None:
@@ -335,7 +339,11 @@ class HistoryRecorder:
             name: partial(_call_with_state, function, state) if name in self._of_state else function
             for name, function in self.metrics.items()
         }
-        return measure_own(of_iterates, x.reshape(-1, *self.problem.shape), mask)
+        token = metric_device.set(None if self.device is None else self.device.open)
+        try:
+            return measure_own(of_iterates, x.reshape(-1, *self.problem.shape), mask)
+        finally:
+            metric_device.reset(token)
 
     def _diverged(self) -> str | None:
         """Describe the end of a run, if it has diverged."""

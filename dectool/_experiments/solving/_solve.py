@@ -298,7 +298,7 @@ def solve(
     check_oracle(algorithm, problem, batch_size, check)
     if not place.can_measure_on_ranks:
         load_shards(problem)
-    gpu = check_device(device, problem, backend_name)
+    gpu = check_device(device, problem, backend_name, batch_size)
     start = place.find_start(problem, given.x0, history)
     limits = stop if isinstance(stop, Mapping) else {}
     optimum = find_optimum(judged.problem, optimum, limits, on_ranks=place.can_measure_on_ranks)
@@ -317,6 +317,7 @@ def solve(
         "seed": _plain(seed),
         "batch_size": _plain(batch_size),
         "sampler": sampler,
+        **problem._source._describe_data(),
     }
     if ranks is not None:
         about["among"] = ranks
@@ -423,6 +424,7 @@ def solve(
             live=is_live,
             asynchronous=place.is_asynchronous(on_gpus=on_gpus),
             waits=algorithm.waits,
+            device=gpu,
             defers=not problem._has_own_code or all(map(is_stateless, callbacks)),
         )
         recorder.advance = advance

@@ -16,8 +16,8 @@ from dectool._utils._tasks import may_be_task
 from dectool._utils._text import listing
 from dectool.communicator import Settings
 from dectool.errors import ArgumentError
+from dectool.problems import Network
 from dectool.problems._overrides import values_of
-from dectool.problems._sampling import batch_values_of
 from dectool.problems.objectives._absent import NoProblem
 
 if TYPE_CHECKING:
@@ -29,8 +29,6 @@ _Array = np.ndarray[Any, Any]
 
 _GRAPHS = 8
 """Number of steps whose graphs are compared."""
-_SAMPLES = 8
-"""Number of samples of a shard that are compared, if evaluating all is costly."""
 _CAUSES = {
     "topology": "a random graph or random weights may lack a seed",
     "x0": "a random x0, or the initial weights of a model, may lack a seed",
@@ -157,28 +155,20 @@ def _project(matrix: Any) -> _Array:
 
 
 def _probe_shards(problem: Problem, point: _Array, ranks: Any) -> list[_Array | None]:
-    """Return the value of some local functions near a point; ``None`` if one is random."""
-    smooth = problem.smooth
-    if not smooth._is_costly:  # at the origin, many losses do not depend on the data
-        point = point + np.random.default_rng(0).uniform(0.0, 0.1, point.size)
-    X = point.reshape(1, 1, -1)
+    """Return numbers that depend on the shards of some ranks; ``None`` if those are random."""
+    smooth, source = problem.smooth, problem._source
+    if isinstance(source, Network):  # a pass of the model may be slow, or need a GPU
+        return [source._sketch_shard(k) if source.size == problem.size else None for k in ranks]
+    # At the origin, many losses do not depend on the data.
+    X = (point + np.random.default_rng(0).uniform(0.0, 0.1, point.size)).reshape(1, 1, -1)
 
-    def evaluate(rank: int) -> _Array:
-        rows = slice(rank, rank + 1)
-        if not smooth._is_costly or (counts := smooth._count_samples(rows)) is None:
-            return values_of(smooth, X, rows)
-        chosen = np.linspace(0, max(counts[0] - 1, 0), _SAMPLES, dtype=np.intp)
-        return batch_values_of(smooth, X, rows, chosen[None])
-
-    def evaluate_all() -> list[_Array | None]:
-        values: list[Any] = [*map(evaluate, ranks)]
-        is_random = smooth._has_own_code or smooth._is_costly
-        if is_random and not np.array_equal(values[0], evaluate(ranks[0]), equal_nan=True):
-            return [None] * len(values)
-        return values
+    def evaluate() -> list[_Array | None]:
+        *values, again = (values_of(smooth, X, slice(k, k + 1)) for k in (*ranks, ranks[0]))
+        is_random = not np.array_equal(values[0], again, equal_nan=True)
+        return [None if is_random else value for value in values]
 
     with np.errstate(all="ignore"):
-        return SideStreams(problem, 0, problem.size).call(evaluate_all)
+        return SideStreams(problem, 0, problem.size).call(evaluate)
 
 
 def _differ(first: Any, second: Any) -> bool:

@@ -2,7 +2,7 @@
 
 Gradients come from ``vmap(grad(functional_call))``, which has milliseconds of Python overhead per
 call. The first call with given argument shapes therefore traces the tensor operations, and later
-calls replay the trace.
+calls replay the trace. A model that ``vmap`` cannot evaluate gets an ordinary pass for each copy.
 
 The last bits of a small matrix product depend on the memory alignment (modulo 16 bytes) of the
 result and the left factor. The alignment is the same for one copy as for many if the numbers of
@@ -15,8 +15,9 @@ import copy
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
-from typing import Any, final
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property, partial
+from typing import Any, cast, final
 
 import numpy as np
 import torch
@@ -26,9 +27,14 @@ from torch.func import functional_call, grad, vmap
 from dectool._device_arrays._placement import is_device_array
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray
+from dectool.problems.torch._reader import Samples
 from dectool.problems.torch._record import trace
+from dectool.problems.torch._replica import Replica, uses_batch_statistics
+from dectool.problems.torch._seeding import Seeder
 
 Loss = Callable[[Any, Any], Any]
+Typical = Callable[[], torch.Tensor]
+"""Returns the inputs from which running statistics are computed."""
 
 _REUSED = (32 << 20) - (8 << 10)
 """Largest freed block that glibc's malloc keeps for reuse [byte]. Faulting in the pages of a new
@@ -38,17 +44,10 @@ _SMALL = 1 << 26
 synchronizing than computing, and for a single copy they would change the last bits."""
 _SAMPLES = 4096
 """Maximum number of samples in one forward pass of a single model."""
+_PLAIN_SAMPLES = 128
+"""The same for a model that needs ordinary passes, and on a device in a run without minibatches."""
 
-_KEEP = "remove that operation, or pass model.eval()"
-_MEANINGS = {
-    "random operation": f"the model uses randomness in its forward pass, as dropout does; {_KEEP}",
-    "mutate a captured Tensor": f"the model changes one of its buffers in a forward pass; {_KEEP}",
-    "data-dependent control flow": (
-        "data-dependent control flow is not supported, because the model is vectorized across "
-        "ranks; use torch.where"
-    ),
-}
-"""Explanations of PyTorch errors for users of `Network`, keyed by a substring of the message."""
+_OF_A_PROCESS = ("_replica", "_is_vectorized")
 
 
 @final
@@ -62,7 +61,11 @@ class Copies:
     Attributes:
         dtype: The dtype of the parameters.
         start: The model's own parameters, (dim,).
+        is_plain: Whether each copy needs an ordinary pass, with a seed; see :meth:`choose_pass`.
     """
+
+    is_plain = False
+    _is_vectorized = True  # until vmap fails, on the device of this object
 
     def __init__(self, model: torch.nn.Module, loss: Loss) -> None:
         self._model = model
@@ -80,7 +83,27 @@ class Copies:
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state without the traced graphs; each process traces its own."""
-        return {**self.__dict__, "_recorded": {}}
+        state = {name: value for name, value in vars(self).items() if name not in _OF_A_PROCESS}
+        return {**state, "_recorded": {}}
+
+    @cached_property
+    def _replica(self) -> Replica:
+        return Replica(self._model, self._loss)
+
+    def choose_pass(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
+        """Use ordinary passes unless ``vmap`` evaluates a few samples without a random number."""
+        if any(map(uses_batch_statistics, self._model.modules())):
+            self.is_plain = True
+            return
+        trial = copy.copy(self)
+        trial._model = copy.deepcopy(self._model)
+        seeder = Seeder((trial._model, self._loss))
+        try:
+            _, has_drawn = seeder.watch(partial(trial._check_vectorized, inputs, targets))
+        except Exception:  # a mistake raises again in an ordinary pass
+            has_drawn = True
+        if has_drawn:
+            self.is_plain = True
 
     def on_device_of(self, X: Any) -> Copies:
         """Return this function for points like X, with buffers and frozen weights on its device."""
@@ -130,34 +153,64 @@ class Copies:
                 self._write(tuple(into), *self._parts(X[rows]), *samples)
         return result
 
+    def write_gradient(self, x: FloatArray, batch: Samples, seed: int, into: FloatArray) -> None:
+        """Write the gradient of one ordinary pass at x (dim,) to an array like it."""
+        inputs, targets = batch
+        places = self._unflatten(_to_tensor(into, x)).values()
+        with _limit_threads(len(inputs) * x.size):
+            self._replica.write_gradient(
+                self._parts(x), seed, lambda model: self._loss(model(inputs), targets), places
+            )
+
+    def compute_loss(self, x: FloatArray, batch: Samples, seed: int) -> float:
+        """Return the loss of the pass that :meth:`write_gradient` differentiates."""
+        inputs, targets = batch
+        training = self._replica.train(self._parts(x), seed)
+        with training as model, torch.no_grad(), _limit_threads(len(inputs) * x.size):
+            return float(self._loss(model(inputs), targets))
+
     def evaluate(
         self,
         x: FloatArray,
-        inputs: torch.Tensor,
-        targets: torch.Tensor,
+        chunks: Iterable[Samples],
+        count: int,
+        typical: Typical,
         weights: FloatArray | None = None,
     ) -> tuple[float, float]:
         """Return the loss of one model, and its accuracy (NaN if it is not a classifier).
 
         Args:
             x: Parameters, (dim,).
-            inputs: Inputs of m samples.
-            targets: Their targets.
+            chunks: The samples, in one or more parts.
+            count: Their number m.
+            typical: Returns the inputs for running statistics.
             weights: Weight of each sample's loss, (m,); default: 1 / m.
         """
-        m = len(inputs)
-        factors = _to_tensor(np.full(m, 1.0 / m) if weights is None else weights, x)
+        factors = _to_tensor(np.full(count, 1.0 / count) if weights is None else weights, x)
+        most = _PLAIN_SAMPLES if self.is_plain else _SAMPLES
+        if is_device_array(x):  # without gradients, twice the samples of a step fit where it does
+            most = min(_SAMPLES, 2 * (x.owner.batch_size or _PLAIN_SAMPLES))
+        total: Any = 0.0
+        right: Any = 0.0
+        first = 0
+        threads = _limit_threads(min(count, most) * x.size)
+        with torch.no_grad(), threads, self._open_evaluation(x, typical) as forward:
+            for inputs, targets in chunks:
+                for some, aims in zip(inputs.split(most), targets.split(most), strict=True):
+                    some, aims = some.to(factors.device), aims.to(factors.device)
+                    outputs = forward(some)
+                    shares = factors[first : first + len(some)]
+                    total = total + self._per_sample_losses(outputs, aims).double() @ shares
+                    right = right + _count_correct(outputs, aims)
+                    first += len(some)
+        return float(total), float(right) / count
+
+    def _open_evaluation(self, x: FloatArray, typical: Typical) -> AbstractContextManager[Any]:
+        """Return a context that has the function from inputs to the outputs of the model x."""
+        if self.is_plain:
+            return self._replica.evaluate(self._parts(x), typical)
         parameters = self._unflatten(self._tensor(x))
-        total, right = 0.0, 0.0
-        with torch.no_grad(), _limit_threads(min(m, _SAMPLES) * x.size):
-            for first in range(0, m, _SAMPLES):
-                some, aims, shares = (
-                    part[first : first + _SAMPLES] for part in (inputs, targets, factors)
-                )
-                outputs = functional_call(self._model, parameters, (some,))
-                total += float(self._per_sample_losses(outputs, aims).double() @ shares)
-                right += _count_correct(outputs, aims)
-        return total, right / m
+        return nullcontext(lambda inputs: functional_call(self._model, parameters, (inputs,)))
 
     def outputs(self, inputs: torch.Tensor) -> torch.Tensor:
         """Return the outputs of the model with its original parameters.
@@ -166,32 +219,60 @@ class Copies:
             ArgumentError: The model does not accept these inputs.
         """
         with torch.no_grad(), self._translate_errors(inputs):
-            found: torch.Tensor = self._model(inputs)
-        return found
+            if self.is_plain:
+                with self._open_evaluation(self.start, lambda: inputs) as forward:
+                    return cast(torch.Tensor, forward(inputs))
+            return cast(torch.Tensor, self._model(inputs))
 
     def check(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
-        """Check on a few samples that the loss is their mean, and a function of the parameters.
+        """Check on a few samples that the loss is their mean, and that the model keeps no state.
 
         Raises:
             ArgumentError: The check fails; the message gives the reason and the fix.
         """
-        buffers = dict(self._model.named_buffers())
+        check = self._check_plain if self.is_plain else self._check_vectorized
         with self._translate_errors(inputs):
-            self._compute_gradients(*self._parts(self.start[None]), inputs[None], targets[None])
-            with torch.no_grad():
-                outputs = self._model(inputs)
-                whole, mean = (
-                    self._loss(outputs, targets),
-                    self._per_sample_losses(outputs, targets).mean(),
-                )
-        for name, buffer in self._model.named_buffers():
-            if buffer is not buffers.get(name):
-                raise ArgumentError(f"model: {name!r} changes at each call; {_KEEP}")
+            changed, whole, mean = check(inputs, targets)
+        if changed:
+            raise ArgumentError(
+                f"model: {changed} changes at each call, but a rank has only the parameters; "
+                "remove that operation, or call eval() on its layer"
+            )
         if not torch.allclose(whole, mean, rtol=1e-3, equal_nan=True):
             raise ArgumentError(
                 f"loss of {len(inputs)} samples is {float(whole):.6g}, but the mean of their "
                 f"losses is {float(mean):.6g}; use a loss that is the mean over the samples"
             )
+
+    def _check_vectorized(
+        self, inputs: torch.Tensor, targets: torch.Tensor
+    ) -> tuple[str, Any, Any]:
+        """Return what changes in a pass, the loss of some samples, and the mean of their losses."""
+        buffers = dict(self._model.named_buffers())
+        self._compute_gradients(*self._parts(self.start[None]), inputs[None], targets[None])
+        with torch.no_grad():
+            outputs = self._model(inputs)
+            whole, mean = self._loss(outputs, targets), self._per_sample_losses(outputs, targets)
+        changed = (repr(k) for k, now in self._model.named_buffers() if now is not buffers.get(k))
+        return next(changed, ""), whole, mean.mean()
+
+    def _check_plain(self, inputs: torch.Tensor, targets: torch.Tensor) -> tuple[str, Any, Any]:
+        """Return the same as :meth:`_check_vectorized`, from ordinary passes."""
+        before = self._replica.list_other_buffers()
+        first, second = np.empty_like(self.start), np.empty_like(self.start)
+        for gradient in (first, second):
+            self.write_gradient(self.start, (inputs, targets), 0, gradient)
+        changed = [
+            repr(name)
+            for name, now in self._replica.list_other_buffers().items()
+            if name not in before or not torch.equal(now, before[name])
+        ]
+        if not np.allclose(first, second, rtol=1e-4, equal_nan=True):
+            changed.append("the gradient for the same samples and seed")
+        with self._open_evaluation(self.start, lambda: inputs) as forward:
+            outputs = forward(inputs)
+            whole, mean = self._loss(outputs, targets), self._per_sample_losses(outputs, targets)
+        return next(iter(changed), ""), whole, mean.mean()
 
     @contextmanager
     def _translate_errors(self, inputs: torch.Tensor) -> Iterator[None]:
@@ -200,22 +281,24 @@ class Copies:
             yield
         except Exception as error:
             reason = str(error).strip().partition("\n")[0]
-            for word, meaning in _MEANINGS.items():
-                reason = meaning if word in reason else reason
             raise ArgumentError(
                 f"{type(self._model).__name__} on inputs of shape {tuple(inputs.shape[1:])} cannot "
                 f"be trained here: {reason}"
             ) from error
 
-    def model(self, x: FloatArray) -> torch.nn.Module:
-        """Return a new model with the parameters x."""
+    def model(self, x: FloatArray, typical: Typical) -> torch.nn.Module:
+        """Return a new model with the parameters x, as :meth:`evaluate` uses it."""
         made = copy.deepcopy(self._model)
         values = self._unflatten(self._tensor(x))
         with torch.no_grad():
             for name, parameter in made.named_parameters():
                 if name in values:
                     parameter.copy_(values[name])
-        return made
+        if not self.is_plain:
+            return made
+        with self._open_evaluation(x, typical) as evaluated:
+            made.load_state_dict(evaluated.state_dict())
+        return made.eval()
 
     def _write(self, into: tuple[torch.Tensor, ...], *given: torch.Tensor) -> None:
         """Write the gradients of all copies, one tensor for each parameter of the model."""
@@ -230,24 +313,38 @@ class Copies:
             with torch.no_grad():
                 repeated(*into, *given)
             return
-        for place, part in zip(into, self._compute_gradients(*given), strict=True):
-            place.copy_(part)
+        if self._is_vectorized:
+            try:
+                parts = self._compute_gradients(*given)
+            except Exception:  # such as a recurrent layer on cuDNN; a mistake raises again below
+                self._is_vectorized = False
+            else:
+                for place, part in zip(into, parts, strict=True):
+                    place.copy_(part)
+                return
+        count = len(self._shapes)
+        for j in range(len(into[0])):
+            own = [part[j] for part in given]
+            loss = partial(self._apply_loss, *own[count:])
+            self._replica.write_gradient(own[:count], 0, loss, [place[j] for place in into])
+
+    def _apply_loss(self, *arguments: Any) -> Any:
+        """Return the loss of inputs, targets and optional weights under the model, given last."""
+        inputs, targets, *weights, model = arguments
+        outputs = model(inputs)
+        if not weights:
+            return self._loss(outputs, targets)
+        return (self._per_sample_losses(outputs, targets) * weights[0]).sum()
 
     def _compute_gradients(self, *given: torch.Tensor) -> tuple[torch.Tensor, ...]:
         """Compute the gradients of all copies; ``given`` is the parameters, then the samples."""
         parameters, samples = given[: len(self._shapes)], given[len(self._shapes) :]
-        loss = self._mean_loss if len(samples) == 2 else self._weighted_loss
         named = dict(zip(self._shapes, parameters, strict=True))
+
+        def loss(parameters: Any, *own: torch.Tensor) -> Any:
+            return self._apply_loss(*own, lambda a: functional_call(self._model, parameters, (a,)))
+
         return tuple(vmap(grad(loss))(named, *samples).values())
-
-    def _mean_loss(self, parameters: Any, inputs: torch.Tensor, targets: torch.Tensor) -> Any:
-        return self._loss(functional_call(self._model, parameters, (inputs,)), targets)
-
-    def _weighted_loss(
-        self, parameters: Any, inputs: torch.Tensor, targets: torch.Tensor, weights: torch.Tensor
-    ) -> Any:
-        outputs = functional_call(self._model, parameters, (inputs,))
-        return (self._per_sample_losses(outputs, targets) * weights).sum()
 
     def _per_sample_losses(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the loss of each sample."""
@@ -255,8 +352,12 @@ class Copies:
         def one(output: torch.Tensor, target: torch.Tensor) -> Any:
             return self._loss(output[None], target[None])
 
-        each: torch.Tensor = vmap(one)(outputs, targets)
-        return each
+        try:
+            return cast(torch.Tensor, vmap(one)(outputs, targets))
+        except RuntimeError:  # a loss with control flow; a mistake raises again
+            if not self.is_plain:
+                raise
+        return torch.stack([*map(one, outputs, targets)])
 
     def _unflatten(self, X: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the parameters of one or more copies by name, as views."""
@@ -291,7 +392,7 @@ def _limit_threads(work: int) -> Iterator[None]:
         torch.set_num_threads(usual)
 
 
-def _count_correct(outputs: torch.Tensor, targets: torch.Tensor) -> float:
+def _count_correct(outputs: torch.Tensor, targets: torch.Tensor) -> Any:
     """Count the correctly classified samples; NaN if the targets are not class labels.
 
     Axis 1 of the outputs indexes the classes. A sample with several labels contributes the fraction
@@ -300,7 +401,7 @@ def _count_correct(outputs: torch.Tensor, targets: torch.Tensor) -> float:
     if targets.is_floating_point() or outputs.dim() != targets.dim() + 1:
         return math.nan
     right = outputs.argmax(dim=1) == targets
-    return float(right.double().mean()) * len(targets)
+    return right.double().mean() * len(targets)
 
 
 def gather_samples(parts: Iterable[torch.Tensor], chosen: IndexArray, like: Any) -> list[Any]:

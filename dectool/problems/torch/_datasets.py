@@ -133,7 +133,7 @@ def by_label(partition: Any) -> bool:
 
 def labels_of(dataset: Any, given: Any, count: int) -> NDArray[Any]:
     """Return one label per sample."""
-    labels = np.asarray(_extract_labels(dataset) if given is None else given)
+    labels = np.asarray(extract_labels(dataset) if given is None else given)
     if labels.shape != (count,):
         raise ArgumentError(
             f"labels has shape {labels.shape}, but the dataset has {count} samples; pass labels= "
@@ -142,13 +142,14 @@ def labels_of(dataset: Any, given: Any, count: int) -> NDArray[Any]:
     return labels
 
 
-def _extract_labels(dataset: Any) -> Any:
+def extract_labels(dataset: Any) -> Any:
+    """Return the labels that a dataset lists, or else those of its samples."""
     if isinstance(dataset, TensorDataset):
         return dataset.tensors[-1]
     if isinstance(dataset, Subset):
-        return np.asarray(_extract_labels(dataset.dataset))[np.asarray(dataset.indices)]
+        return np.asarray(extract_labels(dataset.dataset))[np.asarray(dataset.indices)]
     if isinstance(dataset, ConcatDataset):
-        return np.concatenate([np.asarray(_extract_labels(one)) for one in dataset.datasets])
+        return np.concatenate([np.asarray(extract_labels(one)) for one in dataset.datasets])
     for name in ("targets", "labels"):
         if hasattr(dataset, name):
             return getattr(dataset, name)

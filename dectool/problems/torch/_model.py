@@ -7,16 +7,15 @@ from typing import Any
 
 import torch
 
-from dectool._utils._torch_compat import DropoutBase, NormBase
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 
 def check_and_copy_model(model: Any) -> torch.nn.Module:
-    """Return a CPU copy of a model whose loss depends only on its parameters and the samples.
+    """Return a CPU copy of a model.
 
     Raises:
-        ArgumentError: A layer is stochastic or keeps batch statistics, no parameter is trainable,
-            or the parameters are on neither the CPU nor a GPU, or do not share one dtype.
+        ArgumentError: No parameter is trainable, or the parameters are on neither the CPU nor a
+            GPU, or do not share one dtype.
         ArgumentTypeError: ``model`` is not a ``torch.nn.Module``.
     """
     if not isinstance(model, torch.nn.Module):
@@ -24,8 +23,6 @@ def check_and_copy_model(model: Any) -> torch.nn.Module:
             f"model is {model!r}; expected an instance of torch.nn.Module, such as "
             "torch.nn.Linear(64, 10)"
         )
-    for name, layer in model.named_modules():
-        _check_layer(f"layer {name!r}" if name else "the model", layer)
     trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     if not trained:
         raise ArgumentError(
@@ -66,19 +63,4 @@ def check_classes(outputs: torch.Tensor, targets: torch.Tensor) -> None:
             f"dataset has labels from {low} to {high}, but outputs of the model have shape "
             f"{tuple(outputs.shape[1:])}: {classes} classes, numbered from 0. Renumber the "
             "labels, change the number of outputs, or pass another loss="
-        )
-
-
-def _check_layer(name: str, layer: torch.nn.Module) -> None:
-    kind = type(layer).__name__
-    if isinstance(layer, DropoutBase) and layer.training and layer.p > 0.0:
-        raise ArgumentError(
-            f"{name} is a {kind}, which is stochastic, so the loss is not a deterministic "
-            "function of the parameters; remove it, or pass model.eval()"
-        )
-    by_batch = isinstance(layer, NormBase) and ("Instance" not in kind or layer.track_running_stats)
-    if by_batch and (layer.training or not layer.track_running_stats):
-        raise ArgumentError(
-            f"{name} is a {kind}, whose statistics depend on the batch and change at each call; "
-            "use torch.nn.GroupNorm, or pass model.eval() to freeze them"
         )

@@ -1,0 +1,127 @@
+"""Ordinary forward and backward passes, for a model that ``vmap`` cannot evaluate.
+
+A pass is a function of the parameters, the batch and a seed, so backends and checkpoints know
+nothing of it. Running statistics do not affect training; they are computed for each evaluation.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, final
+
+import torch
+
+from dectool._utils._torch_compat import NormBase
+from dectool.problems.torch._seeding import Seeder
+
+_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+_CALIBRATION_BATCH = 32
+"""Size of the batches over which running statistics are averaged, as they are in training."""
+
+
+def uses_batch_statistics(layer: torch.nn.Module) -> bool:
+    """Return whether a layer normalizes by the batch, or updates running statistics."""
+    if not isinstance(layer, NormBase):
+        return False
+    if not layer.track_running_stats:
+        return "Instance" not in type(layer).__name__
+    return layer.training
+
+
+@final
+class Replica:
+    """A working copy of a model, which gets the parameters of one rank at a time.
+
+    Args:
+        model: The model, with each layer in the mode in which it is trained.
+        loss: Its loss, which may hold generators too.
+
+    Attributes:
+        model: The copy.
+        norms: Its layers whose running statistics have to be computed.
+    """
+
+    def __init__(self, model: torch.nn.Module, loss: Any) -> None:
+        self._device = next(model.parameters()).device
+        self.model = copy.deepcopy(model).to(self._device)  # this packs recurrent weights for cuDNN
+        self._trained = [p for p in self.model.parameters() if p.requires_grad]
+        self._seeder = Seeder((self.model, loss))
+        layers: list[Any] = [*self.model.modules()]
+        self.norms = [
+            layer for layer in layers if uses_batch_statistics(layer) and layer.track_running_stats
+        ]
+        for layer in layers:
+            # cuDNN has a backward pass only in training mode, which is the same without dropout.
+            if isinstance(layer, torch.nn.RNNBase) and not layer.training:
+                layer.training = True
+                layer.dropout = 0.0
+
+    @contextmanager
+    def train(self, parameters: Iterable[torch.Tensor], seed: int) -> Iterator[torch.nn.Module]:
+        """Yield the model with some parameters, and with seeded generators."""
+        with torch.no_grad():
+            for own, value in zip(self._trained, parameters, strict=True):
+                own.copy_(value)
+        with self._seeder.seed(seed, self._device):
+            yield self.model
+
+    def write_gradient(
+        self,
+        parameters: Iterable[torch.Tensor],
+        seed: int,
+        compute_loss: Callable[[torch.nn.Module], torch.Tensor],
+        into: Iterable[torch.Tensor],
+    ) -> None:
+        """Write the gradient of a function of the model, one tensor for each parameter."""
+        with self.train(parameters, seed) as model, torch.enable_grad():
+            # Unlike autograd.grad, backward also supports reentrant activation checkpointing.
+            model.zero_grad()
+            torch.autograd.backward(compute_loss(model))
+        for place, own in zip(into, self._trained, strict=True):
+            if own.grad is None:
+                place.zero_()
+            else:
+                place.copy_(own.grad.to_dense())
+
+    @contextmanager
+    def evaluate(
+        self, parameters: Iterable[torch.Tensor], typical: Callable[[], torch.Tensor]
+    ) -> Iterator[torch.nn.Module]:
+        """Yield the model in evaluation mode, with the running statistics of typical inputs."""
+        modes = [(layer, layer.training) for layer in self.model.modules()]
+        try:
+            with self.train(parameters, 0) as model, torch.no_grad():
+                for layer, _ in modes:  # a layer's own eval() may change its weights
+                    layer.training = False
+                if self.norms:
+                    self._calibrate(typical())
+                yield model
+        finally:
+            for layer, mode in modes:
+                layer.training = mode
+
+    def _calibrate(self, inputs: torch.Tensor) -> None:
+        """Set the running statistics to their mean over some batches, as ``update_bn`` does."""
+        momenta = [layer.momentum for layer in self.norms]
+        for layer in self.norms:
+            layer.reset_running_stats()
+        seen = 0
+        try:
+            for batch in inputs.tensor_split(-(-len(inputs) // _CALIBRATION_BATCH)):
+                seen += len(batch)
+                for layer in self.norms:
+                    layer.training = True
+                    layer.momentum = len(batch) / seen
+                self.model(batch)
+        finally:
+            for layer, momentum in zip(self.norms, momenta, strict=True):
+                layer.training = False
+                layer.momentum = momentum
+
+    def list_other_buffers(self) -> dict[str, torch.Tensor]:
+        """Return copies of the buffers that are no running statistics, by name."""
+        statistics = {id(getattr(layer, name)) for layer in self.norms for name in _STATISTICS}
+        buffers = self.model.named_buffers()
+        return {name: buffer.clone() for name, buffer in buffers if id(buffer) not in statistics}
