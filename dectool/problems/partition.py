@@ -24,6 +24,9 @@ Parts: TypeAlias = list[NDArray[np.intp]]
 _MOST_DRAWS = 5_000
 _MOST_SHARES = 5_000_000
 """Limits of the search for a Dirichlet partition: draws, and proportions in all of them."""
+_GROUP = 10
+_MOST_CAPPED_DRAWS = 1_000
+"""Ranks in a group of a capped Dirichlet partition, and the limit of draws for each group."""
 
 
 class Partitioner(ABC):
@@ -188,6 +191,11 @@ class Dirichlet(Partitioner):
     distribution, and small values concentrate each class on a few ranks. Shard sizes also become
     very unequal, so the ``objective`` argument of a problem matters.
 
+    If no draw gives every rank ``min_samples``, the partition is capped as in the code of RelaySGD.
+    Each group of ten ranks gets a random part of the samples, and splits it class by class among
+    those of its ranks that have less than an equal share. That is drawn again, up to 1,000 times,
+    until each rank has both ``min_samples`` and half a share; otherwise the best draw is used.
+
     Args:
         alpha: Concentration, above 0.
         seed: Seed for the proportions and the shuffling within a class.
@@ -204,6 +212,9 @@ class Dirichlet(Partitioner):
     References:
         T.-M. H. Hsu, H. Qi, M. Brown, Measuring the effects of non-identical data distribution
         for federated visual classification, arXiv:1909.06335, 2019.
+
+        T. Vogels et al., RelaySum for decentralized deep learning on heterogeneous data,
+        NeurIPS 2021.
     """
 
     alpha: float = 1.0
@@ -227,7 +238,43 @@ class Dirichlet(Partitioner):
             shares.append(rng.dirichlet(np.full(n, self.alpha)))
         cuts = self._find_cuts(np.array(shares), np.bincount(inverse), rng)
         pieces = [np.split(one, at) for one, at in zip(members, cuts, strict=True)]
-        return [np.sort(np.concatenate(mine)) for mine in zip(*pieces, strict=True)]
+        parts = [np.sort(np.concatenate(mine)) for mine in zip(*pieces, strict=True)]
+        if self.allow_empty or min(map(len, parts)) >= self.min_samples:
+            return parts
+        return self._split_capped(inverse, n, rng) or parts
+
+    def _split_capped(self, labels: NDArray[np.intp], n: int, rng: np.random.Generator) -> Parts:
+        """Return shards of which none is filled after it has its share; none if one is short."""
+        order = rng.permutation(labels.size)
+        parts: Parts = []
+        for first in range(0, n, _GROUP):
+            ranks = min(_GROUP, n - first)
+            group = order[first * order.size // n : (first + ranks) * order.size // n]
+            sizes = np.unique(labels[group], return_counts=True)[1]
+            best = np.zeros((sizes.size, ranks), np.intp)
+            for _ in range(_MOST_CAPPED_DRAWS):
+                counts = self._draw_capped(sizes, ranks, rng)
+                best = max(best, counts, key=lambda drawn: drawn.sum(axis=0).min())
+                if (fewest := best.sum(axis=0).min()) >= max(self.min_samples, order.size // n / 2):
+                    break
+            if fewest < self.min_samples:
+                return []
+            by_class = group[np.argsort(labels[group], kind="stable")]
+            owners = np.repeat(np.tile(np.arange(ranks), sizes.size), best.ravel())
+            parts += [np.sort(by_class[owners == rank]) for rank in range(ranks)]
+        return parts
+
+    def _draw_capped(self, sizes: NDArray[Any], n: int, rng: np.random.Generator) -> NDArray[Any]:
+        """Return the number of samples (classes, n) that each rank gets of each class."""
+        counts, held = np.zeros((sizes.size, n), np.intp), np.zeros(n, np.intp)
+        share = sizes.sum() / n
+        for row, size in zip(counts, sizes, strict=True):
+            # Drawing only for these equals renormalizing, which fails if their proportions are 0.
+            (ranks,) = np.nonzero(held < share)
+            cuts = np.cumsum(rng.dirichlet(np.full(ranks.size, self.alpha)))[:-1] * size
+            row[ranks] = np.diff([0, *cuts.astype(np.intp), size])
+            held += row
+        return counts
 
     def _find_cuts(
         self, shares: NDArray[Any], sizes: NDArray[Any], rng: np.random.Generator

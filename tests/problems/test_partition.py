@@ -170,3 +170,14 @@ def test_bad_partition_of_a_problem(partition, n, error, parts):
         problems.LeastSquares(np.eye(4), np.ones(4), partition=partition, n=n)
     for part in parts:
         assert part in str(caught.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("n", [16, 32])
+def test_a_capped_dirichlet_split_gives_each_rank_half_a_share_of_few_classes(n):
+    y = np.arange(50_000) % 10
+    parts = Dirichlet(0.01, min_samples=24_000 // n)(y, n)
+    assert (np.sort(np.concatenate(parts)) == np.arange(y.size)).all()
+    assert min(map(len, parts)) >= y.size // n / 2
+    assert sum(map(len, parts[:10])) == y.size * 10 // n
+    assert np.median([np.bincount(y[part]).max() / part.size for part in parts]) > 0.8
