@@ -7,7 +7,7 @@ import math
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, fields, replace
+from dataclasses import asdict, fields
 from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, final
@@ -116,7 +116,7 @@ class Comparison:
             return self
         ranking = self.ranking()
         goal = ranking.metric, ranking.target, -1 if ranking.maximize else 1
-        runs = [replace(run, reached=_run.first_reaching(run, *goal)) for run in self]
+        runs = [_run.amend(run, reached=_run.first_reaching(run, *goal)) for run in self]
         return self._with_runs(runs)
 
     def __str__(self) -> str:
@@ -331,7 +331,7 @@ class Comparison:
         goals = [(run, tuning.get_target(apart)) for run, apart in pairs if apart.key in keys]
         best = self._with_runs(
             [
-                replace(run, reached=goal.find_record(run)) if goal.is_requested else run
+                _run.amend(run, reached=goal.find_record(run)) if goal.is_requested else run
                 for run, goal in goals
             ]
         )
@@ -614,8 +614,9 @@ class Comparison:
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Atomically save the comparison to a JSON file; return the path."""
         path = expand_home(path)
+        is_study = any(run.across or _run.peek_x(run) is not None for run in self)
         content = {
-            "format": _FORMAT if any(run.across or run.x is not None for run in self) else 2,
+            "format": _FORMAT if is_study else 2,
             "about": self.about,
             "runs": [to_json(asdict(run)) for run in self.runs],
         }

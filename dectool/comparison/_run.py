@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -14,6 +15,7 @@ import numpy as np
 
 from dectool._utils._columns import KEYS
 from dectool._utils._fields import OPTIONAL
+from dectool.errors import DataError
 from dectool.metrics import COLUMNS
 
 REACHED = {"steps_to": "step", "time_to": "time", "bytes_to": "bytes", "messages_to": "messages"}
@@ -56,7 +58,8 @@ class Run:
             if the study has lengthened it; otherwise ``None``.
         across: The values of the run's column in :func:`dectool.study`, or their labels.
         stop: The thresholds at which the run was to stop, if it had any.
-        x: The final iterates of a run of :func:`dectool.study`, shape ``(n, *shape)``.
+        x: The final iterates of a run of :func:`dectool.study`, shape ``(n, *shape)``. With
+            ``directory``, an array above 256 KiB is read from there at every access.
     """
 
     algorithm: str
@@ -114,6 +117,47 @@ class Run:
         }
 
 
+@dataclass(frozen=True)
+class StoredIterates:
+    """Stands for ``Run.x`` while that is in a file."""
+
+    path: Path
+    dtype: str
+
+    def load(self) -> Any:
+        """Return the array, or raise a ``DataError``."""
+        try:
+            return np.load(self.path, allow_pickle=False)
+        except (OSError, ValueError, EOFError) as error:
+            raise DataError(
+                f"Run.x cannot be read from {self.path}, which has been moved or changed; call "
+                "the study again"
+            ) from error
+
+    def __reduce__(self) -> Any:
+        """Pickle the array itself, since the receiver may not see the file."""
+        return self.load().__reduce__()
+
+
+def peek_x(run: Run) -> Any:
+    """Return ``run.x``, or what stands for it, without reading a file."""
+    return vars(run).get("x")
+
+
+def _load_x(run: Run) -> Any:
+    x = peek_x(run)
+    return x.load() if isinstance(x, StoredIterates) else x
+
+
+# A field cannot have both a property and options in the body of a dataclass.
+Run.x = property(_load_x, lambda run, x: vars(run).update(x=x))  # type: ignore[assignment, misc]
+
+
+def amend(run: Run, **changes: Any) -> Run:
+    """Return ``dataclasses.replace(run, **changes)``, without reading ``run.x``."""
+    return replace(run, x=peek_x(run), **changes)
+
+
 def get_values(run: Run) -> dict[str, Any]:
     """Return the values of a run's column, and then its swept ones."""
     return {**run.across, **run.settings}
@@ -158,7 +202,7 @@ def with_sizes_apart(runs: Sequence[Run]) -> list[Run]:
     Unlike a hyperparameter, it has no best value to choose.
     """
     return [
-        replace(
+        amend(
             run,
             topology=f"{run.topology}, n={run.settings['n']}",
             settings={name: value for name, value in run.settings.items() if name != "n"},

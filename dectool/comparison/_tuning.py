@@ -105,7 +105,10 @@ class Tuning:
         self.sign = sign
         self._about = about or {}
         self._runs = runs
-        dtypes = [self._about.get("dtype"), *(run.x.dtype for run in runs if run.x is not None)]
+        dtypes = [
+            self._about.get("dtype"),
+            *(x.dtype for x in map(_run.peek_x, runs) if x is not None),
+        ]
         self._resolution = 1e-4 if "float32" in map(str, dtypes) else 1e-10
         columns = _run.group_by(runs, lambda run: tuple(run.across.items()))
         self._targets = {

@@ -263,7 +263,7 @@ class Execution:
                             place = None if is_doubted else places[number]
                             outcome = families.label(number, outcome, is_stored=bool(place))
                             if place is not None and not is_grouped:
-                                save(place, outcome)
+                                outcome = save(place, outcome)
                             families.add(number, outcome, names[number].directory)
                             if made is not None:
                                 made[number] = outcome

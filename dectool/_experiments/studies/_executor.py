@@ -46,8 +46,9 @@ def on_executor(jobs: Iterable[Job], executor: Any) -> Results:
                 futures[number] = executor.submit(_call, job)
             except Exception as error:
                 refusals.append(error)
+        accepted = len(futures)
         for number in _as_done(futures):
-            future = futures[number]
+            future = futures.pop(number)  # it holds the result, which may be large
             try:
                 # A job of submitit has a result for each of its tasks.
                 value = future.results()[0] if hasattr(future, "results") else future.result()
@@ -61,7 +62,7 @@ def on_executor(jobs: Iterable[Job], executor: Any) -> Results:
         yield from lost
         if refusals:
             count = len(refusals)
-            refusals[0].add_note(f"the executor refused {count} of {count + len(futures)} jobs")
+            refusals[0].add_note(f"the executor refused {count} of {count + accepted} jobs")
             raise refusals[0]
     finally:
         for future in futures.values():
@@ -87,7 +88,7 @@ def _as_done(futures: Mapping[int, Any]) -> Iterator[int]:
     polled = {k for k, future in futures.items() if not hasattr(future, "add_done_callback")}
     for number in sorted(futures.keys() - polled):
         futures[number].add_done_callback(lambda _, number=number: done.put(number))
-    for _ in futures:
+    for _ in range(len(futures)):
         while polled and done.empty():  # the jobs of submitit have no callbacks
             for number in [number for number in polled if futures[number].done()]:
                 polled.remove(number)

@@ -193,5 +193,5 @@ def _unify_names(runs: Sequence[Run]) -> list[Run]:
         for field in KEYS[1:]:
             known = {getattr(run, field) for run in cell if run.records} or {"unknown"}
             names[field] = known.pop() if len(known) == 1 else "various"
-        unified += [replace(run, **names) for run in cell]
+        unified += [_run.amend(run, **names) for run in cell]
     return unified

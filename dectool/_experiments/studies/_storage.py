@@ -8,11 +8,14 @@ import os
 import re
 import shutil
 import warnings
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, final
+
+import numpy as np
 
 from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
@@ -21,7 +24,7 @@ from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._hashing import move_path
 from dectool.backends._jobs._manifest import find_used
 from dectool.backends._jobs._mpi_runs import watch_runs
-from dectool.comparison._run import Run, from_json, label, to_json
+from dectool.comparison._run import Run, StoredIterates, from_json, label, to_json
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
@@ -37,7 +40,10 @@ MARKER = ".dectool-runs"
 MPI_SIZE = "mpi_size"
 """The entry of an outcome with the ranks of its run on MPI; tasks that load it share the study."""
 
-_FORMAT = 1
+_FORMAT = 2
+"""Has x in a file of its own; a result without such a file is saved in format 1."""
+_INLINE = 256 << 10
+"""Size up to which x is a part of result.json, and stays in memory [byte]."""
 _KEY = 16
 """Digits of a key in the name of a directory."""
 _EARLIER_KEY = 12
@@ -123,17 +129,21 @@ def start_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outc
     return {**outcome, MPI_SIZE: sizes[0]} if sizes else outcome
 
 
-def save(place: Path, outcome: Outcome) -> None:
-    """Store the outcome of a run in its directory; warn if that fails, so the study keeps it."""
+def save(place: Path, outcome: Outcome) -> Outcome:
+    """Store the outcome of a run in its directory, and return it without a large x in memory.
+
+    If that fails, it warns and returns the outcome as it is, so the study keeps it.
+    """
     content = {
-        "format": _FORMAT,
         "results": RESULTS,
-        "outcome": to_json(outcome),
         "origin": os.getcwd(),
         "is_verified": True,  # the process that ran it had the code of its key
     }
     try:
         create_directory(place)  # the worker may have another file system
+        x = _store_iterates(place, outcome.get("x"))
+        entry = {"x": {"file": x.path.name, "dtype": x.dtype}} if x else {}
+        content |= {"format": _FORMAT if x else 1, "outcome": to_json({**outcome, **entry})}
         with written_whole(place / "result.json") as temporary:
             temporary.write_text(json.dumps(content), encoding="utf-8")
     except OSError as error:
@@ -142,6 +152,20 @@ def save(place: Path, outcome: Outcome) -> None:
             RuntimeWarning,
             stacklevel=2,
         )
+        return outcome
+    return {**outcome, "x": x} if x else outcome
+
+
+def _store_iterates(place: Path, x: object) -> StoredIterates | None:
+    """Write a large x to a file, whose name changes if a repeated run gives other values."""
+    if isinstance(x, StoredIterates):  # its directory may have been renamed
+        return replace(x, path=place / x.path.name)
+    if not isinstance(x, np.ndarray) or x.nbytes <= _INLINE:
+        return None
+    path = place / f"x-{zlib.crc32(np.ascontiguousarray(x).data):08x}.npy"
+    with written_whole(path) as temporary, temporary.open("wb") as file:
+        np.save(file, x, allow_pickle=False)
+    return StoredIterates(path, str(x.dtype))
 
 
 @final
@@ -206,8 +230,15 @@ class Reader:
             if trial and not content.get("is_verified"):
                 for name in find_used(trial.job).changes:
                     return f"workers of dectool 0.5 and earlier ignored your {'.'.join(name)}"
-            if content["format"] == _FORMAT:
+            if content["format"] in (1, _FORMAT):
                 outcome: Outcome = from_json(content["outcome"])
+                if content["format"] == _FORMAT:
+                    x = StoredIterates(
+                        place / Path(outcome["x"]["file"]).name, outcome["x"]["dtype"]
+                    )
+                    if not exists(x.path):
+                        return "the file of the final iterates is missing"
+                    outcome = {**outcome, "x": x}
                 return {**outcome, "inputs": inputs} if inputs else outcome
         return "the result is unreadable, or of a newer version"
 
@@ -224,7 +255,7 @@ def _move(old: Path, place: Path, outcome: Outcome | str) -> Outcome | str:
         shutil.rmtree(place, ignore_errors=True)  # what an interrupted run has left
         with suppress_refusal():  # on a read-only disk, it keeps the old key
             old.rename(place)
-            save(place, outcome)
+            return save(place, outcome)
     return outcome
 
 
