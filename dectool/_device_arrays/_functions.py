@@ -200,7 +200,9 @@ def _mean(
     device: ArrayDevice, a: Any, axis: Any = None, dtype: Any = None, *, keepdims: bool = False
 ) -> Any:
     x = _inexact(device, a) if dtype is None else device.tensor(a, dtype)
-    return xp.mean(x, axis=axis, keepdims=keepdims)
+    # CUDA's mean multiplies by the reciprocal of the count. NumPy sums float16 in float32.
+    total = xp.sum(x.float() if x.dtype is torch.float16 else x, axis=axis, keepdims=keepdims)
+    return (total / total.new_full((), x.numel() // max(total.numel(), 1))).to(x.dtype)
 
 
 def _spread(

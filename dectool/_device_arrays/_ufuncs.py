@@ -29,8 +29,6 @@ _OPERATORS: dict[str, Callable[..., Any]] = {
     "add": operator.add,
     "subtract": operator.sub,
     "multiply": operator.mul,
-    "divide": operator.truediv,
-    "floor_divide": operator.floordiv,
     "remainder": operator.mod,
     "power": operator.pow,
     "equal": operator.eq,
@@ -46,6 +44,9 @@ UFUNCS: dict[str, Callable[..., Any]] = {
     **{getattr(np, name).__name__: getattr(xp, name) for name in _STANDARD.split()},
     **_OPERATORS,
     "conjugate": lambda x: x.conj_physical().clone(),
+    # PyTorch multiplies by a reciprocal if an operand of these two is a number on the host.
+    "divide": operator.truediv,
+    "floor_divide": operator.floordiv,
     "exp2": torch.exp2,
     "expit": torch.sigmoid,  # SciPy's
     "fabs": torch.abs,
@@ -67,15 +68,13 @@ def call_ufunc(device: ArrayDevice, ufunc: np.ufunc, operands: Sequence[Any]) ->
     ]
     dtypes = _resolve_dtypes(ufunc, *map(_dtype_of, operands))
     arguments: list[Any] = []
-    # PyTorch divides a number by a tensor through the reciprocal, which can overflow.
-    takes_number = name in _OPERATORS and name != "divide"
+    takes_number = name in _OPERATORS
     for x, dtype in zip(operands, dtypes, strict=True):
         if takes_number and not is_device_array(x) and np.isscalar(x):
             arguments.append(dtype.type(x).item())
             takes_number = False
         else:
             arguments.append(device.tensor(x, dtype))
-            takes_number = name in _OPERATORS
     result: torch.Tensor = UFUNCS[name](*arguments)
     return result
 
