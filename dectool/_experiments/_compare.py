@@ -188,7 +188,7 @@ def compare(
         batch_size: Number of samples per stochastic gradient; default: the whole shard.
         device: "cpu" (default) or "cuda", for all runs on a problem; see :func:`dectool.solve`.
         sampler: Generator of the minibatches of all runs; see :func:`dectool.solve`. Default:
-            "philox", or "legacy" if ``resume`` has only checkpoints of that.
+            "philox", or another if ``resume`` has only checkpoints of that.
         metrics: Further columns to record on a problem; see :func:`dectool.solve`.
         among: The ranks by which each run on a problem is judged; see :func:`dectool.solve`.
         optimum: Whether to compute the minimizer; see :func:`dectool.solve`.

@@ -159,8 +159,8 @@ def solve(
         str | None,
         make_option(
             "NAME",
-            "Generator of the minibatches: philox, or legacy for those of dectool 0.4; default: "
-            "philox, or that of --resume.",
+            "Generator of the minibatches: philox, epochs (without replacement), or legacy for "
+            "those of dectool 0.4; default: philox, or that of --resume.",
             parse=specs.plain,
         ),
     ] = None,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -23,6 +25,18 @@ def at(name: str, index: tuple[int, ...]) -> str:
         'h[2, 0]'
     """
     return f"{name}[{', '.join(str(int(i)) for i in index)}]"
+
+
+def split_layers(x: Any, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, Any]:
+    """Return consecutive parts of the last axis of x by name, as views in the given shapes."""
+    dim = sum(map(math.prod, shapes.values()))
+    if np.shape(x)[-1:] != (dim,):
+        raise ArgumentError(f"grad.layers: x has shape {np.shape(x)}; expected ({dim},)")
+    layers, stop = {}, 0
+    for name, shape in shapes.items():
+        start, stop = stop, stop + math.prod(shape)
+        layers[name] = x[..., start:stop].reshape((*x.shape[:-1], *shape))
+    return layers
 
 
 def real_array(values: ArrayLike, name: str) -> NDArray[np.float64]:

@@ -16,7 +16,7 @@ from dectool._utils._origin import is_vectorized
 from dectool.communicator import Communicator, generator
 from dectool.communicator._random import create_streams
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.problems._arrays import IndexArray
+from dectool.problems._arrays import IndexArray, split_layers
 from dectool.problems._calling import ProblemCall, enter
 from dectool.problems._overrides import grads_of, overrides, values_of
 from dectool.problems._problem import Problem
@@ -60,8 +60,8 @@ class Oracle:
         problem: The problem with the local functions.
         batch_size: Number of samples in a minibatch; ``None`` for the whole shard.
         first: Number of minibatches drawn before, to resume a run.
-        sampler: Generator of the minibatches: "philox" (default), or "legacy" for those of dectool
-            0.4 and earlier, which is slower.
+        sampler: Generator of the minibatches: "philox" (default), "epochs" to draw without
+            replacement, or "legacy" for those of dectool 0.4 and earlier, which is slower.
 
     Attributes:
         batch_size: As given.
@@ -130,10 +130,31 @@ class Oracle:
         """Number of samples m_i in this rank's shard."""
         return self._sizes if self._stacked else int(self._sizes[0])
 
+    def layers(self, x: Any) -> dict[str, Any]:
+        """Return the parts of a vector by name, as views in the shapes of the model's parameters.
+
+        The names and their order are those of ``model.named_parameters()``, without frozen
+        parameters. A problem without a model has one part, "x", in the problem's shape. This method
+        also works in a training loop, where x follows the order of the optimizer's groups.
+
+        Args:
+            x: A point, a gradient or any other array of shape (..., d).
+
+        Raises:
+            ArgumentError: x has another shape.
+        """
+        return split_layers(x, self._problem._source._get_layer_shapes())
+
     def sample(self, size: int | None = None) -> Batch:
-        """Draw a minibatch, with replacement, that can be evaluated at any number of points.
+        """Draw a minibatch that can be evaluated at any number of points.
 
         For a given size, it is a function of the seed, the rank and the number of earlier draws.
+
+        Samples are drawn with replacement, unless the sampler is "epochs". Each rank then passes
+        through its shard in a new random order per epoch, and a minibatch at the end of an epoch is
+        filled from the next. Each size has its own orders, and draw k takes their k-th minibatch,
+        so draws of other sizes in between make it skip samples. A problem's own ``sample_grad``
+        gets these positions from ``rng.integers(0, m, size)``; its other draws are independent.
 
         Args:
             size: Number of samples; default: ``batch_size``, or the whole shard if that is not set.

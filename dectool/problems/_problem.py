@@ -563,6 +563,10 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         """The problem that has the data; ``self`` unless it wraps another."""
         return self
 
+    def _get_layer_shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shapes of the consecutive parts of x, by name."""
+        return {"x": self.shape}
+
     def _count_samples(self, rows: Rows | Sequence[int]) -> IndexArray | None:
         """Return the number of samples of some ranks, (k,); ``None`` if they have no positions."""
         return None if self._shard_sizes is None else self._shard_sizes[rows]

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
-from functools import cached_property
+from collections.abc import Callable, Mapping
+from functools import cached_property, lru_cache, partial
 from typing import Any, final
 
 import numpy as np
@@ -20,10 +20,12 @@ PHILOX, LEGACY = "philox", "legacy"
 _PURPOSE = "minibatch"
 _BLOCK = 4
 """Number of 64-bit words that Philox computes from one value of its counter."""
+_MOST_SHUFFLED = 1 << 26
+"""A ``sample_grad`` that draws from a larger range asks for a seed, and not for positions."""
 
 
 class Sampler(ABC):
-    """Draws the minibatches of consecutive ranks, with replacement.
+    """Draws the minibatches of consecutive ranks.
 
     Args:
         seed: Seed of the run.
@@ -75,7 +77,7 @@ class PhiloxSampler(Sampler):
     def generator(self, rank: int, number: int, size: int) -> np.random.Generator:
         """See `Sampler.generator`."""
         rng = _MinibatchGenerator(generator(self._seed, rank, _PURPOSE, number).bit_generator)
-        rng.words = self._words(rank, 1, number, size)
+        rng.request = size, 2**64, lambda m: self._words(rank, 1, number, size) % np.uint64(m)
         return rng
 
     @cached_property
@@ -112,10 +114,52 @@ class LegacySampler(Sampler):
 
 
 @final
-class _MinibatchGenerator(np.random.Generator):
-    """A generator that answers the first request for a minibatch of integers from given words."""
+class EpochSampler(Sampler):
+    """Minibatches without replacement: each rank passes through its shard in a new order per epoch.
 
-    words: NDArray[np.uint64] | None = None
+    The orders of a rank form one sequence, of which draw k has the entries from ``k * size`` on. So
+    a minibatch may span two epochs. Each size has a sequence of its own.
+
+    Example:
+        >>> sampler = EpochSampler(0, 0, np.array([6]))
+        >>> np.sort(np.hstack([sampler.positions(k, 2) for k in range(3)]))
+        array([[0, 1, 2, 3, 4, 5]])
+    """
+
+    def __init__(self, seed: int, first: int, counts: IndexArray) -> None:
+        super().__init__(seed, first, counts)
+        self._order = lru_cache(4 * len(counts))(partial(_shuffle, seed))
+
+    def positions(self, number: int, size: int) -> IndexArray:
+        """See `Sampler.positions`."""
+        counts = enumerate(self._counts[:, 0].tolist(), self._first)
+        return np.array([self._take(rank, number, size, m) for rank, m in counts])
+
+    def generator(self, rank: int, number: int, size: int) -> np.random.Generator:
+        """See `Sampler.generator`."""
+        rng = _MinibatchGenerator(generator(self._seed, rank, _PURPOSE, number).bit_generator)
+        rng.request = size, _MOST_SHUFFLED, partial(self._take, rank, number, size)
+        return rng
+
+    def _take(self, rank: int, number: int, size: int, m: int) -> IndexArray:
+        start, stop = number * size, (number + 1) * size
+        parts = [
+            self._order(rank, size, epoch, m)[max(start - epoch * m, 0) : stop - epoch * m]
+            for epoch in range(start // m, (stop - 1) // m + 1)
+        ]
+        return np.concatenate(parts)
+
+
+def _shuffle(seed: int, rank: int, size: int, epoch: int, m: int) -> IndexArray:
+    return generator(seed, rank, f"epoch in minibatches of {size}", epoch).permutation(m)
+
+
+@final
+class _MinibatchGenerator(np.random.Generator):
+    """A generator that answers the first request for a minibatch of integers from a sampler."""
+
+    request: tuple[int, int, Callable[[int], IndexArray]] | None = None
+    """Its size, a bound on the number of samples m, and the positions as a function of m."""
 
     def integers(
         self,
@@ -127,17 +171,21 @@ class _MinibatchGenerator(np.random.Generator):
     ) -> Any:
         # NumPy checks the arguments, and determines the shape and dtype.
         drawn = super().integers(low, high, size, dtype, endpoint)
-        words = self.words
-        if words is None or np.size(drawn) != words.size or np.ndim(low) or np.ndim(high):
+        if self.request is None or np.ndim(low) or np.ndim(high):
             return drawn
+        count, bound, positions = self.request
         start, stop = (0, int(low) + endpoint) if high is None else (int(low), int(high) + endpoint)
-        if start != 0 or stop >= 2**64:
+        if start != 0 or stop >= bound or np.size(drawn) != count:
             return drawn
-        self.words = None
-        return (words % np.uint64(stop)).astype(dtype).reshape(np.shape(drawn))[()]
+        self.request = None
+        return positions(stop).astype(dtype).reshape(np.shape(drawn))[()]
 
 
-SAMPLERS: dict[str, type[Sampler]] = {PHILOX: PhiloxSampler, LEGACY: LegacySampler}
+SAMPLERS: dict[str, type[Sampler]] = {
+    PHILOX: PhiloxSampler,
+    LEGACY: LegacySampler,
+    "epochs": EpochSampler,
+}
 
 
 def check_sampler(sampler: Any, resumed: Mapping[str, Any] | None = None) -> str:

@@ -70,6 +70,9 @@ class _ProbingOracle(Oracle):
         """The number of samples in the original problem."""
         return Oracle(self._comm, self._owner.problem).samples
 
+    def layers(self, x: Any) -> dict[str, Any]:
+        return Oracle(self._comm, self._owner.problem).layers(x)
+
     def sample(self, size: int | None = None) -> Batch:
         if size is not None:
             self._refuse_samples()

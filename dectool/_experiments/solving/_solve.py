@@ -139,9 +139,10 @@ def solve(
             first job.
         batch_size: Number of samples per stochastic gradient; default: the whole shard. A minibatch
             is a deterministic function of the seed, the rank and the number of earlier draws.
-        sampler: Generator of the minibatches: "philox", or "legacy" for those of dectool 0.4 and
-            earlier, which is slower. Default: "philox", or the one that ``resume`` has used, which
-            is "legacy" for a history without ``about["sampler"]``.
+        sampler: Generator of the minibatches: "philox" draws with replacement, and "epochs"
+            without; see :meth:`dectool.problems.Oracle.sample`. "legacy" gives those of dectool 0.4
+            and earlier, and is slower. Default: "philox", or the one that ``resume`` has used,
+            which is "legacy" for a history without ``about["sampler"]``.
         metrics: Further columns to record, such as ``{"accuracy": accuracy}``. Each function gets
             the iterates of all ranks, of shape ``(n, *shape)``, and returns a number, or one per
             rank, of which the mean is recorded. Rows of crashed ranks are NaN. A function with a

@@ -46,7 +46,7 @@ from dectool.comparison._tuning import TOLERANCE
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.metrics import check_metrics
 from dectool.problems import Problem
-from dectool.problems._samplers import LEGACY, PHILOX, check_sampler
+from dectool.problems._samplers import PHILOX, SAMPLERS, check_sampler
 
 _OF_SIZE = (
     "to sweep the number of ranks, pass functions of n, as in compare(algorithms, lambda n: ..., "
@@ -311,7 +311,7 @@ def _resumed_sampler(
     planned: Sequence[tuple[Run, Any, Mapping[str, Any]]], derived: Collection[str]
 ) -> str:
     """Return the sampler of a study's checkpoints, which its remaining runs must use too."""
-    for sampler in (PHILOX, LEGACY):
+    for sampler in SAMPLERS:
         for run, solved, options in planned:
             own = _with_sampler(solved, options, sampler)
             may_resume = {"sampler", "resume"} <= own.keys()

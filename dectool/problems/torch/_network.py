@@ -333,6 +333,9 @@ class Network(FiniteSum):
     def _starts(self, rows: Rows) -> FloatArray:
         return np.tile(self._copies.start, (self._ranks[rows].size, 1))
 
+    def _get_layer_shapes(self) -> dict[str, tuple[int, ...]]:
+        return self._copies._shapes
+
     def _hessians(self, X: FloatArray, rows: Rows) -> NoReturn:
         self._raise_unsupported("Hessians")
 

@@ -453,6 +453,10 @@ class TracingOracle:
         """Refuse: the class says nothing about single samples."""
         raise Refusal("random", "the step selects samples")
 
+    def layers(self, x: Any) -> NoReturn:
+        """Refuse: the class says nothing about the parts of x."""
+        raise Refusal("not linear", "the step splits x into layers")
+
     @property
     def samples(self) -> NoReturn:
         """Refuse: the class says nothing about samples."""
