@@ -96,6 +96,7 @@ UPDATES = {
 
 @pytest.mark.sample(5)
 @pytest.mark.parametrize("name", UPDATES)
+@pytest.mark.filterwarnings("ignore:Own has turned float32")
 def test_own_algorithms_run_together(name, solves):
     check(define(UPDATES[name]), batch_size=2, x0=np.ones(6, np.float32), **TIMED)
     assert solves == [0]

@@ -15,6 +15,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
+from numbers import Real
 from typing import Any, ClassVar, Literal, Protocol, Self, TypeVar
 
 import numpy as np
@@ -30,6 +31,12 @@ from dectool.topology import Schedule, Topology
 from dectool.topology.io._argument import convert_topology
 
 _S = TypeVar("_S", bound="State")
+
+_SCHEDULED_ZERO = float("0")
+"""A schedule's step size of 0, which ``__post_init__`` tells from a constant 0 by identity.
+
+It is a plain float, since NumPy would promote float32 with a subclass.
+"""
 
 
 class Gradient(Protocol):
@@ -50,6 +57,9 @@ class Gradient(Protocol):
 
     def sample(self, size: int | None = None) -> Any:
         """Draw a minibatch that can be evaluated at several points."""
+
+    def layers(self, x: Any) -> dict[str, Any]:
+        """Return the parts of x by the names of the model's parameters, in their shapes."""
 
     def full(self, x: Any) -> Any:
         """Return the exact gradient of f_i at x."""
@@ -209,7 +219,8 @@ class Algorithm(abc.ABC):
         evenly: Whether a step evaluates the same number of gradients on every rank, as required by
             a training loop with the same number of batches per rank.
         resumable: Whether a run can resume from the state; false if values are pending in windows.
-        may_rest: Whether a step size of 0 is allowed, which performs only the averaging.
+        may_rest: Whether a constant step size of 0 is allowed, which performs only the averaging. A
+            schedule may always return 0.
         vectorized: Whether "stacked" may pass plain arrays with one row per rank, such as x of
             shape (n, d), without any check. The code must then use only elementwise operations and
             operations along the last axis, as all built-in algorithms do. Only ``comm.rng`` then
@@ -244,7 +255,7 @@ class Algorithm(abc.ABC):
             if isinstance(value, np.generic):
                 object.__setattr__(self, field.name, value.item())
         rate: Any = getattr(self, "lr", None)
-        at_rest = self.may_rest and rate is not False and rate == 0
+        at_rest = rate is _SCHEDULED_ZERO or (self.may_rest and rate is not False and rate == 0)
         if hasattr(self, "lr") and not callable(rate) and not at_rest:
             check_real(
                 f"{self.name}: lr", rate, above=0, expected="a number or a function of the step"
@@ -341,7 +352,19 @@ class Algorithm(abc.ABC):
 
     def _evaluate_schedules(self, names: Iterable[str], k: int) -> Self:
         scheduled = {name: getattr(self, name)(k) for name in names}
+        rate: Any = scheduled.get("lr")
+        if isinstance(rate, Real) and not isinstance(rate, bool) and rate == 0:
+            scheduled["lr"] = _SCHEDULED_ZERO
         return dataclasses.replace(self, **scheduled) if scheduled else self
+
+    def _check_divisor(self, lr: Any) -> Any:
+        """Return the step size to divide by; raise an ``ArgumentError`` if it is 0."""
+        if lr == 0:
+            raise ArgumentError(
+                f"{self.name}: the schedule of lr has returned 0, but the method divides by it; "
+                "keep it above 0, as in lr=lambda k: 0.1 * min((k + 1) / warmup, 1)"
+            )
+        return lr
 
     def _schedules(self) -> list[str]:
         """Return the names of the hyperparameters that are functions of the step number."""

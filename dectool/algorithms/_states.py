@@ -29,6 +29,20 @@ class ByRank(list[Any]):
     """A list with one value per rank, for values whose shape or structure differs between ranks."""
 
 
+WIDENED = "has turned float32 iterates into float64"
+
+
+def describe_widening(name: str, start: Any, x: Any) -> str:
+    """Return the warning for iterates of dtype ``x`` that began with ``start``, if one is due."""
+    if start != "float32" or x != "float64":
+        return ""
+    return (
+        f"{name} {WIDENED}, which doubles their memory and traffic. "
+        "A NumPy scalar or a float64 array in the step does that; write float(np.sqrt(t)) for a "
+        "scalar, and np.zeros_like(x) or array.astype(x.dtype) for an array"
+    )
+
+
 def _parts(value: Any) -> tuple[list[Any], list[Any]] | None:
     """Return the keys and items of a container, or ``None`` for any other value."""
     if isinstance(value, (dict, State)):

@@ -182,7 +182,7 @@ class OPAPC(Algorithm):
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Predict, run K rounds of gossip, correct, and extrapolate."""
         rounds, low, high = chebyshev_spectrum(comm.topology, self.rounds)
-        lr: Any = self.lr
+        lr = self._check_divisor(self.lr)
         mu = 1 / (self.condition * lr)
         tau = min(1.0, math.sqrt(high / (low * self.condition)) / 2)
         eta = lr / (4 * tau)

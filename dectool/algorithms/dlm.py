@@ -78,7 +78,6 @@ class DLM(Algorithm):
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Take a gradient step, and update the multipliers."""
         c, d = self.penalty, degrees(comm, s.x)
-        alpha: Any = self.lr
-        x = s.x - (grad(s.x) + s.phi + c * s.apart) / (2 * c * d + 1 / alpha)
+        x = s.x - (grad(s.x) + s.phi + c * s.apart) / (2 * c * d + 1 / self._check_divisor(self.lr))
         apart = laplacian(comm, x)
         return State(x=x, phi=s.phi + c * apart, apart=apart)

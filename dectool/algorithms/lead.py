@@ -92,7 +92,7 @@ class LEAD(_Lead):
         if not s.started:
             return s.replace(x=descended, started=1)
         pulled, s = self._communicate(comm, s, descended - self.lr * s.d, self.rate)
-        d = s.d - self.gamma / 2 * pulled / self.lr
+        d = s.d - self.gamma / 2 * pulled / self._check_divisor(self.lr)
         return s.replace(x=descended - self.lr * d, d=d)
 
 

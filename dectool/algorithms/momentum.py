@@ -122,7 +122,8 @@ class QuasiGlobalMomentum(_Momentum):
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Step along momentum and gradient, average, and add the displacement to the momentum."""
         x = self._adapt_then_combine(comm, s.x, self.beta * s.m + grad(s.x))
-        return State(x=x, m=self.beta * s.m + (1.0 - self.beta) * (s.x - x) / self.lr)
+        lr = self._check_divisor(self.lr)
+        return State(x=x, m=self.beta * s.m + (1.0 - self.beta) * (s.x - x) / lr)
 
 
 @final
@@ -159,5 +160,6 @@ class DecentLaM(_Momentum):
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Derive a gradient from the adapt-then-combine step, and step along its momentum."""
-        m = self.beta * s.m + (s.x - self._adapt_then_combine(comm, s.x, grad(s.x))) / self.lr
+        x = self._adapt_then_combine(comm, s.x, grad(s.x))
+        m = self.beta * s.m + (s.x - x) / self._check_divisor(self.lr)
         return State(x=s.x - self.lr * m, m=m)

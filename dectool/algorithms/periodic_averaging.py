@@ -225,6 +225,6 @@ class SlowMo(PeriodicAlgorithm):
         if not self.ends_round:
             return s.replace(x=comm.neighbor_allreduce(x) if self.inner == "gossip" else x)
         mean = comm.allreduce(x, algorithm=self.algorithm)
-        u = self.beta * s.u + (s.start - mean) / self.lr
+        u = self.beta * s.u + (s.start - mean) / self._check_divisor(self.lr)
         x = s.start - self.lr * (self.slow_lr * u)
         return State(x=x, start=x, u=u)

@@ -82,4 +82,4 @@ class ProxSkip(Algorithm):
         if comm.rng("ProxSkip", grad.step, shared=True).random() >= self.p:
             return State(x=local, h=s.h)
         x = local + self.mixing * (comm.neighbor_allreduce(local) - local)
-        return State(x=x, h=s.h + (x - local) * self.p / self.lr)
+        return State(x=x, h=s.h + (x - local) * self.p / self._check_divisor(self.lr))

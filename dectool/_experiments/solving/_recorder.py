@@ -25,7 +25,7 @@ from dectool._experiments.solving._streams import UNUSED, SideStreams
 from dectool._experiments.solving._timer import RecordTimer
 from dectool._io._atomic import remove_drafts
 from dectool.algorithms import State
-from dectool.algorithms._states import encode, gather, snapshot
+from dectool.algorithms._states import describe_widening, encode, gather, snapshot
 from dectool.communicator import Observation
 from dectool.communicator._used_graphs import UsedGraphs, describe_split
 from dectool.history import UNFINISHED, History
@@ -313,7 +313,9 @@ class HistoryRecorder:
         """Return the ranks' warnings, each only once in the run."""
         reports = [] if self._last is None else _reports(self._last)[0]
         messages = dict.fromkeys(text for report in reports for text in report.warnings)
-        new = [message for message in messages if message not in self._warned]
+        for x in (report.state["x"] for report in reports if "x" in report.state):
+            messages[describe_widening(self.about["algorithm"], self.start.dtype, x.dtype)] = None
+        new = [message for message in messages if message and message not in self._warned]
         self._warned.update(new)
         return new
 

@@ -25,6 +25,7 @@ from dectool._experiments.studies._joint_run import JointRun, Member
 from dectool._experiments.studies._solves import record_warnings, summarize
 from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
+from dectool.algorithms._states import WIDENED
 from dectool.metrics import _takes_state
 from dectool.topology import Topology, as_schedule
 
@@ -93,7 +94,9 @@ class _Group:
             outcome = self._jobs[twins[0].number](None)
             self._shares_seeds = _are_equal(records, outcome.get("records", {}))
             yield from self._finish(twins[0], outcome, is_repeatable=True)
-        if records and effects.is_pure and not json.loads(self._reference["warned"]):
+        # The members of a joint run have one dtype, so a warning about that holds for all.
+        warned = json.loads(self._reference.get("warned", "[]"))
+        if records and effects.is_pure and all(WIDENED in text for text in warned):
             self._pace = seconds / max(1, records["step"][-1])
             if self._shares_seeds:
                 yield from self._join([same[0] for same in _split(self._left.values(), _name_twin)])
@@ -175,7 +178,9 @@ class _Group:
             for member, history in reversed(ended):
                 if member is not self._first:
                     history.records = {name: history[name] for name in self._reference["records"]}
-                    outcome = summarize(history, member.tolerance, [])
+                    outcome = summarize(
+                        history, member.tolerance, json.loads(self._reference["warned"])
+                    )
                     yield from self._finish(member, outcome, is_repeatable=effects.is_repeatable)
             going = [own.member for own in run.records if not (own.status or own.is_huge)]
             if len(going) == len(joined):
