@@ -69,6 +69,7 @@ class Replica:
         k: Step index, from 0.
         number: Index among the rank's replicas, if ranks can fail.
         optimizer: The wrapped optimizer.
+        names: Names of the model's parameters, in its order.
         parameters: The parameters and their layout.
         windows: The windows that the strategy has opened, by name.
         passes: Counter of backward passes whose time has not passed yet.
@@ -109,6 +110,7 @@ class Replica:
         # Whether step times are needed for the report of ``dectool run``.
         reported = _ambient.script is not None and _ambient.script.optimizers is not None
         self.timing = Timing(comm, reported=reported)
+        self.names = names
         self._about = (names, flops)  # the arguments from which ready_at estimates gradient times
         self.watch_gradients()
         self.auto_bytes = _spans.auto_bytes(self.x.nbytes)
@@ -117,6 +119,7 @@ class Replica:
         # Whether ``vector`` returns ``x`` itself, since a NumPy array would leave the GPU.
         self.in_buckets = self.trained[0].device.type != "cpu"
         self.array_device: ArrayDevice | None = None
+        self.warned: set[str] = set()  # the kinds of warnings that its algorithm has caused
         # The next three are shared with the copies that among() makes for subgroups. The first maps
         # a communicator to its duplicate for messages that overlap with the computation.
         self._apart: dict[Communicator, Communicator] = {}

@@ -22,26 +22,44 @@ import torch
 
 from dectool._device_arrays._placement import current_device, map_arrays, to_host
 from dectool._utils._greenlets import create_greenlet
+from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm, Needs, State
 from dectool.algorithms._algorithm import Gradient
+from dectool.algorithms._states import describe_widening
 from dectool.algorithms.asynchronous.model_average import EVERYBODY
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import brief_work
 from dectool.errors import ArgumentTypeError, DectoolError, UnsupportedOperation
 from dectool.optim._params import _flat
+from dectool.optim._params._parameters import same
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim._traits import ASYNCHRONY, GOSSIP, OTHER, Traits
 from dectool.optim.strategies._vectors import (
     _as_in_model,
+    _list_dtypes,
     _point,
     from_stored,
     has_moved,
+    list_in_order,
+    split_point,
     to_buckets,
     to_stored,
     use_arrays,
+    warn_once,
 )
+
+_FOLLOW_SCHEDULERS = frozenset({
+    "ADPSGD", "AsynchronousGradientPush", "AsynchronousModelAverage", "BoundedStaleness",
+    "ByteGrad", "CEDAS", "CHOCO", "ClippedGossipSGD", "D2", "DCD", "DeepSqueeze", "ECD", "EFSGD",
+    "EXTRA", "ExactDiffusion", "LowPrecisionDecentralized", "Mudag", "NIDS", "OSGP", "PGEXTRA",
+    "PowerGossip", "QSGD", "RelaySGD", "SGP", "SubgradientPush", "SwarmSGD",
+})  # fmt: skip
+"""Built-in algorithms with more state than x, for which a scheduler equals a schedule as ``lr``.
+
+That does not hold with a momentum ``beta``.
+"""
 
 
 class OfAlgorithm(Strategy[State]):
@@ -163,6 +181,13 @@ class ByAlgorithm(OfAlgorithm):
         """Name of the algorithm."""
         return self.algorithm.name
 
+    def step(self, r: Replica, s: State) -> State:
+        """Take a step, and warn where it differs from that of :func:`dectool.solve`."""
+        s = super().step(r, s)
+        s.dialogue.check_rates()
+        s.dialogue.check_vector()
+        return s
+
     def __repr__(self) -> str:
         return repr(self.algorithm)
 
@@ -260,6 +285,11 @@ class AlgorithmCoroutine:
         self._answered = begun.state.x if begun.state and begun.at_iterate else None
         # The point at which the algorithm waits for a gradient.
         self.asked: Any = begun.asked
+        # The optimizer's learning rates in the last step.
+        self._rates: list[float] = []
+        # The step after which the order of x is checked, unless the algorithm asks for its layers.
+        # A resumed one may have done that in its init.
+        self._checks_order = begun.step if begun.state is None else None
 
     def start(self) -> State:
         """Run the algorithm until it asks for a gradient; return the strategy's state."""
@@ -289,6 +319,43 @@ class AlgorithmCoroutine:
         self._k = self._replica.k + 1
         self._answered = self.asked
         self._switch(gradient)
+
+    def check_rates(self) -> None:
+        """Warn if the optimizer's learning rate has changed under a state that keeps the old."""
+        name, r = self._algorithm.name, self._replica
+        follows = is_builtin(type(self._algorithm)) and name in _FOLLOW_SCHEDULERS
+        follows = follows and not getattr(self._algorithm, "beta", 0)
+        if follows or (self._state is not None and len(self._state) == 1):
+            return
+        before = self._rates
+        self._rates = [float(group.get("lr") or 0) for group in r.optimizer.param_groups]
+        if self._state is not None and before and before != self._rates[: len(before)]:
+            message = (
+                f"the optimizer's learning rate has changed, but the state of {name} keeps the old "
+                "one, so this is not the method with that schedule; instead of a scheduler, write "
+                f"torch.optim.SGD(model.parameters(), lr=1.0) and {name}(lr=lambda k: ...)"
+            )
+            warn_once(r, "rates", message)
+
+    def check_vector(self) -> None:
+        """Warn if x has another dtype than the model, or an order that may be unexpected."""
+        algorithm, r = self._algorithm, self._replica
+        dtypes = "/".join(_list_dtypes(r)), getattr(self.iterate, "dtype", None)
+        warn_once(r, "dtype", describe_widening(algorithm.name, *dtypes))
+        if self._checks_order is None or self._step <= self._checks_order:
+            return
+        self._checks_order = None
+        if is_builtin(type(algorithm)) or algorithm.shards == "elements":
+            return
+        ordered = list_in_order(r)
+        known = set(ordered) & r.names.keys()
+        if not same([p for p in ordered if p in known], [p for p in r.names if p in known]):
+            message = (
+                f"{algorithm.name} gets x in the optimizer's order of parameters, which differs "
+                "from that of model.parameters(); find the layers with grad.layers(x), or declare "
+                'shards = "elements" in the class if it treats all elements of x alike'
+            )
+            warn_once(r, "order", message)
 
     @property
     def progress(self) -> Any:
@@ -368,7 +435,10 @@ class AlgorithmCoroutine:
         else:
             assert self._state is not None
             self._replica.select_graph(self._step)
-            self._state = self._algorithm.at(self._step).step(comm, self._state, gradient)
+            current: Any = self._algorithm.at(self._step)
+            if current.may_rest and is_builtin(type(current)) and current.lr == 0:
+                self(self._state.x)  # it skips the gradient, and so would not wait for the loop
+            self._state = current.step(comm, self._state, gradient)
             self._step += 1
         # A checkpoint replays from the start of the next step, so earlier answers can be dropped.
         self._start = None
@@ -411,6 +481,11 @@ class AlgorithmCoroutine:
     def step(self) -> int:
         """Number of the algorithm's current step."""
         return self._step
+
+    def layers(self, x: Any) -> dict[str, Any]:
+        """See :meth:`dectool.problems.Oracle.layers`."""
+        self._checks_order = None
+        return split_point(self._replica, x)
 
     def __getattr__(self, name: str) -> Any:
         """Explain the error if an algorithm uses a part of ``grad`` that a training loop lacks."""

@@ -13,7 +13,9 @@ from dectool._device_arrays._placement import is_device_array, map_arrays, to_ho
 from dectool._io._containers import map_items
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params import _flat
+from dectool.optim._params._parameters import dtype_name
 from dectool.optim._replica import Replica
+from dectool.problems._arrays import split_layers
 
 
 def use_arrays(r: Replica) -> None:
@@ -27,6 +29,40 @@ def use_arrays(r: Replica) -> None:
 
 def _warn(message: str) -> None:
     warnings.warn(message, RuntimeWarning, stacklevel=1)  # the message names the user's line
+
+
+def warn_once(r: Replica, kind: str, message: str) -> None:
+    """Warn on rank 0, unless the message is empty or the replica has had one of its kind."""
+    if message and not r.comm.rank and kind not in r.warned:
+        r.warned.add(kind)
+        _warn(message)
+
+
+def list_in_order(r: Replica) -> list[torch.nn.Parameter]:
+    """Return the parameters in the order of :func:`_point`, which groups them by dtype."""
+    return [p for bucket in r.x for p in r.trained if dtype_name(p) == bucket.dtype]
+
+
+def split_point(r: Replica, x: Any) -> dict[str, Any]:
+    """Return views of a vector by parameter, in the model's order; unnamed ones have numbers."""
+    numbers = {p: str(i) for i, p in enumerate(r.parameters.all)}
+    by_name = {r.names.get(p, numbers[p]): p for p in list_in_order(r)}
+    # A parameter's elements are in memory order, which differs for channels_last.
+    axes = {
+        name: np.argsort(np.negative(p.stride()), kind="stable")
+        for name, p in by_name.items()
+        if not p.is_contiguous()
+    }
+    shapes = {
+        name: tuple(p.shape[i] for i in axes.get(name, range(p.ndim)))
+        for name, p in by_name.items()
+    }
+    layers = split_layers(x, shapes)
+    for name, order in axes.items():
+        layers[name] = np.moveaxis(
+            layers[name], range(-len(order), 0), (order - len(order)).tolist()
+        )
+    return {name: layers[name] for name in (*r.names.values(), *layers) if name in layers}
 
 
 def _is_one_vector(r: Replica) -> bool:

@@ -151,7 +151,9 @@ class CaseRunner:
 
         def program(comm: Any) -> Any:
             def wrap(model: MLP, parameters: Any, **options: Any) -> DistributedOptimizer:
-                return DistributedOptimizer(make(parameters), comm, strategy, model, **options)
+                optimizer = DistributedOptimizer(make(parameters), comm, strategy, model, **options)
+                optimizer._stepper.r.warned |= {"rates", "order"}  # the scenarios cause these
+                return optimizer
 
             return scenario(TrainingLoop(comm, [comm.rank], wrap), *args)
 
