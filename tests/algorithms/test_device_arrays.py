@@ -138,3 +138,25 @@ def test_a_write_that_would_be_lost_raises():
         np.random.default_rng(0).shuffle(rows)
     with pytest.raises(AttributeError, match=r"use np\.resize"):
         rows.resize(9)
+
+
+@pytest.mark.parametrize("ufunc", [np.divide, np.floor_divide])
+def test_a_divisor_is_never_a_number_on_the_host(device, monkeypatch, ufunc):
+    """CUDA would multiply by its reciprocal."""
+    from dectool._device_arrays._ufuncs import UFUNCS
+
+    kinds, divide = [], UFUNCS[ufunc.__name__]
+    monkeypatch.setitem(UFUNCS, ufunc.__name__, lambda a, b: kinds.append(type(b)) or divide(a, b))
+    x = device.upload(49.0 * np.arange(4))
+    assert np.asarray(ufunc(x, 49)).tolist() == [0, 1, 2, 3]
+    assert [kind.__name__ for kind in kinds] == ["Tensor"]
+
+
+def test_layers_are_views_on_the_device(device, fallbacks):
+    from dectool.problems._arrays import split_layers
+
+    x = device.upload(np.zeros(7))
+    layers = split_layers(x, {"scale": (), "weight": (2, 3)})
+    layers["weight"].transpose(1, 0)[0] = 1
+    assert not fallbacks
+    assert np.asarray(x).tolist() == [0, 1, 0, 0, 1, 0, 0]

@@ -59,9 +59,8 @@ def split_point(r: Replica, x: Any) -> dict[str, Any]:
     }
     layers = split_layers(x, shapes)
     for name, order in axes.items():
-        layers[name] = np.moveaxis(
-            layers[name], range(-len(order), 0), (order - len(order)).tolist()
-        )
+        lead = x.ndim - 1
+        layers[name] = layers[name].transpose(*range(lead), *(lead + np.argsort(order)).tolist())
     return {name: layers[name] for name in (*r.names.values(), *layers) if name in layers}
 
 
