@@ -353,7 +353,7 @@ class Algorithm(abc.ABC):
     def _evaluate_schedules(self, names: Iterable[str], k: int) -> Self:
         scheduled = {name: getattr(self, name)(k) for name in names}
         rate: Any = scheduled.get("lr")
-        if isinstance(rate, Real) and not isinstance(rate, bool) and rate == 0:
+        if rate is not False and isinstance(rate, Real) and rate == 0:
             scheduled["lr"] = _SCHEDULED_ZERO
         return dataclasses.replace(self, **scheduled) if scheduled else self
 

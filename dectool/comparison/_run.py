@@ -150,7 +150,7 @@ def _load_x(run: Run) -> Any:
 
 
 # A field cannot have both a property and options in the body of a dataclass.
-Run.x = property(_load_x, lambda run, x: vars(run).update(x=x))  # type: ignore[assignment, misc]
+Run.x = property(_load_x, lambda run, x: vars(run).update(x=x))  # type: ignore[assignment]
 
 
 def amend(run: Run, **changes: Any) -> Run:

@@ -31,17 +31,22 @@ def test_a_process_per_rank_has_the_history_of_the_cpu(gpus):
 def test_accuracies_are_computed_on_the_gpu_in_small_batches(gpus, layer):
     def program():
         model, passes = models.create_model(layer), []
-        model.register_forward_pre_hook(lambda _, a: passes.append((a[0].device.type, len(a[0]))))
+
+        @model.register_forward_pre_hook
+        def note_pass(_, arguments):
+            (inputs,) = arguments
+            passes.append(inputs.device.type)
+            if inputs.is_cuda and len(inputs) > 2 * models.BATCH:
+                raise torch.OutOfMemoryError
+
         many = models.INPUTS.repeat(4, 1, 1), models.LABELS.repeat(4)
         problem = models.create_problem(model, test=many)
         metrics = {"local": problem.local_accuracy, "each": problem.accuracy}
         passes.clear()
         models.solve(problem, steps=1, device="cuda", metrics=metrics, check=False)
-        return passes
+        return set(passes)
 
-    devices, sizes = zip(*run_on_one_gpu(gpus, program), strict=True)
-    assert set(devices) == {"cuda"}
-    assert max(sizes) <= 2 * models.BATCH
+    assert run_on_one_gpu(gpus, program) == {"cuda"}
 
 
 def test_dropout_repeats_its_masks_and_leaves_the_generator_alone(gpus):
@@ -72,4 +77,4 @@ def test_with_cudnn_a_model_reaches_the_first_call_of_the_library(gpus, layer):
         return "finished"
 
     outcome = gpus.run(lambda comm: program(), n=1, timeout=120).values[0]
-    assert outcome == "finished" or "CUDNN_STATUS_NOT_INITIALIZED" in outcome
+    assert "CUDNN_STATUS_NOT_INITIALIZED" in outcome or "Could not run 'aten::cudnn_" in outcome

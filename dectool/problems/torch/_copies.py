@@ -171,7 +171,7 @@ class Copies:
 
     def evaluate(
         self,
-        x: FloatArray,
+        x: Any,
         chunks: Iterable[Samples],
         count: int,
         typical: Typical,
@@ -195,8 +195,8 @@ class Copies:
         first = 0
         threads = _limit_threads(min(count, most) * x.size)
         with torch.no_grad(), threads, self._open_evaluation(x, typical) as forward:
-            for inputs, targets in chunks:
-                for some, aims in zip(inputs.split(most), targets.split(most), strict=True):
+            for chunk in chunks:
+                for some, aims in zip(*(torch.split(a, most) for a in chunk), strict=True):
                     some, aims = some.to(factors.device), aims.to(factors.device)
                     outputs = forward(some)
                     shares = factors[first : first + len(some)]

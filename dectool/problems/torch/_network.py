@@ -113,7 +113,7 @@ class Network(FiniteSum):
     _is_costly = True
     _reader: Reader | None = None
     """Reads the training set for each batch. The samples in memory are then its fixed draw."""
-    _read_shards: list[IndexArray]
+    _read_shards: list[NDArray[np.intp]]
     """The indices of each shard in that dataset."""
 
     def __init__(
@@ -222,8 +222,8 @@ class Network(FiniteSum):
                 f"x has shape {np.shape(x)}; expected the parameters of one rank, {self._shape}, "
                 "such as history.x.mean(axis=0)"
             )
-        x = call.X[0, 0]
-        return self._copies.model(x, partial(self._select_typical, x))
+        point = call.X[0, 0]
+        return self._copies.model(point, partial(self._select_typical, point))
 
     def accuracy(self, x: ArrayLike, data: Any = None) -> Any:
         r"""Return the top-1 accuracy: the fraction of samples that the model classifies correctly.
@@ -554,7 +554,7 @@ def _find_labels(samples: _Samples | Reader, partition: Any) -> NDArray[Any]:
     return cast("NDArray[Any]", targets)
 
 
-def _select_kept(shards: list[IndexArray], sample_bytes: int) -> list[IndexArray]:
+def _select_kept(shards: list[NDArray[np.intp]], sample_bytes: int) -> list[IndexArray]:
     """Return the part of each shard that stays in memory; at least two samples, if it has them."""
     each = max(2, min(_KEPT_SAMPLES, _KEPT_BYTES // sample_bytes) // len(shards))
     rng = np.random.default_rng(0)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, final
 
 import torch
@@ -17,8 +17,8 @@ from dectool._utils._torch_compat import NormBase
 from dectool.problems.torch._seeding import Seeder
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
-_CALIBRATION_BATCH = 32
-"""Size of the batches over which running statistics are averaged, as they are in training."""
+_CALIBRATION_BATCHES = (32, 8, 3)
+"""Batch sizes for running statistics. With 2, a last batch could have a single sample."""
 
 
 def uses_batch_statistics(layer: torch.nn.Module) -> bool:
@@ -103,13 +103,20 @@ class Replica:
                 layer.training = mode
 
     def _calibrate(self, inputs: torch.Tensor) -> None:
-        """Set the running statistics to their mean over some batches, as ``update_bn`` does."""
+        """Compute the running statistics, in smaller batches only if a GPU has no room."""
+        for size in _CALIBRATION_BATCHES[:-1]:
+            with suppress(torch.OutOfMemoryError):
+                return self._average_statistics(inputs, size)
+        return self._average_statistics(inputs, _CALIBRATION_BATCHES[-1])
+
+    def _average_statistics(self, inputs: torch.Tensor, size: int) -> None:
+        """Set the running statistics to their mean over batches, as ``update_bn`` does."""
         momenta = [layer.momentum for layer in self.norms]
         for layer in self.norms:
             layer.reset_running_stats()
         seen = 0
         try:
-            for batch in inputs.tensor_split(-(-len(inputs) // _CALIBRATION_BATCH)):
+            for batch in inputs.tensor_split(-(-len(inputs) // size)):
                 seen += len(batch)
                 for layer in self.norms:
                     layer.training = True
