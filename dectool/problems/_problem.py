@@ -563,6 +563,10 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         """The problem that has the data; ``self`` unless it wraps another."""
         return self
 
+    def _get_layer_shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shapes of the consecutive parts of x, by name."""
+        return {"x": self.shape}
+
     def _count_samples(self, rows: Rows | Sequence[int]) -> IndexArray | None:
         """Return the number of samples of some ranks, (k,); ``None`` if they have no positions."""
         return None if self._shard_sizes is None else self._shard_sizes[rows]
@@ -571,6 +575,10 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         """Return the number of samples in the largest shard; 1 if they have no positions."""
         counts = self._count_samples(slice(None))
         return 1 if counts is None else int(counts.max())
+
+    def _describe_data(self) -> dict[str, str]:
+        """Return what a history says about the way in which the data is read."""
+        return {}
 
     def _explain_cpu_only(self) -> str:
         """Return why the problem cannot be evaluated on a device, and the fix; empty if it can."""

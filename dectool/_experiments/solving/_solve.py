@@ -140,9 +140,10 @@ def solve(
             first job.
         batch_size: Number of samples per stochastic gradient; default: the whole shard. A minibatch
             is a deterministic function of the seed, the rank and the number of earlier draws.
-        sampler: Generator of the minibatches: "philox", or "legacy" for those of dectool 0.4 and
-            earlier, which is slower. Default: "philox", or the one that ``resume`` has used, which
-            is "legacy" for a history without ``about["sampler"]``.
+        sampler: Generator of the minibatches: "philox" draws with replacement, and "epochs"
+            without; see :meth:`dectool.problems.Oracle.sample`. "legacy" gives those of dectool 0.4
+            and earlier, and is slower. Default: "philox", or the one that ``resume`` has used,
+            which is "legacy" for a history without ``about["sampler"]``.
         metrics: Further columns to record, such as ``{"accuracy": accuracy}``. Each function gets
             the iterates of all ranks, of shape ``(n, *shape)``, and returns a number, or one per
             rank, of which the mean is recorded. Rows of crashed ranks are NaN. A function with a
@@ -299,7 +300,7 @@ def solve(
     check_oracle(algorithm, problem, batch_size, check)
     if not place.can_measure_on_ranks:
         load_shards(problem)
-    gpu = check_device(device, problem, backend_name)
+    gpu = check_device(device, problem, backend_name, batch_size)
     start = place.find_start(problem, given.x0, history)
     limits = stop if isinstance(stop, Mapping) else {}
     optimum = find_optimum(judged.problem, optimum, limits, on_ranks=place.can_measure_on_ranks)
@@ -318,6 +319,7 @@ def solve(
         "seed": _plain(seed),
         "batch_size": _plain(batch_size),
         "sampler": sampler,
+        **problem._source._describe_data(),
     }
     if ranks is not None:
         about["among"] = ranks
@@ -428,6 +430,7 @@ def solve(
             live=is_live,
             asynchronous=place.is_asynchronous(on_gpus=on_gpus),
             waits=algorithm.waits,
+            device=gpu,
             defers=not problem._has_own_code or all(map(is_stateless, callbacks)),
         )
         recorder.advance = advance
