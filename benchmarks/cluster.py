@@ -148,6 +148,7 @@ def measure_time(env: dict[str, str], steps: int) -> None:
     compute = sim.PerRank({0: 2.0}, sim.Exponential(0.03))
     common: dict[str, Any] = {"topology": topology.ring(RANKS), "steps": steps, "compute": compute}
     common["check"] = False
+    device = "cuda" if env else "cpu"
     print("method    option                      simulated [s]  recorded [s]  ratio  lead [steps]")
     with start_ranks(RANKS, env) as cluster, tempfile.TemporaryDirectory() as folder:
         slow = {"metrics": {"slow": measure_slowly}}
@@ -159,17 +160,16 @@ def measure_time(env: dict[str, str], steps: int) -> None:
             "metrics= of 50 ms": slow,
             "metrics= and stop=": {**slow, "stop": {"gap": -1.0}},
         }
-        if env:
-            on_gpus = {f"GPU, {name}": {**one, "device": "cuda"} for name, one in options.items()}
-            options = {"none": {}, **on_gpus}
+        if env:  # the stub's own CPU time is part of a step, so the baseline is on the stub too
+            options = {"only the ends recorded": {"record_every": steps}, **options}
         for method in (Tracking(), OwnPace(), Alone()):
             simulated = dectool.solve(method, problem, backend="sim", **common).last["time"]
             plain = None
             for name, option in options.items():
-                if option and method.asynchronous and ("checkpoint" in option) != method.resumable:
+                if plain and method.asynchronous and ("checkpoint" in option) != method.resumable:
                     continue
                 history = dectool.solve(
-                    method, problem, backend=cluster, **{"device": "cpu", **common, **option}
+                    method, problem, backend=cluster, device=device, **common, **option
                 )
                 seconds = history.last["time"]
                 plain = plain or seconds
