@@ -58,12 +58,14 @@ class Fingerprint:
         variables: The module-level variables and definitions that they use.
         imports: The source of the user's modules that they import as they run, by name.
         changes: The settings and functions of all these modules that differ from their files.
+        trainable: The flag ``requires_grad`` of each tensor as a digit, which the keys leave out.
     """
 
     def __init__(self, value: Any, root: str | None = None, *, reads_arrays: bool = True) -> None:
         self.functions: list[FunctionType] = []
         self.variables: dict[Variable, Any] = {}
         self.imports: dict[str, bytes] = {}
+        self.trainable = ""
         self._modules: dict[str, ModuleType] = {}
         self._names: set[str] = set()
         self._reads_arrays = reads_arrays
@@ -95,8 +97,11 @@ class Fingerprint:
 
     def _list_parts(self, value: Any) -> Iterator[Any]:
         """Yield the parts of a value, and note the user's code among them."""
-        if not self._reads_arrays and _is_array(value):
-            return
+        if _is_array(value):
+            if hasattr(value, "requires_grad"):
+                self.trainable += str(int(value.requires_grad))
+            if not self._reads_arrays:
+                return
         if isinstance(value, ModuleType):
             if is_users(value) or _is_users_namespace(value):
                 self._modules[value.__name__] = value

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 import pytest
 
+import dectool
 from dectool import algorithms, problems
 
 torch = pytest.importorskip("torch", reason="needs the extra torch: pip install '.[torch]'")
@@ -153,6 +154,60 @@ def test_evaluation_uses_the_statistics_of_all_shards_or_of_the_own():
     np.testing.assert_allclose(problem.local_accuracy(history.x), local)
     assert history.last["local"] == pytest.approx(np.mean(local))
     assert not np.allclose(local, problem.accuracy(history.x))
+
+
+def classify_last(outputs, targets):
+    return torch.nn.functional.cross_entropy(outputs.transpose(1, 2), targets)
+
+
+def by_logit(outputs, targets):
+    return torch.nn.functional.binary_cross_entropy_with_logits(outputs[:, 0], targets.double())
+
+
+def by_probability(outputs, targets):
+    return torch.nn.functional.binary_cross_entropy(outputs[:, 0], targets.double())
+
+
+def by_margin(outputs, targets):
+    return torch.relu(1 - outputs[:, 0] * targets).mean()
+
+
+SCORES = np.array([[[0, 3, 0], [0, 0, 3], [0, 0, 3]]] * 2, float)  # tokens 1, 2, 2; (B, T, V)
+
+
+@pytest.mark.parametrize(
+    ("outputs", "labels", "loss", "expected"),
+    [
+        (SCORES, [[1, 2, 2], [1, 2, 0]], classify_last, 5 / 6),
+        (SCORES.swapaxes(1, 2), [[1, 2, 2], [1, 2, 0]], None, 5 / 6),
+        (SCORES[:, :2], [[1, 2], [1, 0]], classify_last, 3 / 4),
+        (SCORES, [[1, 2, -100], [1, 0, -100]], classify_last, 3 / 4),
+        ([[2.0], [-1.0], [0.1], [0.3]], [1, 0, 1, 0], by_logit, 3 / 4),
+        ([[0.9], [0.4], [0.6], [0.7]], [1, 0, 1, 0], by_probability, 3 / 4),
+        ([[2.0], [-1.0], [0.1], [0.3]], [1, -1, 1, -1], by_margin, 3 / 4),
+    ],
+)
+def test_accuracy_reads_the_outputs_as_the_loss_does(outputs, labels, loss, expected):
+    identity = torch.nn.PReLU(init=1.0).double()
+    problem = problems.Network(identity, (np.array(outputs), np.array(labels)), loss, n=2)
+    assert problem.accuracy(problem.initial(0)) == pytest.approx(expected)
+
+
+def test_a_study_repeats_a_run_once_a_layer_is_frozen(tmp_path):
+    model = create_model("batch norm")
+
+    def experiment(method, seed):
+        return solve(create_problem(model, Jittered()), method(lr=0.1), steps=1)
+
+    def study():
+        found = dectool.study(experiment, [algorithms.ATC], processes=1, directory=tmp_path)
+        (result,) = tmp_path.rglob("result.json")
+        return found.runs[0].x.shape[1], result.stat().st_mtime_ns
+
+    first = study()
+    assert study() == first
+    model[0].bias.requires_grad_(False)
+    assert study()[0] == first[0] - models.WIDTH
 
 
 class Counted(torch.utils.data.Dataset):

@@ -23,6 +23,7 @@ from dectool._experiments.studies._in_job import TaskStudy, would_join
 from dectool._experiments.studies._progress import StudyProgress
 from dectool._experiments.studies._storage import (
     Reader,
+    describe_trainable,
     find_place,
     lock_directory,
     name_run,
@@ -238,6 +239,7 @@ class Execution:
                 ]
                 progress.start(self._count_workers(len(jobs)))
                 due = [(trials[k], places[k]) for k, _ in turns]
+                trainable = [describe_trainable(trial) if place else {} for trial, place in due]
                 is_grouped = self.executor is None and all(trial.group for trial, _ in due)
                 if ready:
                     results: Results = ((k, partial(dict, o)) for k, o in enumerate(ready.values()))
@@ -263,7 +265,7 @@ class Execution:
                             place = None if is_doubted else places[number]
                             outcome = families.label(number, outcome, is_stored=bool(place))
                             if place is not None and not is_grouped:
-                                outcome = save(place, outcome)
+                                outcome = save(place, {**outcome, **trainable[index]})
                             families.add(number, outcome, names[number].directory)
                             if made is not None:
                                 made[number] = outcome

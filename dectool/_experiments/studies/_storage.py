@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shutil
+import sys
 import warnings
 import zlib
 from collections.abc import Callable, Iterator, Mapping
@@ -39,6 +40,9 @@ MARKER = ".dectool-runs"
 
 MPI_SIZE = "mpi_size"
 """The entry of an outcome with the ranks of its run on MPI; tasks that load it share the study."""
+
+_TRAINABLE = "trainable"
+"""The entry of an outcome that says which tensors were frozen, which its key leaves out."""
 
 _FORMAT = 2
 """Has x in a file of its own; a result without such a file is saved in format 1."""
@@ -127,6 +131,14 @@ def start_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outc
     with watch_runs(lambda settings: sizes.append(settings.size)):
         outcome = job(place)
     return {**outcome, MPI_SIZE: sizes[0]} if sizes else outcome
+
+
+def describe_trainable(trial: Trial) -> Outcome:
+    """Return the entry by which a stored outcome is repeated once other layers are frozen."""
+    if trial.group or "torch" not in sys.modules:  # the key of a problem covers its layers
+        return {}
+    flags = find_used(trial.job).trainable
+    return {_TRAINABLE: flags} if flags else {}
 
 
 def save(place: Path, outcome: Outcome) -> Outcome:
@@ -230,6 +242,9 @@ class Reader:
             if trial and not content.get("is_verified"):
                 for name in find_used(trial.job).changes:
                     return f"workers of dectool 0.5 and earlier ignored your {'.'.join(name)}"
+            flags = content["outcome"].get(_TRAINABLE)
+            if trial and flags and flags != describe_trainable(trial).get(_TRAINABLE, flags):
+                return "other parameters of a model are frozen"
             if content["format"] in (1, _FORMAT):
                 outcome: Outcome = from_json(content["outcome"])
                 if content["format"] == _FORMAT:

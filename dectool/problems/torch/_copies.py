@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import copy
 import itertools
-import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
@@ -27,6 +26,7 @@ from torch.func import functional_call, grad, vmap
 from dectool._device_arrays._placement import is_device_array
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray
+from dectool.problems.torch._accuracy import count_correct
 from dectool.problems.torch._reader import Samples
 from dectool.problems.torch._record import trace
 from dectool.problems.torch._replica import Replica, uses_batch_statistics
@@ -201,7 +201,7 @@ class Copies:
                     outputs = forward(some)
                     shares = factors[first : first + len(some)]
                     total = total + self._per_sample_losses(outputs, aims).double() @ shares
-                    right = right + _count_correct(outputs, aims)
+                    right = right + count_correct(outputs, aims, self._per_sample_losses)
                     first += len(some)
         return float(total), float(right) / count
 
@@ -390,18 +390,6 @@ def _limit_threads(work: int) -> Iterator[None]:
         yield
     finally:
         torch.set_num_threads(usual)
-
-
-def _count_correct(outputs: torch.Tensor, targets: torch.Tensor) -> Any:
-    """Count the correctly classified samples; NaN if the targets are not class labels.
-
-    Axis 1 of the outputs indexes the classes. A sample with several labels contributes the fraction
-    that is correct.
-    """
-    if targets.is_floating_point() or outputs.dim() != targets.dim() + 1:
-        return math.nan
-    right = outputs.argmax(dim=1) == targets
-    return right.double().mean() * len(targets)
 
 
 def gather_samples(parts: Iterable[torch.Tensor], chosen: IndexArray, like: Any) -> list[Any]:

@@ -201,7 +201,7 @@ class Network(FiniteSum):
         """Return a new model with given parameters, such as the mean over the ranks of a history.
 
         A model with dropout or batch statistics is in evaluation mode, and has the running
-        statistics with which `accuracy` evaluates it.
+        statistics with which `accuracy` evaluates it. Call its ``train()`` to train it further.
 
         Args:
             x: Parameters, of shape `shape`.
@@ -228,7 +228,10 @@ class Network(FiniteSum):
     def accuracy(self, x: ArrayLike, data: Any = None) -> Any:
         r"""Return the top-1 accuracy: the fraction of samples that the model classifies correctly.
 
-        Within a metric of a run that has a ``device``, it is computed there.
+        The classes are on the first or the last axis of a sample's outputs; a single output stands
+        for two classes. A sample with several labels, such as a sequence, counts by the fraction
+        that is correct, without negative labels, which are padding. Within a metric of a run that
+        has a ``device``, the accuracy is computed there.
 
         Args:
             x: Point of shape (\*batch, \*shape).
