@@ -10,6 +10,8 @@ import dectool
 from dectool import algorithms, optim, topology
 from dectool.optim.strategies._from_algorithm import _FOLLOW_SCHEDULERS
 
+pytestmark = pytest.mark.filterwarnings("error:the optimizer's learning rate has changed")
+
 
 def descend(method, rate=lambda k: 1.0, dtype=torch.float64):
     """Return each rank's weights after six steps on a quadratic."""

@@ -116,7 +116,6 @@ def equal(whole, resumed):
     [*((one, "momentum") for one in (*EVERY_STEP, *IN_ROUNDS, *ALGORITHMS)), *OWN_STEPS],
     ids=lambda one: one if isinstance(one, str) else repr(one)[:60],
 )
-@pytest.mark.filterwarnings("ignore:.*state of (ATCGradientTracking|LEAD|SlowMo) keeps the old")
 def test_a_run_goes_on_bit_for_bit(tmp_path, strategy, kind):
     assert equal(*both(tmp_path, strategy, kind))
 
