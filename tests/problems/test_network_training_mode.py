@@ -5,15 +5,13 @@ from dataclasses import dataclass
 
 import numpy as np
 import pytest
+import torch
 
 import dectool
 from dectool import algorithms, problems
-
-torch = pytest.importorskip("torch", reason="needs the extra torch: pip install '.[torch]'")
-
-from dectool.problems.torch import _network, _reader  # noqa: E402
-from tests.problems import models  # noqa: E402
-from tests.problems.models import (  # noqa: E402
+from dectool.problems.torch import _network, _reader
+from tests.problems import models
+from tests.problems.models import (
     INPUTS,
     LABELS,
     PARTS,
