@@ -10,6 +10,7 @@ from typing import Any, final
 import numpy as np
 from numpy.typing import NDArray
 
+from dectool._utils._text import nearest
 from dectool.communicator import generator
 from dectool.communicator._random import NO_RANK
 from dectool.errors import ArgumentError
@@ -201,7 +202,7 @@ def check_sampler(sampler: Any, resumed: Mapping[str, Any] | None = None) -> str
         sampler = PHILOX if resumed is None else resumed.get("sampler", LEGACY)
     if not isinstance(sampler, str) or sampler not in SAMPLERS:
         raise ArgumentError(
-            f"sampler={sampler!r} is not known; known: legacy, philox (both with replacement) and "
-            "epochs (without)"
+            f"sampler={sampler!r} is not known; {nearest(str(sampler), (LEGACY, PHILOX))} (or "
+            "'epochs', to draw without replacement)"
         )
     return sampler
