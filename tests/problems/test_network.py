@@ -265,12 +265,19 @@ class Counting(nn.Linear):
         return super().forward(x)
 
 
+def converged_spectral_norm():
+    layer = nn.utils.parametrizations.spectral_norm(nn.Linear(3, 3))
+    for _ in range(300):
+        layer(torch.ones(3))
+    return layer
+
+
 @pytest.mark.parametrize(
     ("model", "options", "parts"),
     [
         (Counting(), {}, ["'calls' changes at each call", "eval()"]),
         (nn.Sequential(Counting(), nn.Dropout()), {}, ["'0.calls' changes at each call"]),
-        (nn.utils.parametrizations.spectral_norm(nn.Linear(3, 3)), {}, ["changes at each call"]),
+        (converged_spectral_norm(), {}, ["changes at each call"]),
         (nn.Linear(5, 3), {}, ["Linear on inputs of shape (3,)", "shapes cannot be multiplied"]),
         (nn.Linear(3, 2), {}, ["labels from 0 to 2", "2 classes"]),
         (nn.Linear(3, 3).half(), {}, ["weight is torch.float16", "model.float()"]),

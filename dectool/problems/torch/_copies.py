@@ -259,9 +259,11 @@ class Copies:
     def _check_plain(self, inputs: torch.Tensor, targets: torch.Tensor) -> tuple[str, Any, Any]:
         """Return the same as :meth:`_check_vectorized`, from ordinary passes."""
         before = self._replica.list_other_buffers()
-        first, second = np.empty_like(self.start), np.empty_like(self.start)
+        # A buffer may rest until the weights move, as the power iteration of spectral_norm does.
+        moved = self.start * np.linspace(0.99, 1.01, self.start.size, dtype=self.dtype)
+        first, second = np.empty_like(moved), np.empty_like(moved)
         for gradient in (first, second):
-            self.write_gradient(self.start, (inputs, targets), 0, gradient)
+            self.write_gradient(moved, (inputs, targets), 0, gradient)
         changed = [
             repr(name)
             for name, now in self._replica.list_other_buffers().items()
