@@ -113,7 +113,8 @@ def _sign_off(timeout: float = math.inf) -> bool:
     global _exited
     if _comm is None or _exited >= 0:
         return False
-    _exited, deadline = _comm.rank, time.monotonic() + timeout
+    _exited = _comm.rank
+    deadline = time.monotonic() + timeout
     votes = np.array([_comm.rank, 0])  # the second is whether a task starts a run
     request = _comm.Iallreduce(MPI.IN_PLACE, votes, MPI.MAX)
     while not request.Test():

@@ -201,7 +201,8 @@ class RankOracle:
     def __init__(self, lockstep: Lockstep, create: Callable[[int], Oracle], rank: int) -> None:
         self._lockstep, self._create, self._rank = lockstep, create, rank
         self._own: Oracle | None = None
-        self.batch_size, self.layers = lockstep.grad.batch_size, lockstep.grad.layers
+        self.batch_size = lockstep.grad.batch_size
+        self.layers = lockstep.grad.layers
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
