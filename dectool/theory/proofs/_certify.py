@@ -289,27 +289,9 @@ def _check_functions(algorithm: Algorithm, setting: ProblemClass) -> None:
 def _explain_failure(system: LinearSystem) -> str:
     if any(max(-mixing.low, mixing.high) >= 1.0 - 1e-12 for mixing in system.mixings):
         return "a mixing matrix has rho = 1, and a proof needs every single matrix to contract"
-    if _recomputes_gradient(system):
-        return (
-            "the step evaluates a gradient of the previous step again, and the search takes the "
-            "two for different ones; keep that gradient in the state"
-        )
     return (
         "all quadratics that were tried converge, but no Lyapunov function of the searched form "
         "decreases; that is common with large step sizes, large momentum or a tiny spectral gap"
-    )
-
-
-def _recomputes_gradient(system: LinearSystem) -> bool:
-    """Return whether a step evaluates a gradient at a point at which the previous step has."""
-    before = system.period[-1]
-    step = system.period[0]
-    count = len(step.fields)
-    return any(
-        np.allclose(point[:count] @ before.next, earlier)
-        for point in step.inputs[step.gradient_calls]
-        for earlier in before.inputs[before.gradient_calls]
-        if not point[count:].any()
     )
 
 

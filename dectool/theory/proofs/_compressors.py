@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 
 import numpy as np
 
@@ -94,6 +95,23 @@ def _check_results(compressor: Compressor, operator: Operator, dim: int) -> bool
                 f"{describe_compressor(operator)}; correct its contraction, variance or unbiased",
             )
     return varies
+
+
+def describe_operators(operators: Iterable[Operator]) -> list[str]:
+    """Return what a proof assumes of compressors, coins and delays."""
+    lines = []
+    for operator in operators:
+        if operator.compressor is not None:
+            name = operator.compressor.name
+            bound = describe_compressor(operator)
+            lines.append(f"as long as {name} satisfies {bound} (no underflow or overflow)")
+        elif operator.kind == "branch":
+            lines.append("with coins that all ranks share, drawn independently in each step")
+        elif operator.is_coin:
+            lines.append("with a coin on each rank, drawn independently in each step")
+        elif operator.kind == "delay":
+            lines.append("for every sequence of the delays that the ranks draw")
+    return [*dict.fromkeys(lines)]
 
 
 def describe_compressor(operator: Operator) -> str:

@@ -70,7 +70,7 @@ def check_outcomes(count: int) -> None:
 def _refuse_draw(*args: Any) -> NoReturn:
     raise Refusal(
         "random",
-        "the step draws from comm.rng; a proof covers a coin, rng.random() < p with shared=True, "
+        "the step draws from comm.rng; a proof covers a coin, rng.random() < p, "
         "and a choice or a delay, rng.integers(count)",
     )
 
@@ -94,7 +94,7 @@ class TracingGenerator:
 
     def uniform(self, low: float = 0.0, high: float = 1.0, *args: Any, **options: Any) -> _Uniform:
         """Return a number in [low, high) that can only be compared."""
-        if args or options or not self._source.stream.shared:
+        if args or options:
             _refuse_draw()
         self._draws.tosses.append(Toss(self._source, "uniform", (low, high), low, high))
         return _Uniform(self._draws)
@@ -115,7 +115,7 @@ class TracingGenerator:
 
     def binomial(self, n: int, p: float, *args: Any, **options: Any) -> int:
         """Return the result of one coin in this pass."""
-        if args or options or n != 1 or not self._source.stream.shared:
+        if args or options or n != 1:
             _refuse_draw()
         value = self._draws.decide([1.0 - p, p]) if 0 < p < 1 else int(p)
         return self._record("binomial", (1, p), value)

@@ -50,6 +50,7 @@ from dectool.theory.proofs._exact_recursion import (
     Recursion,
     Signals,
     Vector,
+    check_fields,
     read_matrix,
     require,
     stack,
@@ -135,11 +136,13 @@ class Checker:
 
     def __init__(self, theorem: Data) -> None:
         self.recursion = Recursion(theorem)
-        self.claim: Data = theorem["claim"]
-        self.certificate: Data = theorem["certificate"]
+        self.claim = check_fields(theorem["claim"], ["rate", "floor", "exact", "common start"])
+        known = ["memory", "remember", "bands", "error", "bias", "steps"]
+        self.certificate = check_fields(theorem["certificate"], known)
         self.width = self.recursion.ranks or 1
         self.rate = Fraction(self.claim.get("rate", 1))
-        self.steps: list[Data] = self.certificate["steps"]
+        known = ["P", "weights", "pairs", "averages", "bounds", "orthogonal", "uncorrelated"]
+        self.steps = [check_fields(step, known) for step in self.certificate["steps"]]
 
     def check(self) -> None:
         """Raise a ``ProofError`` unless all conditions hold."""
@@ -154,6 +157,8 @@ class Checker:
             require(0 < self.rate < 1, "the rate is not between 0 and 1")
             is_disturbed = recursion.variance or "heterogeneity" in recursion.assumed
             require(not is_disturbed, "a disturbed run has no rate")
+        matrices = recursion.assumed["matrices"]
+        changes = any(matrices[name]["changes"] for name in recursion.used & {*recursion.intervals})
         for index, part in enumerate(recursion.parts):
             conserved = find_conserved(recursion, part)
             windows = [
@@ -169,6 +174,7 @@ class Checker:
             if self.claim["exact"]:
                 reference.check_optimum()
             else:
+                require(not changes, "a limit that is not the optimum moves when W changes")
                 reference.check_periodic()
 
     def _check_floor(self) -> None:
@@ -313,7 +319,7 @@ class Checker:
         band: int,
         intervals: dict[str, tuple[Fraction, Fraction]],
     ) -> None:
-        calls = [window.calls[name] for name in channel["calls"]]
+        calls = [window.calls[name] for name in check_fields(channel, ["calls", "R", "S"])["calls"]]
         operator = calls[0].line.operator
         assumed = self.recursion.assumed["matrices"][operator]
         ages = {name.partition("@")[2] for name in channel["calls"] if assumed["changes"]}

@@ -32,10 +32,18 @@ def require(condition: object, failure: str) -> None:
         raise ProofError(failure)
 
 
+def check_fields(data: Data, known: Iterable[str]) -> Data:
+    """Return a dictionary, unless it has a field that the check would not read."""
+    unknown = sorted({*data.keys()} - {*known})
+    require(not unknown, f"the fields {unknown} are unknown")
+    return data
+
+
 def read_matrix(data: Any, ranks: int) -> Matrix:
     """Return a matrix from its rows, or from the first rows of its circulant blocks."""
     if not isinstance(data, dict):
         return [[Fraction(entry) for entry in row] for row in data]
+    check_fields(data, ["circulant"])
     return [
         [row[j - j % ranks + (j - shift) % ranks] for j in range(len(row))]
         for row in read_matrix(data["circulant"], ranks)
@@ -46,6 +54,26 @@ def read_matrix(data: Any, ranks: int) -> Matrix:
 def stack(vectors: Iterable[Vector]) -> list[Row]:
     """Return the rows of some vectors."""
     return [row for vector in vectors for row in vector]
+
+
+def read_sum(text: str, values: dict[str, Vector], width: int) -> Vector:
+    """Return the value of a text such as ``x - 0.1*y``."""
+    terms = []
+    for term in [] if text in ("", "0") else text.replace(" - ", " + -").split(" + "):
+        factor, _, name = term.removeprefix("-").rpartition("*")
+        sign = -1 if term.startswith("-") else 1
+        terms.append((sign * Fraction(factor or 1), values[name]))
+    return [combine((c, vector[i]) for c, vector in terms) for i in range(width)]
+
+
+def read_sectors(compressors: Data) -> dict[str, tuple[Fraction, Fraction]]:
+    """Return the gain c and the bound b with |result - c given|^2 <= b |given|^2, by operator."""
+    sectors = {"maybe": (Fraction(1, 2), Fraction(1, 4))}
+    for name, compressor in compressors.items():
+        check_fields(compressor, ["kind", "gain", "error"])
+        sectors[name] = (Fraction(compressor["gain"]), Fraction(compressor["error"]))
+        require(sectors[name][1] >= 0, f"the class of {name} is empty")
+    return sectors
 
 
 class Line(NamedTuple):
@@ -78,6 +106,8 @@ class Step:
         chances = [chance for chance, _ in self.cases]
         require(sum(chances) == 1 and min(chances) > 0, "the probabilities are no distribution")
         self.next_fields = [name[:-1] for name in self.cases[0][1] if name != "output"]
+        for _, case in self.cases:
+            check_fields(case, self.cases[0][1])
 
 
 class Call(NamedTuple):
@@ -108,7 +138,8 @@ class Recursion:
     """
 
     def __init__(self, theorem: Data) -> None:
-        self.assumed: Data = theorem["class"]
+        known = ["mu", "L", "variance", "heterogeneity", "ranks", "matrices", "compressors"]
+        self.assumed = check_fields(theorem["class"], known)
         self.mu = Fraction(self.assumed["mu"])
         self.L = Fraction(self.assumed["L"])
         self.variance = Fraction(self.assumed.get("variance", 0))
@@ -124,17 +155,17 @@ class Recursion:
         self.sectors = {
             "grad": ((self.L + self.mu) / 2, (self.L - self.mu) ** 2 / 4),
             "prox": (Fraction(1, 2), Fraction(1, 4)),
-            "maybe": (Fraction(1, 2), Fraction(1, 4)),
             "noise": (Fraction(0), Fraction(0)),
         }
-        names = [*self.sectors, "solve", "mean", *self.compressors, *self.assumed["matrices"]]
+        names = [*self.sectors, "maybe", "solve", "mean", *self.compressors]
+        names += self.assumed["matrices"]
         require(len(set(names)) == len(names), "two operators have the same name")
-        for step in self.start + self.period:
-            for line in step.lines:
-                require(line.operator in names and line.parameter >= 0, f"{line.name} is undefined")
-        for name, compressor in self.compressors.items():
-            self.sectors[name] = (Fraction(compressor["gain"]), Fraction(compressor["error"]))
-            require(self.sectors[name][1] >= 0, f"the class of {name} is empty")
+        for line in (line for step in self.start + self.period for line in step.lines):
+            is_valid = (
+                line.parameter >= 0 if line.operator in ("solve", "prox") else not line.parameter
+            )
+            require(line.operator in names and is_valid, f"{line.name} is undefined")
+        self.sectors |= read_sectors(self.compressors)
         self.is_random = bool(self.used & {"noise", "maybe", *self.compressors})
         self.is_random |= any(len(step.cases) > 1 for step in self.period)
         self.intervals: dict[str, tuple[Fraction, Fraction]] = {}
@@ -150,6 +181,7 @@ class Recursion:
         mean: dict[str, Matrix] = {"mean": [[1]]}
         disagreement: dict[str, Matrix] = {"mean": [[0]]}
         for name, W in self.assumed["matrices"].items():
+            check_fields(W, ["low", "high", "symmetric", "changes"])
             low = Fraction(W["low"])
             high = Fraction(W["high"])
             require(low <= high and (W["symmetric"] or low == -high), f"{name} has no valid class")
@@ -202,7 +234,7 @@ class Signals:
         calls = []
         for line in step.lines:
             require(line.name not in values, f"{line.name} is assigned twice")
-            given = self._read(line.argument, values)
+            given = read_sum(line.argument, values, self.width)
             if line.operator in self.part:
                 values[line.name] = multiply(self.part[line.operator], given)
                 continue
@@ -213,16 +245,8 @@ class Signals:
             else:
                 calls.append(Call(line, given, values[line.name]))
         after = [
-            stack(self._read(case[f"{name}'"], values) for name in step.next_fields)
+            stack(read_sum(case[f"{name}'"], values, self.width) for name in step.next_fields)
             for _, case in step.cases
         ]
-        outputs = [self._read(case["output"], values) for _, case in step.cases]
+        outputs = [read_sum(case["output"], values, self.width) for _, case in step.cases]
         return Trace(calls, [values[line.name] for line in step.lines], after, outputs)
-
-    def _read(self, text: str, values: dict[str, Vector]) -> Vector:
-        terms = []
-        for term in [] if text in ("", "0") else text.replace(" - ", " + -").split(" + "):
-            factor, _, name = term.removeprefix("-").rpartition("*")
-            sign = -1 if term.startswith("-") else 1
-            terms.append((sign * Fraction(factor or 1), values[name]))
-        return [combine((c, vector[i]) for c, vector in terms) for i in range(self.width)]

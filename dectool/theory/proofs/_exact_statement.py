@@ -1,25 +1,17 @@
-"""States theorems in words, from the data that is checked."""
+"""States rates and floors in words, from the data that is checked."""
 
 from __future__ import annotations
 
-import textwrap
+from typing import Any
 
 from dectool.theory.proofs._exact_check import Checker
-from dectool.theory.proofs._exact_recursion import Data, ProofError, Recursion
-
-OPERATORS = {
-    "grad": "grad(v) is the gradient of f_i at v",
-    "solve": "solve(v, c) is the point y with grad(y) + c*y = v",
-    "prox": "prox(v, t) is the proximal step of t*h, for one closed, proper, convex function h",
-    "mean": "mean(v) is the mean over the ranks",
-    "maybe": "maybe(v) is v or 0 on each rank, chosen in any way without knowing later draws",
-}
-UNBIASED = "Given all earlier values, e has mean 0 and is independent between ranks"
-COMPRESSORS = {
-    "contractive": "",
-    "projection": ". The result is orthogonal to e",
-    "unbiased": f". {UNBIASED}",
-}
+from dectool.theory.proofs._exact_recursion import Data, Recursion
+from dectool.theory.proofs._exact_report import (
+    UNBIASED,
+    describe_calls,
+    format_statement,
+    print_verdict,
+)
 
 
 def list_assumptions(recursion: Recursion) -> list[str]:
@@ -29,12 +21,11 @@ def list_assumptions(recursion: Recursion) -> list[str]:
     lines = [f"The number of ranks is {recursion.ranks or 'arbitrary'}; vectors have any length"]
     if used & {"grad", "solve"}:
         lines.append(f"Each f_i is {assumed['L']}-smooth and {assumed['mu']}-strongly convex")
-    lines += [meaning for operator, meaning in OPERATORS.items() if operator in used]
+    lines += describe_calls(recursion.start + recursion.period, recursion.compressors)
     for name, W in assumed["matrices"].items():
-        lines.append(f"{name}(v) is sum_j {name}[i, j] v_j, for {describe_matrix(W)}")
-    for name, C in recursion.compressors.items():
-        bound = f"E|e|^2 <= {C['error']} |v|^2 on each rank{COMPRESSORS[C['kind']]}"
-        lines.append(f"{name}(v) = {C['gain']}*v + e, with {bound}")
+        lines.append(
+            f"{name}(v) is sum_j {name}[i, j] v_j, for {describe_matrix(W, recursion.ranks)}"
+        )
     if "noise" in used:
         variance = assumed.get("variance", 0)
         lines.append(f"noise() is a vector e with mean_i E|e_i|^2 <= {variance}. {UNBIASED}")
@@ -43,16 +34,14 @@ def list_assumptions(recursion: Recursion) -> list[str]:
             "The deviations zeta_i of the gradients at x* from their mean have "
             f"mean_i |zeta_i|^2 <= {assumed['heterogeneity']}"
         )
-    if any(len(step.cases) > 1 for step in recursion.start + recursion.period):
-        lines.append("All ranks take the same case, which is drawn independently of all else")
     return lines
 
 
-def describe_matrix(W: Data | list[list[str]]) -> str:
-    """Return a matrix or its class in words."""
-    if isinstance(W, list):
+def describe_matrix(W: Any, ranks: int | None) -> str:
+    """Return a matrix in words, or its class if the check has read it as one."""
+    if ranks is not None and not isinstance(W, dict):
         return f"the matrix {W}".replace("'", "")
-    if "circulant" in W:
+    if ranks is not None:
         return f"the circulant matrix with the first row {W['circulant'][0]}".replace("'", "")
     if W["symmetric"]:
         bound = f"symmetric, and has its other eigenvalues in [{W['low']}, {W['high']}]"
@@ -91,34 +80,15 @@ def state(theorem: Data) -> str:
     unverified = list(theorem["not verified"])
     if not theorem["claim"]["exact"]:
         unverified.append("That z exists, or how far it is from the optimum")
-    sections = {
-        "Assumptions": list_assumptions(recursion),
-        "Claim": [describe_claim(recursion, theorem["claim"])],
-        "Not verified": unverified,
-    }
-    lines = []
-    for title, items in sections.items():
-        lines.append(f"{title}:")
-        lines += [textwrap.fill(f"- {item}.", 96, subsequent_indent="  ") for item in items]
-    return "\n".join(lines)
+    claim = describe_claim(recursion, theorem["claim"])
+    return format_statement(list_assumptions(recursion), [claim], unverified)
 
 
 def report(theorems: list[Data], certificates: list[Data]) -> int:
-    """Check all theorems, print them if they hold, and return the exit status."""
-    try:
-        for theorem, certificate in zip(theorems, certificates, strict=True):
-            Checker(theorem | {"certificate": certificate}).check()
-        statements = list(map(state, theorems))
-    except ProofError as error:
-        print(f"FAILED: {error}.")
-        return 1
-    except (LookupError, ValueError) as error:
-        print(f"FAILED: a name, a number or a shape in the data is invalid: {error!r}.")
-        return 1
-    for theorem, statement in zip(theorems, statements, strict=True):
-        for key, title in (("start", "Each rank i starts with:"), ("period", "It then repeats:")):
-            steps = [textwrap.dedent(text).strip() for text in theorem[key]]
-            print(title, textwrap.indent("\n\n".join(steps), "    "), sep="\n")
-        print(statement)
-        print("VERIFIED in exact arithmetic: the Lyapunov conditions that imply the claim.\n")
-    return 0
+    """Check rates and floors, print them if they hold, and return the exit status."""
+
+    def verify(theorem: Data, certificate: Data) -> str:
+        Checker(theorem | {"certificate": certificate}).check()
+        return state(theorem)
+
+    return print_verdict(verify, theorems, certificates)

@@ -30,6 +30,7 @@ from dectool.theory.proofs import (
     _exact_check,
     _exact_recursion,
     _exact_reference,
+    _exact_report,
     _exact_statement,
 )
 from dectool.theory.proofs._block_analysis import Floor
@@ -41,7 +42,14 @@ from dectool.theory.proofs._fractions import spell, to_fraction
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._system import LinearSystem
 
-_MODULES = (_exact_algebra, _exact_recursion, _exact_reference, _exact_check, _exact_statement)
+_MODULES = (
+    _exact_algebra,
+    _exact_recursion,
+    _exact_report,
+    _exact_reference,
+    _exact_check,
+    _exact_statement,
+)
 _DIGITS = (4, 6, 8, 10, 13, 17)
 _MOST_ROWS = 400
 _WIDTH = 100

@@ -70,6 +70,7 @@ class Operator:
     - "contractive": a compressor. If it has a ``source``, the bound holds in mean square.
     - "projection": a compressor whose result is also orthogonal to e.
     - "unbiased": e has mean 0, is independent between ranks, and is bounded in mean square.
+      Without a compressor, it is a rank's own coin, and returns what a "delay" does.
     - "noise": likewise, but z is 0, and e is the noise of a gradient.
     - "delay": returns z if the rank has drawn the outcome ``index`` or a later one, or else 0.
 
@@ -87,7 +88,7 @@ class Operator:
         averages: See above.
         step: The step size of a proximal step.
         compressor: The compressor, if it is one.
-        source: The generator of a random compressor.
+        source: The generator of a random compressor or of a coin.
     """
 
     kind: Kind
@@ -105,9 +106,14 @@ class Operator:
         return self.kind in ("unbiased", "noise")
 
     @property
+    def is_coin(self) -> bool:
+        """Whether each rank returns z with the probability ``gain``, or else 0."""
+        return self.kind == "unbiased" and self.compressor is None
+
+    @property
     def rests_at_zero(self) -> bool:
         """Whether the bound holds only for z itself, so that z must vanish in the limit."""
-        return self.compressor is not None or self.kind == "delay"
+        return self.compressor is not None or self.kind in ("unbiased", "delay")
 
 
 Call = Mixing | Operator | None

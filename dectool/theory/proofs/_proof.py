@@ -23,7 +23,7 @@ from dectool.theory._bounds import bounds
 from dectool.theory.proofs._block_analysis import Floor
 from dectool.theory.proofs._block_certificate import BlockCertificate, Program
 from dectool.theory.proofs._certificate import Certificate
-from dectool.theory.proofs._compressors import describe_compressor
+from dectool.theory.proofs._compressors import describe_operators
 from dectool.theory.proofs._export import Script
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._mixing import Mixing, enclose
@@ -241,18 +241,10 @@ class Proof:
         lines = self._describe_functions(phases.system)
         drawn = "" if phases.schedule.period else ", drawn independently in each step"
         lines.append(f"on {phases.schedule.name}{drawn}")
-        for operator in phases.system.operators:
-            if operator.compressor is not None:
-                name = operator.compressor.name
-                bound = describe_compressor(operator)
-                lines.append(f"as long as {name} satisfies {bound} (no underflow or overflow)")
-            elif operator.kind == "branch":
-                lines.append("with coins that all ranks share, drawn independently in each step")
-            elif operator.kind == "delay":
-                lines.append("for every sequence of the delays that the ranks draw")
+        lines += describe_operators(phases.system.operators)
         if phases.weight_rate is not None:
             lines.append(f"with push-sum weights that converge with rate {phases.weight_rate:.6g}")
-        return [*dict.fromkeys(lines), _describe_start(program.orbit.common_start)]
+        return [*lines, _describe_start(program.orbit.common_start)]
 
     def _assumptions(self) -> list[str]:
         assert self.certificate is not None

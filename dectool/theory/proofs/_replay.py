@@ -105,7 +105,7 @@ class Replay:
                 return self._regularizer.prox(given, operator.step)
             case "branch":
                 return given * (drawn == operator.index)
-            case "delay":
+            case "delay" | "unbiased":
                 return given * (drawn >= operator.index)
             case "self weight":
                 return given * self._get_matrix(operator.averages[0]).diagonal()[:, None]

@@ -30,6 +30,7 @@ from dectool.theory.proofs._mixing import Mixing
 from dectool.theory.proofs._operators import Source
 from dectool.theory.proofs._outcomes import join_outcomes
 from dectool.theory.proofs._outside import read_outside
+from dectool.theory.proofs._repeats import remember_gradients
 from dectool.theory.proofs._replay import Replay
 from dectool.theory.proofs._symbols import REFUSALS, Counter, CounterUses, LinearForm, Refusal
 from dectool.theory.proofs._system import (
@@ -90,7 +91,7 @@ def extract_system(
     system = drop_unused_fields(system)
     if not all(step.fields for step in system.period):
         raise Refusal("no proof found", "the step does not depend on its state")
-    system = normalize(system, mu, L)
+    system = normalize(remember_gradients(system), mu, L)
     if system.is_enclosed:
         system = remove_drift(system)
     run.check(system)

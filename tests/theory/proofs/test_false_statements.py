@@ -215,11 +215,8 @@ class RepeatedGradients(Algorithm):
         return State(x=x, y=comm.neighbor_allreduce(s.y + g - previous), g=g)
 
 
-def test_gradients_at_one_point_are_equal():
-    proof = certify(RepeatedGradients(recomputes=False))
+@pytest.mark.parametrize("recomputes", [False, True])
+def test_gradients_at_one_point_are_equal(recomputes):
+    proof = certify(RepeatedGradients(recomputes))
     assert proof.exact
     assert proof.rate == pytest.approx(1 - 0.02, abs=1e-4)
-
-
-def test_a_recomputed_gradient_is_named():
-    assert "keep that gradient in the state" in certify(RepeatedGradients(recomputes=True)).reason

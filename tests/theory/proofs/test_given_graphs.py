@@ -11,6 +11,8 @@ import pytest
 import dectool
 from dectool import algorithms, compression, problems, theory, topology
 from dectool.algorithms import Algorithm, State
+from dectool.theory.proofs._mixing import enclose
+from dectool.theory.proofs._tracing import extract_system
 from tests.theory.proofs.soundness import evaluate_on_blocks
 
 pytest.importorskip("cvxpy", reason="needs the extra opt")
@@ -212,3 +214,57 @@ def test_a_large_directed_graph_has_the_proof_of_its_class():
     graph = topology.exponential(540)
     proof = theory.certify(algorithms.DIGing(0.001), topology=graph, mu=1, L=10)
     assert proof.rate == pytest.approx(1 - 0.001, abs=1e-6)
+
+
+def multiply_by_coin(comm, s, grad):
+    works = comm.rng("works", grad.step).random() < 0.4
+    return comm.allreduce(s.x - 0.2 * works * grad(s.x))
+
+
+def branch_on_coin(comm, s, grad):
+    works = comm.rng("works", grad.step).binomial(1, 0.4)
+    return comm.allreduce(s.x - 0.2 * grad(s.x) if works else s.x)
+
+
+@pytest.mark.parametrize("move", [multiply_by_coin, branch_on_coin])
+def test_a_coin_on_each_rank_has_the_floor_of_its_variance(move, tmp_path):
+    # Equal curvatures h and gradients of ±1 at the optimum: x' = (1 - lr h mean(coins)) x + noise.
+    problem = problems.Quadratic(h=np.full((4, 1), MU), b=[[1.0], [-1.0], [1.0], [-1.0]])
+    variance = 0.4 * 0.6 / 4
+    attained = 0.2**2 * variance / (1 - (1 - 0.2 * MU * 0.4) ** 2 - (0.2 * MU) ** 2 * variance)
+    proof = certify(Own(move), RING, problem)
+    assert attained <= proof.floor <= 1.05 * attained
+    assert "a coin on each rank" in str(proof)
+    assert '"unbiased"' in proof.save(tmp_path / "proof.py").read_text()
+
+
+def test_one_coin_on_two_vectors_is_not_two_independent_coins():
+    def move(comm, s, grad):
+        works = comm.rng("works", grad.step).random() < 0.5
+        return comm.allreduce(s.x - 0.2 * works * grad(s.x)) + 0.01 * works * (s.last - s.x)
+
+    system = extract_system(Own(move), enclose(RING), MU, L)
+    assert [operator.kind for operator in system.operators] == ["unbiased", "delay"]
+
+
+@dataclass(frozen=True)
+class Marina(Algorithm):
+    recomputes: bool
+
+    def init(self, comm, x, grad):
+        return State(x=x, g=comm.allreduce(grad(x)), old=grad(x))
+
+    def step(self, comm, s, grad):
+        x = s.x - 0.2 * s.g
+        new = grad(x)
+        if comm.rng("coin", shared=True).random() < 0.3:
+            return State(x=x, g=comm.allreduce(new), old=new)
+        change = comm.compress(new - (grad(s.x) if self.recomputes else s.old), QSGD)
+        return State(x=x, g=comm.allreduce(s.g + QSGD.decompress(change)), old=new)
+
+
+def test_a_gradient_that_is_evaluated_again_has_the_rate_of_a_stored_one(tmp_path):
+    proof = certify(Marina(recomputes=True))
+    assert proof.rate == pytest.approx(certify(Marina(recomputes=False)).rate, abs=1e-4)
+    assert proof.exact
+    assert "grad_x" in proof.save(tmp_path / "proof.py").read_text()

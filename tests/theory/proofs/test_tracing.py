@@ -43,7 +43,7 @@ REFUSED = {
         "value": lambda comm, grad, x: x * (grad.value(x) < 1e9),
     },
     "random": {
-        "coin": lambda comm, grad, x: x if comm.rng("coin").random() < 1 else -x,
+        "normal": lambda comm, grad, x: x if comm.rng("coin").normal() < 9 else -x,
         "global coin": lambda comm, grad, x: x if random.random() < 1 else -x,
         "own noise": lambda comm, grad, x: x + RNG.normal(size=x.shape),
         "new generator": lambda comm, grad, x: x * (np.random.default_rng().random() < 1),
