@@ -1,16 +1,12 @@
 r"""The inequalities that prove a rate or a floor on given graphs, and their check.
 
-As in ``_certificate.py``, E V⁺ - r² V plus multiples of constraints must be negative for all
-signals. Each constraint has a nonnegative expectation, once it is summed over the blocks:
+(R1) to (R14) are in ``_certificate.py``. The constraints hold once they are summed over the blocks.
+A block of all ranks has one multiplier τ of (R7) for each rank. Two constraints take another form:
 
-- τ (|z|² - |e|²) for an oracle; a block of all ranks has one τ for each rank.
-- Any multiple of <z + spread e, e> for a projection.
-- τ |z|² - eᵀ T e + eᵀ N h for a centered e, where h is any earlier signal. The ranks' errors are
-  uncorrelated, so only the diagonal of T, as a matrix on the ranks, must be below τ.
-- With memory, ψ_a - ψ_b + <z_b + e_b, (z_b - e_b) - (z_a - e_a)> for two gradients.
-
-A floor has r = 1, adds |x - x*|² - β |ζ|², and has the noise's variance in place of |z|². The sum
-over K steps bounds the mean of |x - x*|² by τ σ² + β ζ² + V / K.
+    (B1)  τ |z|² - eᵀ T e + eᵀ N h  combines (R7) and (R9) for a centered e and earlier signals h.
+          Only the diagonal of T, as a matrix on the ranks, must be below τ.
+    (B2)  ψ_a - ψ_b + <z_b + e_b, (z_b - e_b) - (z_a - e_a)>  is (R4) with L = 1, divided by
+          spread², as ψ is here. With the reference as a, it is (R7) minus ψ_b.
 """
 
 from __future__ import annotations
@@ -77,7 +73,7 @@ def list_gradients(phase: Phase, case: Case) -> list[int]:
 
 
 def can_remember(phases: Phases, orbit: Orbit) -> bool:
-    """Return whether the last gradients of all steps have the same point on the orbit."""
+    """Return whether the last gradients of all steps have one reference, as (B2) requires."""
     lasts = [list_gradients(phase, case)[-1:] for phase in phases.period for case in phase.cases]
     if not all(lasts) or phases.period[0].oracles[lasts[0][0]].spread < 1e-6:
         return False
@@ -127,18 +123,20 @@ class Program:
                 self.inequalities.append(sign)
 
     def weigh_floor(self, variance: float, heterogeneity: float) -> dict[Key, float]:
-        """Return the coefficients of the unknowns in the floor, if ("error",) is 1."""
+        """Return the coefficients of τ and β in (R10), if α, the unknown ("error",), is 1."""
         unit = self.phases.system.gradient_unit**2
         costs = {"noise": variance / len(self.phases.period), "bias": heterogeneity}
         return {key: costs[str(key[0])] / unit for key in self.unknowns if key[0] in costs}
 
     def _find_basis(self, block: Block, t: int) -> Floats:
+        """Return a basis of the s of (R2) that step t - 1 produces where (R11) is 0."""
         zeta = find_kernel(block.ones.T if self.orbit.heterogeneous else np.eye(block.size))
         unread = np.zeros((2 * self.memory * block.size, 0))
         earlier = scipy.linalg.block_diag(block.motions[t - 1], unread, zeta)
         return find_span(np.hstack(self._build_window(block, t - 1, earlier).after))
 
     def _build_window(self, block: Block, t: int, basis: Floats) -> _Window:
+        """Return the rows that (R1) needs in phase t, for s in the span of a basis."""
         phase = self.phases.period[t]
         step = block.steps[t]
         m = block.size
@@ -170,6 +168,7 @@ class Program:
         return key
 
     def _require_decrease(self, t: int, b: int) -> None:
+        """Add the quadratic form of (R1) for phase t and block b, with a floor's α and β."""
         phase = self.phases.period[t]
         then = (t + 1) % len(self.phases.period)
         window = self._build_window(self.blocks[b], t, self.bases[b][t])
@@ -193,6 +192,7 @@ class Program:
             self.inequalities.append(Inequality(products))
 
     def _constrain_oracle(self, t: int, j: int, b: int, window: _Window) -> list[Product]:
+        """Return the terms of oracle j: (B1) if centered, or else (R7) and any (R8)."""
         z = window.z[j]
         e = window.e[j]
         tau = self._declare_tau(t, j)
@@ -209,12 +209,14 @@ class Program:
         return products
 
     def _declare_tau(self, t: int, j: int) -> Key:
+        """Return the key of the multiplier τ of (R7) or (B1) for oracle j."""
         # Only the mean of the ranks' variances is known, so noise has one multiplier.
         if j != REMEMBERED and self.phases.period[t].oracles[j].kind == "noise":
             return self._declare(("noise", t, j), 1)
         return self._declare(("tau", t, j), self._width)
 
     def _bound_variances(self, t: int) -> None:
+        """Require the diagonal of each T of (B1), summed over the blocks, to be below τ."""
         identity = np.eye(self.phases.schedule.size)
         for j, oracle in enumerate(self.phases.period[t].oracles):
             if oracle.is_centered:
@@ -224,7 +226,7 @@ class Program:
                 self.inequalities.append(Inequality(products, diagonal=True))
 
     def _list_pairs(self, t: int) -> list[tuple[int, int]]:
-        """Return the gradients that are compared; they have the same point on the orbit."""
+        """Return the pairs (a, b) of (B2), which have the same point on the orbit."""
         phase = self.phases.period[t]
         pairs: set[tuple[int, int]] = set()
         for case in phase.cases if self.memory else ():
@@ -234,7 +236,7 @@ class Program:
         return sorted(pairs)
 
     def _cancel_values(self, t: int) -> None:
-        """Require a negative coefficient of each function value ψ, which is nonnegative."""
+        """Require a negative coefficient in (R1) of each ψ, which is nonnegative by (R3)."""
         phase = self.phases.period[t]
         identity = np.eye(self._width)
         now = self._declare(("weight", t), self._width)
@@ -298,17 +300,20 @@ class BlockCertificate:
 
     def compute_floor(self, variance: float, heterogeneity: float) -> float:
         """Return the floor for the means σ² and ζ² over the ranks, if it is that of a floor."""
+        # The right side of (R10), without the term in 1 / K.
         costs = self.program.weigh_floor(variance, heterogeneity)
         total = sum(cost * self.unknowns[key].item() for key, cost in costs.items())
         return float(total / self.unknowns["error",].item())
 
     def verify(self) -> bool:
         """Return whether every inequality holds by more than rounding error; needs only NumPy."""
+        # (R1), the bound on T in (B1), and the signs of the unknowns.
         if not (self.program.phases.weight_rate or 0.0) < self.rate <= 1.0:
             return False
         return all(map(self._holds, self.program.inequalities))
 
     def _holds(self, inequality: Inequality) -> bool:
+        """Return whether an inequality, such as (R1), holds by more than rounding error."""
         terms = []
         for left, key, right, discounted in inequality.products:
             value = self.unknowns[key] * (self.rate**2 if discounted else 1.0)

@@ -2,6 +2,7 @@
 
 Each oracle gets e = slope z. A complex slope is a rotation in a plane of two variables. Centered
 errors have their largest variance, and the rate is then that of the root mean square.
+The numbered equations are in ``_certificate.py``.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class _Map(NamedTuple):
 def search_blocks(
     phases: Phases, blocks: tuple[Block, ...], *, unequal: bool
 ) -> tuple[float, Floats]:
-    """Return the largest rate found, and each rank's curvature on a scale from -1 to 1."""
+    """Return the largest (R14) or ``weight_rate``, and each rank's curvature from -1 to 1."""
     size = phases.schedule.size
     kinds = {oracle.kind for phase in phases.period for oracle in phase.oracles}
     turns = [0.0]
@@ -75,7 +76,7 @@ class _Rates:
         self._bases = _find_excited(block)
 
     def compute(self, levels: Any, turn: float) -> float:
-        """Return the rate for the slopes of the gradients, and an angle for the other oracles."""
+        """Return (R14) for the slopes of the gradients, and an angle for the other oracles."""
         if not all(basis.size for basis in self._bases):
             return 0.0
         maps = [self._close_loop(t, levels, turn) for t in range(len(self._period))]
@@ -88,6 +89,7 @@ class _Rates:
         return float(_find_radius(matrix) ** (1 / len(maps)))
 
     def _close_loop(self, t: int, levels: Any, turn: float) -> _Map:
+        """Return phase t of the M of (R14), each case times the root of its probability."""
         phase = self._period[t]
         step = self._block.steps[t]
         basis = self._bases[t]
@@ -112,6 +114,13 @@ class _Rates:
 
 
 def _choose_slope(oracle: Operator, levels: Any, turn: float) -> Any:
+    """Return a slope for which the linear oracle e = slope z satisfies (R7) and any (R8).
+
+    A gradient has ``levels``: -1 is the curvature μ, and 1 is L. A contractive compressor has
+    |slope| = 1 at the angle ``turn``. For a projection, |slope| = 1 and (R8) give the real part
+    -spread; at ``turn`` 0 it is the identity. A proximal step or a delay returns z (slope 1) or 0
+    (slope -1). All others have no linear error.
+    """
     match oracle.kind:
         case "gradient":
             return levels
@@ -125,7 +134,7 @@ def _choose_slope(oracle: Operator, levels: Any, turn: float) -> Any:
 
 
 def _find_excited(block: Block) -> list[Floats]:
-    """Return for each phase a basis of the motions that some start and some oracles cause."""
+    """Return for each phase a basis for (R14): the motions that starts and oracles cause."""
     reached = [motions[:, :0] for motions in block.motions]
     reached[0] = find_span(block.starts[0][:-1])
     count = -1
@@ -141,14 +150,16 @@ def _find_excited(block: Block) -> list[Floats]:
 
 
 def _find_radius(matrix: Any) -> float:
+    """Return the spectral radius ρ of (R14), or infinity if an entry is not finite."""
     return float(np.abs(np.linalg.eigvals(matrix)).max()) if np.isfinite(matrix).all() else math.inf
 
 
 def _find_growth(maps: list[_Map]) -> float:
-    """Return the factor by which the second moments grow in a period, or 0 if it is not found."""
+    """Return the ρ of (R14) for the second moments over a period, or 0 if it is not found."""
     size = maps[-1].after.shape[1]
 
     def advance(entries: Any) -> Any:
+        """Return the second moments after a period; centered errors have (R9) and a tight (R7)."""
         moments = entries.reshape(size, size)
         for after, inputs in maps:
             known = len(moments)

@@ -2,6 +2,7 @@
 
 In a block of size m, a vector has m entries instead of one for each rank, and an average is a known
 matrix. Only the oracles couple the blocks. Each returns gain z + w, and here w is a free signal.
+The numbered equations are in ``_certificate.py``.
 """
 
 from __future__ import annotations
@@ -118,6 +119,7 @@ def refuse_size(phases: Phases) -> Refusal:
 
 
 def _propose_bases(matrices: Floats) -> Iterator[list[Floats]]:
+    """Yield splits of (R1) to try: eigenvectors if all are symmetric, Fourier pairs, none."""
     size = matrices.shape[1]
     if np.abs(matrices - matrices.swapaxes(1, 2)).max() < 1e-14:
         factors = np.random.default_rng(0).uniform(1.0, 2.0, len(matrices))
@@ -133,7 +135,7 @@ def _propose_bases(matrices: Floats) -> Iterator[list[Floats]]:
 
 
 def build_block(phases: Phases, bases: Floats) -> Block:
-    """Return the algorithm in some subspaces with equal coefficients."""
+    """Return the steps and the subspaces of (R11) for some bases with equal coefficients."""
     U = bases[0]
     ones = _project_ones(U)
     warm_up = [_restrict(phase, U) for phase in phases.warm_up]
@@ -144,11 +146,13 @@ def build_block(phases: Phases, bases: Floats) -> Block:
 
 
 def _project_ones(U: Floats) -> Floats:
+    """Return the unit vector with equal entries in the basis U, or 0 if U does not hold it."""
     ones = U.sum(axis=0)[:, None] / np.sqrt(len(U))
     return np.asarray(ones * (np.linalg.norm(ones) > 0.5), np.float64)
 
 
 def _restrict(phase: Phase, U: Floats) -> BlockStep:
+    """Return a phase in the basis U: each W is Uᵀ W U, and the w of each oracle is free."""
     step = phase.step
     fields = len(step.fields)
     count = (fields + len(phase.oracles)) * U.shape[1]
@@ -177,7 +181,12 @@ def _restrict(phase: Phase, U: Floats) -> BlockStep:
 
 
 def _run_warm_up(steps: list[BlockStep], columns: Floats) -> Floats:
-    """Return columns that span the states after some steps; the last row is carried along."""
+    """Return columns that span the states after some steps, which fix the values of (R11).
+
+    Each step adds a column for each entry of an oracle's w, and joins the columns of all cases.
+    QR then shortens the list without changing its span. The last row, the mean of the starting
+    points, is carried along so that each state stays paired with the mean that it came from.
+    """
     for step in steps:
         carried = np.pad(columns[-1], (0, step.free))
         cases = [np.vstack([after, carried]) for after in step.next @ step.embed(columns[:-1])]
@@ -189,9 +198,10 @@ def _run_warm_up(steps: list[BlockStep], columns: Floats) -> Floats:
 def _remove_conserved(
     steps: tuple[BlockStep, ...], starts: Floats
 ) -> tuple[tuple[Floats, ...], tuple[Floats, ...]]:
-    """Return ``states`` and ``motions``. A quantity may be conserved only since another is 0."""
+    """Return ``states`` and ``motions`` by (R11), repeatedly: one c may need another to be 0."""
 
     def remove(states: Floats, quantities: Floats) -> Floats:
+        """Return a basis of the states in which some quantities of (R11) are 0."""
         basis: Floats = np.linalg.qr(quantities, mode="complete").Q
         return states @ basis[:, quantities.shape[1] :]
 
@@ -205,7 +215,7 @@ def _remove_conserved(
 
 
 def _find_conserved(steps: tuple[BlockStep, ...], states: tuple[Floats, ...]) -> list[Floats]:
-    """Return for each phase the combinations of its basis that no case and no oracle changes."""
+    """Return for each phase the c of (R11), as columns in the coordinates of its basis."""
     ends = np.cumsum([basis.shape[1] for basis in states])
     unknowns = np.split(np.eye(ends[-1]), ends[:-1])
     rows = []

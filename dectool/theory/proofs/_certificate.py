@@ -1,19 +1,49 @@
-r"""The inequalities that prove a rate, and their check without a solver.
+"""The inequalities that prove a rate, and their check without a solver.
 
-All signals are measured from the limit. A Lyapunov function V falls by r² per step if
+Signals are measured from a *reference*, the limit or resting orbit (R12). The rate is r if
 
-.. math:: V^+ - r^2 V + \sum \text{multiplier} \times \text{constraint} \le 0
+    (R1)  E V⁺ - r² V + Σ multiplier × constraint ≤ 0  for all values of the signals, where
+    (R2)  V = sᵀ P s + weightsᵀ ψ,  with P positive definite and weights ≥ 0.
 
-for all values of the signals, where each constraint is nonnegative in every run:
+s is the state and any signals in memory. Each constraint has a nonnegative expectation in a run.
+An L-smooth, μ-strongly convex function with gradients u at points y, and the Bregman divergence f
+from the reference, satisfies (Taylor, Hendrickx & Glineur, Math. Program. 161, 2017)
 
-- Two points y of an L-smooth, μ-strongly convex function with gradients u satisfy
-  :math:`\psi_a - \psi_b + \langle u_b - \mu y_b, (L y_b - u_b) - (L y_a - u_a) \rangle \ge 0`,
-  where :math:`\psi = (L - \mu)(f - \frac\mu2 \|y\|^2) - \frac12 \|u - \mu y\|^2 \ge 0`, and f is
-  the Bregman divergence from the limit (Taylor, Hendrickx & Glineur, Math. Program. 161, 2017).
-- Vectors z that the same W maps to v satisfy the inequality of :class:`Mixing` for every linear
-  combination, and :math:`\langle z_a, v_b \rangle = \langle v_a, z_b \rangle` if W is symmetric.
+    (R3)  ψ = (L - μ) (f - μ |y|² / 2) - |u - μ y|² / 2 ≥ 0,
+    (R4)  ψ_a - ψ_b + <u_b - μ y_b, (L y_b - u_b) - (L y_a - u_a)> ≥ 0.
 
-Summed over the ranks, this is one matrix inequality for the mean and one for the disagreement,
+So (R1) is a quadratic form that must be negative, plus ψ with coefficients that must be negative.
+Stacked disagreements z that the same W of a :class:`Mixing` maps to v satisfy
+
+    (R5)  (v - low z)ᵀ R (high z - v) ≥ 0  for every symmetric positive definite R,
+    (R6)  zᵀ (S - Sᵀ) v = 0  for every S, if W is symmetric.
+
+An *oracle* (gradient, proximal step, compressor, delay or noise) maps z to gain z + spread e, with
+
+    (R7)  |z|² - |e|² ≥ 0  on each rank, in mean square if it is random (the sector bound),
+    (R8)  <gain z + spread e, e> = 0  for a projection,
+    (R9)  E <e_i, h> = 0  for a centered e, where h is an earlier signal or another rank's e.
+
+Noise has the variance σ² in place of |z|². A floor has r = 1 and adds α |x - x*|² - β |ζ|² to (R1),
+where ζ is the deviation of the local gradients at x* from their mean. The sum over K steps gives
+
+    (R10) mean of E |x - x*|² ≤ (τ σ² + β ζ²) / α + O(1 / K),
+
+with means over the ranks, and τ the sum of the noise's multipliers per step. With the state ξ_t
+before step t of the period, the conserved quantities c and the reference are defined by
+
+    (R11) c_{t+1}ᵀ ξ_{t+1} = c_tᵀ ξ_t  whatever the unknown calls return; c has the period too,
+    (R12) ξ_{t+period} = ξ_t  for all draws, with the run's cᵀ ξ, no noise, and z = e = 0 for
+          compressors and delays (the rest condition),
+    (R13) x = y = x* and u_i = ∇f_i(x*)  in every step, if the reference is the optimum; without
+          gradients, x* is the mean of the starting points.
+
+So (R1) is needed only where cᵀ ξ = 0. On quadratics with linear oracles, T steps are a matrix M on
+the motions that a run can excite. Its spectral radius ρ bounds every provable rate from below:
+
+    (R14) r ≥ ρ(M)^(1/T); with random draws, r² ≥ ρ(X ↦ E M X Mᴴ)^(1/T).
+
+Summed over the ranks, (R1) is one matrix inequality for the mean and one for the disagreement,
 whatever the number of ranks and variables (Sundararajan, Van Scoy & Lessard, IEEE Trans. Control
 Netw. Syst. 7(4), 2020). With *memory*, V also depends on earlier steps, which admits constraints
 between steps (Taylor, Van Scoy & Lessard, ICML 2018). A fixed symmetric W also keeps its
@@ -54,7 +84,7 @@ class Channel(NamedTuple):
 
     @property
     def deviation(self) -> Floats:
-        """The e in v = center z + radius e of the interval; the inequality of W is |e| <= |z|."""
+        """Return the e in v = center z + radius e, with which (R5) reads |e| <= |z|."""
         low, high = self.mixing.low, self.mixing.high
         return (2 * self.received - (low + high) * self.sent) / (high - low)
 
@@ -112,7 +142,7 @@ class Unknowns(NamedTuple):
     S: tuple[tuple[Any, ...], ...]
 
     def list_positive(self) -> list[Any]:
-        """Return the matrices that must be positive definite."""
+        """Return the matrices of (R2) and (R5) that must be positive definite."""
         return [self.P, *self.Q, *(R for band in self.R for R in band)]
 
 
@@ -133,7 +163,7 @@ class Ansatz(NamedTuple):
 def build_windows(
     system: LinearSystem, limit: Limit, mu: float, ansatz: Ansatz
 ) -> tuple[Window, ...]:
-    """Return the window of each step of the period.
+    """Return the window of each step of the period, which holds the rows of (R1).
 
     Args:
         system: A normalized system, whose L is 1.
@@ -149,6 +179,7 @@ def build_windows(
 def _build_window(
     system: LinearSystem, limit: Limit, mu: float, phases: list[int], ansatz: Ansatz
 ) -> Window:
+    """Return the rows of (R2) and (R4) to (R6) for the last of some phases, given (R11)."""
     steps = [system.period[k] for k in phases]
     first = len(steps[0].fields)
     basis = np.eye(first + sum(len(step.mixings) for step in steps))
@@ -193,7 +224,7 @@ def _build_window(
 
 
 def _build_band(channels: tuple[Channel, ...], zeros: Floats) -> Band:
-    """Return a band in whose basis the deviations are unit vectors, however narrow it is."""
+    """Return a band for (R5) in whose basis the deviations are unit vectors, however narrow."""
     change = np.eye(zeros.shape[1])
     for channel in channels:
         change[channel.received.argmax(axis=1)] = channel.deviation
@@ -202,6 +233,7 @@ def _build_band(channels: tuple[Channel, ...], zeros: Floats) -> Band:
 
 
 def _find_null_space(rows: Floats) -> Floats:
+    """Return an orthonormal basis of the signals that some rows, such as (R11), map to 0."""
     # The rows are independent, so no threshold on singular values is involved.
     return np.asarray(np.linalg.qr(rows.T, mode="complete").Q[:, len(rows) :], np.float64)
 
@@ -209,7 +241,7 @@ def _find_null_space(rows: Floats) -> Floats:
 def _interpolate(
     gradients: list[tuple[int, Floats, Floats]], mu: float, size: int
 ) -> tuple[Floats, Floats, Floats]:
-    """Return the constraints between pairs of points; the last row of each array is the limit."""
+    """Return the slopes, shifts and values of (R4) for pairs; point ``count`` is the limit."""
     count = len(gradients)
     slope = np.array([*(u - mu * y for _, y, u in gradients), np.zeros(size)])
     shift = np.array([*(y - u for _, y, u in gradients), np.zeros(size)])
@@ -225,7 +257,7 @@ def _interpolate(
 def list_inequalities(
     window: Window, now: Unknowns, then: Unknowns, factor: Any, diag: Any
 ) -> tuple[list[list[Term]], Any]:
-    """Return the terms of the matrices for the mean and each band, and the coefficients of ψ.
+    """Return (R1): the matrix terms for the mean and each band, and the coefficients of ψ.
 
     The matrices must be negative definite, and the coefficients negative.
 
@@ -238,6 +270,7 @@ def list_inequalities(
     """
 
     def change(before: Any, after: Any) -> list[Term]:
+        """Return the terms of V⁺ - r² V for the quadratic part of (R2)."""
         return [
             (window.after, after, window.after),
             (window.before, -factor * before, window.before),
@@ -266,6 +299,7 @@ def list_inequalities(
 
 
 def _restrict(terms: list[Term], basis: Floats) -> list[Term]:
+    """Return some terms of (R1) on the span of a basis."""
     return [(left @ basis, middle, right @ basis) for left, middle, right in terms]
 
 
@@ -320,6 +354,7 @@ class Certificate:
 
     def verify(self) -> bool:
         """Return whether every inequality holds by more than rounding error; needs only NumPy."""
+        # (R1), and the signs in (R2) and (R5).
         following = [*self.unknowns[1:], self.unknowns[0]]
         for window, now, then in zip(self.windows, self.unknowns, following, strict=True):
             matrices, values = list_inequalities(window, now, then, self.rate**2, np.diag)
@@ -333,7 +368,7 @@ class Certificate:
 
 
 def _is_negative(terms: list[Term]) -> bool:
-    """Return whether a sum of terms is negative definite, whatever its rounding errors."""
+    """Return whether a matrix, as of (R1), is negative definite despite its rounding errors."""
     matrix = add_terms(terms)
     sizes = add_terms([(abs(left), abs(middle), abs(right)) for left, middle, right in terms])
     if not (np.isfinite(sizes).all() and (np.diag(sizes) > 0).all()):

@@ -2,6 +2,7 @@
 
 In a *draft*, the multipliers are still arrays of floats, and the ends of intervals are floats. The
 translation needs no trust: a mistake makes the exact check fail.
+Equations (R1) to (R14) are in ``_certificate.py``, and (B1) and (B2) in ``_block_certificate.py``.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ def draft_on_intervals(
 
 
 def _describe_class(mixing: Mixing, changes: bool) -> Data:
+    """Return the class of a matrix, with the low and high of (R5)."""
     ends: Data = {"low": float(mixing.low), "high": float(mixing.high)}
     if mixing.is_scalar or (mixing.graphs is None and mixing.base is None):
         ends = {name: spell(to_fraction(round(end, 15))) for name, end in ends.items()}
@@ -72,6 +74,7 @@ def _describe_class(mixing: Mixing, changes: bool) -> Data:
 
 
 def _convert_window(certificate: Certificate, text: Transcript, t: int) -> Data:
+    """Return the unknowns of (R2) and (R4) to (R6) in step t, in the algorithm's units."""
     period = certificate.system.period
     window = certificate.windows[t]
     unknowns = certificate.unknowns[t]
@@ -182,6 +185,7 @@ class GraphDrafter:
         return _register({"circulant": rows[:1]} if is_circulant else rows, letter, self._matrices)
 
     def _name_compressor(self, oracle: Operator) -> str:
+        """Return the name of a compressor, and register its gain and spread² for (R7)."""
         constants = {
             "kind": oracle.kind,
             "gain": spell(to_fraction(oracle.gain)),
@@ -190,6 +194,7 @@ class GraphDrafter:
         return _register(constants, "Q", self._compressors)
 
     def _convert_phase(self, t: int) -> Data:
+        """Return the unknowns of (R2), (R4) and (R7) to (R9) in phase t, on all ranks."""
         phase = self._phases.period[t]
         fields = len(phase.step.fields)
         names = {**self._text.names[t], REMEMBERED: "@last"}
@@ -234,6 +239,7 @@ class GraphDrafter:
         return numbers
 
     def _convert_centered(self, t: int, j: int, bases: list[Floats], units: list[float]) -> Floats:
+        """Return the multiplier of (R9): the N and -T of (B1), without the diagonal of T."""
         blocks = []
         for b, B in enumerate(bases):
             T = self._unknowns["T", t, j, b]

@@ -1,26 +1,31 @@
 """Checks that a Lyapunov function V decreases.
 
 All vectors are measured from the reference, and all products are summed over the coordinates.
-V = s' P s + weights' psi, with one P for each phase and part. s stacks the state "memory" steps
-earlier and the values of the lines since then; with "remember", the point and the error of one
-gradient of the previous step; and with a heterogeneity, zeta. The check is that
 
-    E V(next) - rate^2 V + sum of multiplier * constraint <= 0
+    (R2)  V = s' P s + weights' psi
+
+has one P for each phase and part. s stacks the state "memory" steps earlier and the values of the
+lines since then; with "remember", the point and the error of one gradient of the previous step;
+and with a heterogeneity, zeta. The check is that
+
+    (R1)  E V(next) - rate^2 V + sum of multiplier * constraint <= 0
 
 for all values of the unknowns. In a run, every constraint has a nonnegative expectation:
 
-- "pairs": psi_a - psi_b + <u_b - mu y_b, (L y_b - u_b) - (L y_a - u_a)> for gradients u at points y
-  that have the same reference. Here psi = (L - mu) (f - mu |y|^2 / 2) - |u - mu y|^2 / 2 >= 0, and
-  f is the Bregman divergence (Taylor, Hendrickx & Glineur, Math. Program. 161, 2017).
-- "R" and "S": (v - low z)' R (high z - v) for disagreements v = W z and a positive definite R, and
-  z' (S - S') v if W is symmetric. A fixed symmetric W keeps "bands" of its eigenvalues apart.
-- "bounds": b |z|^2 - |e|^2 for an operator with the result c z + e.
-- "orthogonal": any multiple of <c z + e, e> for a projection.
-- "uncorrelated": any multiple of the product of an unbiased e with s, with an earlier error, or
-  with another rank's e.
+- (R4), "pairs", is psi_a - psi_b + <u_b - mu y_b, (L y_b - u_b) - (L y_a - u_a)> for gradients u
+  at points y that have the same reference (Taylor, Hendrickx & Glineur, Math. Program. 161, 2017).
+  With the Bregman divergence f, (R3) is psi = (L - mu) (f - mu |y|^2 / 2) - |u - mu y|^2 / 2 >= 0.
+- (R5), "R", is (v - low z)' R (high z - v) for disagreements v = W z and a positive definite R.
+- (R6), "S", is z' (S - S') v for a symmetric W. If fixed, it keeps "bands" of eigenvalues apart.
+- (R7), "bounds", is b |z|^2 - |e|^2 for an operator with the result c z + e.
+- (R8), "orthogonal", is any multiple of <c z + e, e> for a projection.
+- (R9), "uncorrelated", is any multiple of the product of an unbiased e with s, with an earlier
+  error, or with another rank's e.
 
 A floor has rate 1, adds "error" * |output|^2 - "bias" * |zeta|^2, and has the variance in place of
-b |z|^2 for noise. Summing over the steps bounds the mean of |output|^2, since V >= 0.
+b |z|^2 for noise. Let tau be the sum of the noise's multipliers per step. As V >= 0, K steps give
+
+    (R10) mean of E |output|^2 <= (tau * variance + bias * heterogeneity) / error + O(1 / K)
 """
 
 from __future__ import annotations
@@ -113,6 +118,7 @@ class Window:
             rows.extend(self.zeta)
 
     def _remember(self, recursion: Recursion, names: list[list[str]], phase: int) -> None:
+        """Append the point and the error of one gradient to the s of (R2), and hold its psi."""
         for after, kept, name in zip(self.after, self.kept, names[phase], strict=True):
             call = self.get_gradient(name)
             after.extend(call.given + recursion.compute_error(call))
@@ -145,7 +151,7 @@ class Checker:
         self.steps = [check_fields(step, known) for step in self.certificate["steps"]]
 
     def check(self) -> None:
-        """Raise a ``ProofError`` unless all conditions hold."""
+        """Raise a ``ProofError`` unless (R1), (R12) and any claimed (R10) and (R13) hold."""
         recursion = self.recursion
         require(len(self.steps) == len(recursion.period), "the certificate has another period")
         if self.certificate["memory"]:
@@ -178,6 +184,7 @@ class Checker:
                 reference.check_periodic()
 
     def _check_floor(self) -> None:
+        """Require that the bound (R10) is at most the claimed floor."""
         recursion = self.recursion
         is_valid = recursion.ranks and self.claim["exact"] and "rate" not in self.claim
         require(is_valid, "a floor needs given matrices, an exact reference and no rate")
@@ -195,6 +202,7 @@ class Checker:
         require(total <= error * Fraction(self.claim["floor"]), "the proved floor is higher")
 
     def _list_bands(self) -> list[dict[str, tuple[Fraction, Fraction]]]:
+        """Return the low and high of (R5) in each band, by matrix."""
         if "bands" not in self.certificate:
             return [self.recursion.intervals]
         name = self.recursion.find_only_matrix() or ""
@@ -213,11 +221,12 @@ class Checker:
         return weights
 
     def _weigh(self, data: Any, vector: Vector, *, signed: bool = False) -> Vector:
+        """Return a vector with each rank's row times its multiplier in (R1)."""
         weights = self._read_weights(data, signed=signed)
         return [combine([term]) for term in zip(weights, vector, strict=True)]
 
     def _check_values(self, window: Window, t: int) -> None:
-        """Require that no psi has a positive coefficient."""
+        """Require that no psi has a positive coefficient in (R1)."""
         now = self.steps[t].get("weights", [])
         then = self.steps[(t + 1) % len(self.steps)].get("weights", [])
         terms = [(-(self.rate**2), *term) for term in zip(window.held, now, strict=True)]
@@ -243,7 +252,7 @@ class Checker:
         part: int,
         intervals: dict[str, tuple[Fraction, Fraction]],
     ) -> None:
-        """Check a step on the arguments of P that the previous one can produce."""
+        """Require P > 0 in (R2) and a negative form in (R1), for the s that a step produces."""
         now = read_matrix(self.steps[t]["P"][part], self.width)
         then = read_matrix(self.steps[(t + 1) % len(self.steps)]["P"][part], self.width)
         arguments = [{i: Fraction(1)} for i in range(len(window.before))]
@@ -267,19 +276,20 @@ class Checker:
         require(form.is_negative(), f"V may not decrease as claimed in step {t}")
 
     def _relate_arguments(self, window: Window) -> list[Row]:
-        """Return the combinations of the arguments of P that are 0 after a step."""
+        """Return the combinations of the s of (R2) that are 0 after a step."""
         solved = eliminate(self._list_exact_errors(window))
         cases = [[substitute(row, solved) for row in after] for after in window.after]
         return find_relations(cases, len(cases[0]))
 
     def _list_exact_errors(self, window: Window) -> list[Row]:
-        """Return the errors whose bound is 0."""
+        """Return the errors whose bound in (R7) is 0."""
         bounds = {name: bound for name, (_, bound) in self.recursion.sectors.items()}
         bounds["noise"] = self.recursion.variance
         calls = [call for call in window.calls.values() if bounds.get(call.line.operator) == 0]
         return stack(map(self.recursion.compute_error, calls))
 
     def _add_functions(self, form: Form, window: Window, multipliers: Data) -> None:
+        """Add the inner products of (R4) to the form; a is ``None`` for the reference."""
         for a, b, multiplier in multipliers.get("pairs", []):
             _, y, u = window.get_gradient(b)
             slope = self._weigh(multiplier, add(1, u, -self.recursion.mu, y))
@@ -289,6 +299,7 @@ class Checker:
                 form.add(-1, slope, add(self.recursion.L, y, -1, u))
 
     def _add_operators(self, form: Form, window: Window, multipliers: Data) -> None:
+        """Add the multiples of (R7), (R8) and (R9) to the form."""
         known = list(window.before)
         for name, call in window.calls.items():
             operator = call.line.operator
@@ -319,6 +330,7 @@ class Checker:
         band: int,
         intervals: dict[str, tuple[Fraction, Fraction]],
     ) -> None:
+        """Add (R5) and any (R6) to the form, for calls that use the same matrix."""
         calls = [window.calls[name] for name in check_fields(channel, ["calls", "R", "S"])["calls"]]
         operator = calls[0].line.operator
         assumed = self.recursion.assumed["matrices"][operator]

@@ -1,7 +1,12 @@
 """The periodic run from which all vectors are measured.
 
-This *reference* is the same for all draws, has no noise, and gives zeros to compressors and delays.
-It has the conserved values of the run, so those of their difference are 0.
+With the state s(t) in phase t, the conserved quantities c(t) and this *reference* are defined by
+
+    (R11) c(t + 1)' s(t + 1) = c(t)' s(t) whatever the unknown calls return; c has the period too,
+    (R12) s(t + period) = s(t) for all draws, with no noise, and zeros for compressors and delays,
+    (R13) outputs and points of gradients equal the optimum, if the claim is exact.
+
+(R12) also requires the conserved values of the run, so those of their difference are 0.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from dectool.theory.proofs._exact_recursion import (
 
 
 def find_conserved(recursion: Recursion, part: dict[str, Matrix]) -> list[list[Row]]:
-    """Return for each phase the combinations of the state that stay 0 if those of phase 0 are.
+    """Return for each phase the c of (R11), which stay 0 if those of phase 0 are.
 
     The search repeats, since a quantity may be conserved only because another one is 0.
     """
@@ -96,7 +101,7 @@ class Reference:
         return x0, state
 
     def check_optimum(self) -> None:
-        """Require a reference whose outputs and points of gradients are all the optimum."""
+        """Require a solution of (R12) and (R13) for all values of the arbitrary unknowns."""
         equations = list(self.conservation)
         averages = [call for call in self.calls if call.line.operator in self.recursion.intervals]
         equations += stack(self._list_equations(call) for call in self.calls)
@@ -118,6 +123,7 @@ class Reference:
             require(self._is_solvable(equations + mixed), failure)
 
     def _list_equations(self, call: Call) -> list[Row]:
+        """Return the rows that (R12) and (R13) set to 0 for a call; none for an average."""
         if call.line.operator == "grad":
             return add(1, call.given + call.result, -1, self.point + self.gradient)
         if call.line.operator == "prox":
@@ -126,10 +132,11 @@ class Reference:
         return [] if call.line.operator in self.recursion.intervals else call.given + call.result
 
     def _is_solvable(self, equations: list[Row]) -> bool:
+        """Return whether equations such as (R12) leave the arbitrary unknowns free."""
         return all(index >= self.arbitrary for index in eliminate(sorted(equations, key=len)))
 
     def check_periodic(self) -> None:
-        """Require that every periodic run of the averaged recursion is a reference."""
+        """Require that every periodic run of the averaged recursion satisfies (R12)."""
         given = list(self.conservation)
         needed = []
         for t, trace in enumerate(self.traces):

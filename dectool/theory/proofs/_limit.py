@@ -2,6 +2,7 @@
 
 A doubly stochastic W keeps the mean over the ranks, so the signals split into their mean and their
 disagreement, the deviation from that mean. Only the gradients couple the two.
+The numbered equations are in ``_certificate.py``.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ class Limit:
 
 
 def find_limit(system: LinearSystem, mixing: Mixing) -> Limit:
-    """Return the conserved quantities and the kind of limit; ``mixing`` is the run's class."""
+    """Return the c of (R11), and whether (R13) holds; ``mixing`` is the run's class."""
     limit = Limit(_find_conserved(system, mean=True), _find_conserved(system, mean=False))
     limit = replace(limit, single_rank=mixing.graphs is not None and mixing.graphs.size == 1)
     if not _mean_is_optimal(system, limit.conserved_mean[0]):
@@ -110,6 +111,7 @@ def _subtract_mean(step: LinearStep, combinations: Floats) -> LinearStep:
 
 
 def _transition(step: LinearStep, *, mean: bool) -> Floats:
+    """Return the next mean or disagreement, from the state and the unknown calls of (R11)."""
     return step.next @ _solve_averages(step, mean=mean)
 
 
@@ -136,6 +138,7 @@ def _compose(steps: Sequence[LinearStep], *, mean: bool) -> Floats:
 
 
 def _find_conserved(system: LinearSystem, *, mean: bool) -> tuple[Floats, ...]:
+    """Return for each step the rows c of (R11), for the mean or for the disagreement."""
     after = _compose(system.period, mean=mean)
     change = after - np.eye(*after.shape)
     conserved = _find_annihilators(change)
@@ -161,13 +164,13 @@ def _find_annihilators(matrix: Floats) -> Floats:
 
 
 def _conserved_values(system: LinearSystem, conserved: Floats, *, mean: bool) -> Floats:
-    """Return the conserved values in columns for x0, the warm-up's calls, and the problem."""
+    """Return the values of (R11) in columns for x0, the warm-up's calls, and the problem."""
     initial = conserved @ _compose(system.warm_up, mean=mean)
     return np.hstack([initial, np.zeros((len(conserved), 1))])
 
 
 def _mean_is_optimal(system: LinearSystem, conserved: Floats) -> bool:
-    """Return whether the mean can rest at the optimum, with the conserved values of any start."""
+    """Return whether the mean satisfies (R12) and (R13), for the conserved values of any start."""
     initial = _conserved_values(system, conserved, mean=True)
     point = np.zeros(initial.shape[1])
     if system.uses_gradient:
@@ -176,6 +179,7 @@ def _mean_is_optimal(system: LinearSystem, conserved: Floats) -> bool:
         point[0] = system.warm_up[0].units[0]
 
     def keeps_mean(step: LinearStep, call: int) -> list[Floats]:
+        """Return the row of v - z, which is 0 in the mean."""
         return [step.outputs[call] - step.inputs[call]]
 
     return _can_rest(system, keeps_mean, point, 0.0 * point, (conserved, initial))
@@ -184,7 +188,7 @@ def _mean_is_optimal(system: LinearSystem, conserved: Floats) -> bool:
 def _ranks_agree(
     system: LinearSystem, conserved: Floats, common_start: bool, share: float | None
 ) -> bool:
-    """Return whether the ranks can rest at one point although their gradients there differ.
+    """Return whether the disagreement satisfies (R12) and (R13) although the gradients differ.
 
     Args:
         system: The system.
@@ -195,6 +199,7 @@ def _ranks_agree(
     """
 
     def mixes(step: LinearStep, call: int) -> list[Floats]:
+        """Return the row of v - eigenvalue z, or those of z and v if both must be 0."""
         mixing = step.mixings[call]
         assert isinstance(mixing, Mixing)
         if share is None and not mixing.is_scalar:
@@ -216,7 +221,7 @@ def _can_rest(
     gradient: Floats,
     first_state: tuple[Floats, Floats],
 ) -> bool:
-    """Return whether the period has a fixed point, for each of K columns of right-hand sides.
+    """Return whether (R12) and (R13) are solvable, for each of K columns of right-hand sides.
 
     Args:
         system: The system.

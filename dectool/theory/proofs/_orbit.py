@@ -1,8 +1,7 @@
 """Whether an algorithm has a *resting orbit*, from which its Lyapunov function is measured.
 
-That is a periodic run with the conserved values of the start, the same for all draws, on which
-compressors and delays get zeros. Without one, the inequalities prove no convergence. Each of two
-arguments shows that there is one for every function of the class:
+That is a run that satisfies (R12) of ``_certificate.py``. Without one, (R1) proves no convergence.
+Each of two arguments shows that there is one for every function of the class:
 
 - At the optimum, only x* and the local gradients there matter. The conditions are linear in them.
 - Replace compressors and delays by their gains, and take the mean over the cases. The secants of
@@ -39,7 +38,7 @@ class Orbit(NamedTuple):
 
 
 def find_orbit(phases: Phases, blocks: tuple[Block, ...], *, floor: bool) -> Orbit | None:
-    """Return an orbit for a rate or for a floor, if there is one."""
+    """Return an orbit (R12) for a rate or for a floor, if there is one; (R13) is tried first."""
     for heterogeneous in (False, True) if floor else (False,):
         for common_start in (False, True):
             orbit = Orbit(True, common_start, heterogeneous)
@@ -61,6 +60,7 @@ def _unroll(phases: Phases, block: Block) -> Iterator[tuple[Phase, BlockStep, Fl
 
 
 def _rests_at_optimum(phases: Phases, block: Block, orbit: Orbit) -> bool:
+    """Return whether (R12) and (R13) are solvable for every start, x* and gradients at x*."""
     # The columns of the right-hand sides stand for the start, x* and the local gradients at x*.
     starts = block.starts[orbit.common_start]
     count = starts.shape[1]
@@ -91,6 +91,7 @@ def _rests_at_optimum(phases: Phases, block: Block, orbit: Orbit) -> bool:
 
 
 def _fixed_points_rest(phases: Phases, block: Block) -> bool:
+    """Return whether every fixed point of the mean over the cases satisfies (R12)."""
     given = []
     needed = []
     for phase, step, w, following in _unroll(phases, block):

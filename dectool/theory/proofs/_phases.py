@@ -1,4 +1,7 @@
-"""The steps of a linear system on given graphs: the matrix of each call, in each random case."""
+"""The steps of a linear system on given graphs: the matrix of each call, in each random case.
+
+The numbered equations are in ``_certificate.py``.
+"""
 
 from __future__ import annotations
 
@@ -146,6 +149,7 @@ def _settle_weights(
 def _build_phase(
     step: LinearStep, graphs: list[tuple[float, Floats]], weight: Floats, gradient: Operator
 ) -> Phase:
+    """Return a step with its oracles (R7), and the cases of the expectation in (R1)."""
     kinds = [gradient if kind is None else kind for kind in step.mixings]
     varies = _find_dependent_calls(step)
     if not any(varies):
@@ -173,6 +177,7 @@ def _build_phase(
 def _build_matrix(
     kind: Mixing | Operator, outcome: int, W: Floats, weight: Floats
 ) -> Floats | None:
+    """Return the matrix (n, n) of a linear call; ``None`` for (R7) or a branch not taken."""
     if isinstance(kind, Mixing):
         return _multiply((kind,), W)
     if kind.kind == "self weight":

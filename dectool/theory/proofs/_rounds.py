@@ -1,7 +1,7 @@
 """Replaces many consecutive averages by one, with a polynomial of W.
 
 Every average is a signal of the semidefinite program, so rounds of plain, lazy or accelerated
-gossip would make it too large.
+gossip would make it too large. The numbered equations are in ``_certificate.py``.
 """
 
 from __future__ import annotations
@@ -90,6 +90,7 @@ def _find_rounds(step: LinearStep, first: int) -> tuple[list[int], list[Floats]]
 
 
 def _are_multiples(rows: Floats, vector: Floats) -> bool:
+    """Return whether each row is a multiple of a vector, up to rounding."""
     residual = rows - np.outer(rows @ vector / (vector @ vector), vector)
     return bool((np.abs(residual).max(axis=1) <= _ROUNDING * np.abs(rows).max(axis=1)).all())
 
@@ -105,7 +106,7 @@ def _expand(recurrence: list[Floats], mixing: Mixing) -> Any:
 
 
 def _enclose(polynomial: Any, base: Mixing, classes: list[Mixing]) -> Mixing:
-    """Return the class of a polynomial of W; equal polynomials share one, from ``classes``."""
+    """Return the class for (R5) of a polynomial of W; equal ones share one of ``classes``."""
     for known in classes:
         if known.base is base and np.abs((known.polynomial - polynomial).coef).sum() < _ROUNDING:
             return known

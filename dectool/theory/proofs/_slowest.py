@@ -1,4 +1,7 @@
-"""Searches quadratic problems of a class for the one on which a system converges most slowly."""
+"""Searches quadratic problems of a class for the one on which a system converges most slowly.
+
+Its rate is the lower bound (R14) of ``_certificate.py``.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ def represent(rho: float) -> Topology:
 def find_slowest(
     system: LinearSystem, limit: Limit, mixing: Mixing, mu: float, L: float, *, unequal: bool = True
 ) -> SlowestProblem:
-    """Return the slowest among some quadratics with curvatures from mu to L.
+    """Return the quadratic with the largest (R14), among some with curvatures from mu to L.
 
     Args:
         system: A normalized system.
@@ -130,7 +133,7 @@ class _Search:
         self.rate = -1.0
 
     def try_equal(self, curvature: float) -> None:
-        """Try the same curvature on all ranks."""
+        """Evaluate (R14) with the same curvature on all ranks."""
         h = np.full(self._schedule.size, curvature)
         if (
             self._mixing.changes
@@ -146,7 +149,7 @@ class _Search:
         self._keep(h, self._compute_rate(np.full(len(modes), curvature), [matrices]))
 
     def try_unequal(self, mu: float, L: float) -> None:
-        """Try patterns of mu and L, and then single changes to the slowest."""
+        """Evaluate (R14) for patterns of mu and L, and then for single changes to the slowest."""
         size = self._schedule.size
         budget = min(_MOST_PROBLEMS, int(_WORK / (size * self._fields) ** 3))
         calls = max(len(step.mixings) for step in self._system.period)
@@ -155,6 +158,7 @@ class _Search:
             self._try(np.where(is_steep, L, mu))
 
     def _list_patterns(self, L: float) -> Iterator[Any]:
+        """Yield masks of the ranks that get the curvature L in (R14), each mask once."""
         size = self._schedule.size
         W = self._schedule.at(0).to_dense()
         vectors = np.linalg.eigh(W + W.T)[1]
@@ -173,6 +177,8 @@ class _Search:
                 yield pattern
 
     def _try(self, h: Floats) -> None:
+        """Evaluate (R14) for the curvatures h with dense matrices, and keep the slowest."""
+
         def to_dense(mixing: Mixing, k: int) -> Floats:
             if mixing is EXACT_MEAN:
                 return np.full((len(h), len(h)), 1.0 / len(h))
@@ -195,7 +201,7 @@ class _Search:
             self.rate = rate
 
     def _compute_rate(self, h: Floats, matrices: list[dict[Mixing, Floats]]) -> float:
-        """Return the rate for some curvatures, and the matrices of each step of the schedule."""
+        """Return (R14) for some curvatures, and the matrices of each step of the schedule."""
         size = self._fields * len(h)
         first = self._system.first_step
 
@@ -237,7 +243,7 @@ def _multiply(matrices: dict[Mixing, Floats], mixing: Mixing, sent: Floats) -> F
 
 
 def _find_excited(matrix: Floats, motions: Floats) -> Floats:
-    """Return an orthonormal basis of the smallest invariant subspace that holds some columns."""
+    """Return an orthonormal basis for (R14): the smallest invariant span with some columns."""
     basis = np.zeros((len(matrix), 0))
     new = motions / max(1.0, np.abs(motions).max())
     while new.size and len(basis.T) < len(matrix):
