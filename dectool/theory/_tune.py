@@ -24,15 +24,11 @@ from dectool.theory._linearize import as_quadratic, is_quadratic
 from dectool.theory._search import find_edge, minimize, scale_by
 from dectool.theory._trial import remove_noise, run_trial
 from dectool.theory.proofs._block_analysis import BlockAnalysis
-from dectool.theory.proofs._certify import (
-    Analysis,
-    ProblemClass,
-    define_class,
-    list_analyses,
-    prove,
-)
+from dectool.theory.proofs._certify import Analysis, list_analyses, prove
+from dectool.theory.proofs._problem_class import ProblemClass, define_class
 from dectool.theory.proofs._proof import Proof
 from dectool.theory.proofs._symbols import Refusal
+from dectool.theory.proofs.sublinear._largest import find_largest
 from dectool.topology import Schedule, Topology, as_schedule
 
 Values = dict[str, Any]
@@ -48,13 +44,13 @@ class Tuning:
     Attributes:
         algorithm: The algorithm with the best values.
         values: The best value of each field.
-        rate: Its rate: proved for a class, or predicted for a problem.
+        rate: Its rate: proved for a class, or predicted for a problem; infinite for μ ≤ 0.
         stable: For each field, the interval around its best value in which the rate is below 1,
             or for a class is proved to be,
             with the other fields at their best values. An end is 0 if a thousandth of the best
             value is stable, and infinite if the largest value that was tried is.
             For a problem that is not quadratic, it holds only near the optimum.
-        proof: For a class, the proof of ``rate``; otherwise ``None``.
+        proof: For a class, the proof of ``algorithm``; otherwise ``None``.
     """
 
     algorithm: Algorithm
@@ -72,6 +68,8 @@ class Tuning:
         return "\n".join([self._headline(), *lines, *self._remarks])
 
     def _headline(self) -> str:
+        if self.proof is not None and not self.proof:
+            return f"{self.algorithm.name} has its largest step size with a proof at"
         kind = "predicted" if self.proof is None else "proved"
         return f"{self.algorithm.name} has its best {kind} rate, {self.rate:.6g}, with"
 
@@ -101,6 +99,9 @@ def tune(
     the values that the constructor accepts, and tries integers up to 32 or their given value. It
     does not weigh the cost of a step, or the bias of a method that is not exact.
 
+    With ``mu <= 0`` there is no rate, and the result is the largest value of one field that has a
+    proof, to 1%. The constants of the bound grow toward that value, so train with a smaller one.
+
     A step with a compressor or a draw has no predicted rate, so with ``problem`` it is tuned for
     the rate that is proved for the problem's class.
 
@@ -112,7 +113,7 @@ def tune(
         fields: Names of numeric fields; default: ``"lr"``.
         topology: A topology, or a periodic schedule.
         rho: For a class, instead of a topology; see :func:`certify`.
-        mu: Strong convexity constant of each local function of the class.
+        mu: Least curvature of each local function of the class; see :func:`certify`.
         L: Smoothness constant of each local function of the class.
         problem: One problem, instead of a class.
 
@@ -120,7 +121,7 @@ def tune(
         ArgumentError: A field is unknown or no number, no stable values were found, or the
             algorithm has no rate; the message has the reason.
         ArgumentTypeError: An argument has the wrong type.
-        MissingDependencyError: CVXPY is not installed, and a class is given.
+        MissingDependencyError: CVXPY is not installed, and ``mu`` is positive.
 
     Example:
         >>> from dectool import algorithms, problems, topology
@@ -133,7 +134,10 @@ def tune(
     start = _read_fields(algorithm, fields or ("lr",))
     rates: _ProblemRates | _ClassRates
     if problem is None:
-        rates = _ClassRates(define_class(topology, rho, mu, L, None))
+        setting = define_class(topology, rho, mu, L, None)
+        if not setting.is_strongly_convex:
+            return _tune_step_size(algorithm, start, setting)
+        rates = _ClassRates(setting)
     elif topology is None or (rho, mu, L) != (None, None, None):
         raise ArgumentError(
             f"tune for one problem takes a topology, and no rho, mu or L; got topology={topology!r}"
@@ -160,6 +164,22 @@ def tune(
     if not proof:
         raise ArgumentError(f"{best!r} has no proof; {proof.reason}")
     return Tuning(best, values, proof.rate, stable, proof)
+
+
+def _tune_step_size(algorithm: Algorithm, start: Values, setting: ProblemClass) -> Tuning:
+    """Return the largest step size that has a bound for convex or nonconvex functions."""
+    (name, value), *others = start.items()
+    if others or not (isinstance(value, float) and value > 0):
+        raise ArgumentError(
+            f"with mu={setting.mu:g}, tune searches the largest step size, but got the fields "
+            f"{start}; name one field with a positive float, such as 'lr'"
+        )
+    largest, stable = find_largest(algorithm, name, setting)
+    values: Values = {name: largest}
+    proof = prove(dataclasses.replace(algorithm, **values), setting)
+    if proof.reason:
+        raise ArgumentError(f"{proof.algorithm!r} has no proof; {proof.reason}")
+    return Tuning(proof.algorithm, values, math.inf, {name: stable}, proof)
 
 
 def _read_fields(algorithm: Algorithm, names: tuple[str, ...]) -> Values:

@@ -4,7 +4,8 @@
 
 1. ``_tracing.py`` runs ``init`` and ``step`` on the symbolic numbers of ``_symbols.py``, with the
    communicator and oracle of ``_tracer.py``. The result is a linear system (``_system.py``), which
-   is compared with a real run. ``_outside.py`` watches the values outside the state.
+   is compared with a real run. ``_outside.py`` watches the values outside the state, and
+   ``_repeats.py`` merges the gradients that a step evaluates again.
 2. ``_limit.py`` finds its conserved quantities, and whether its limit is the optimum.
 3. ``_slowest.py`` searches quadratic problems for a lower bound on the rate.
 4. ``_solver.py`` searches a Lyapunov function for an upper bound. ``_certificate.py`` states the
@@ -17,9 +18,11 @@ matrices themselves. ``_block_analysis.py`` runs those steps: ``_phases.py`` ins
 ``_blocks.py`` splits the ranks, ``_orbit.py`` finds the limit, ``_block_slowest.py`` the lower
 bound, and ``_block_certificate.py`` states the inequalities of a rate or a floor. The tracer gets
 such calls from ``_compressors.py``, ``_weights.py``, ``_draws.py`` and ``_outcomes.py``, and
-``_replay.py`` runs them. ``_solver.py`` passes these programs to ``_interior.py``.
+``_replay.py`` runs them. ``_cones.py`` passes these programs to ``_interior.py``.
 
-``_mixing.py`` describes the classes of mixing matrices, and ``_proof.py`` is the result.
+For μ ≤ 0, the package ``sublinear`` takes the place of steps 2 to 4.
+
+``_problem_class.py`` and ``_mixing.py`` describe what is covered, and ``_proof.py`` is the result.
 ``_export.py`` saves it as a script, whose checker is the source of the modules ``_exact_*.py``.
 """
 

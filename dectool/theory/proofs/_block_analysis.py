@@ -9,6 +9,7 @@ from typing import NamedTuple, final
 from dectool.theory.proofs._block_certificate import BlockCertificate, Program, can_remember
 from dectool.theory.proofs._block_slowest import search_blocks
 from dectool.theory.proofs._blocks import refuse_size, split_ranks
+from dectool.theory.proofs._cones import estimate_seconds
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._orbit import Orbit, find_orbit
 from dectool.theory.proofs._phases import list_phases
@@ -202,12 +203,4 @@ class BlockAnalysis:
 
 
 def _estimate_seconds(program: Program) -> float:
-    """Return the nominal time [s] of one solve."""
-    seconds = 0.06
-    coupling = 1.5e-6 if len(program.phases.period) == 1 else 5e-6
-    for products, diagonal in program.inequalities:
-        size = 1 if diagonal else products[0].left.shape[1]
-        unknowns = [program.unknowns[key] for key in {product.key for product in products}]
-        count = sum(math.prod(shape) / (1 if kind == "free" else 2) for shape, kind in unknowns)
-        seconds += 1e-3 + count**2 * (coupling + 5e-10 * size**2) + 4e-9 * count * size**3
-    return seconds
+    return estimate_seconds(program.unknowns, program.inequalities, len(program.phases.period))

@@ -67,6 +67,15 @@ class _Window(NamedTuple):
     x: Floats
 
 
+def require_signs(unknowns: dict[Key, Unknown]) -> list[Inequality]:
+    """Return the inequalities that make the positive unknowns so."""
+    return [
+        Inequality([Product(-np.eye(shape[0]), key, np.eye(shape[0]))], diagonal=len(shape) == 1)
+        for key, (shape, kind) in unknowns.items()
+        if kind == "positive"
+    ]
+
+
 def list_gradients(phase: Phase, case: Case) -> list[int]:
     """Return the positions of the oracles that are the gradients of a case."""
     return [j for j in case.oracles.values() if phase.oracles[j].kind == "gradient"]
@@ -116,11 +125,7 @@ class Program:
                 self._cancel_values(t)
         if not self.unknowns:  # every motion ends in one step, but the solver needs an unknown
             self._declare(("error",), 1)
-        for key, (shape, kind) in self.unknowns.items():
-            if kind == "positive":
-                identity = np.eye(shape[0])
-                sign = Inequality([Product(-identity, key, identity)], diagonal=len(shape) == 1)
-                self.inequalities.append(sign)
+        self.inequalities += require_signs(self.unknowns)
 
     def weigh_floor(self, variance: float, heterogeneity: float) -> dict[Key, float]:
         """Return the coefficients of τ and β in (R10), if α, the unknown ("error",), is 1."""

@@ -88,13 +88,8 @@ def split_ranks(phases: Phases) -> tuple[Block, ...]:
     cases = [case for phase in phases.warm_up + phases.period for case in phase.cases]
     distinct = {W.tobytes(): W for case in cases for W in case.matrices.values()}
     matrices = np.array([np.full((size, size), 1.0 / size), *distinct.values()])
-    bases = next(
-        proposed
-        for proposed in _propose_bases(matrices)
-        if all(np.abs(matrices @ U - U @ (U.T @ matrices @ U)).max() < 1e-13 for U in proposed)
-    )
     copies: dict[bytes, list[Floats]] = {}
-    for U in bases:
+    for U in find_bases(matrices):
         copies.setdefault(((U.T @ matrices @ U).round(13) + 0.0).tobytes(), []).append(U)
     if not fits(phases, [alike[0].shape[1] for alike in copies.values()]):
         raise refuse_size(phases)
@@ -115,6 +110,15 @@ def refuse_size(phases: Phases) -> Refusal:
         "no proof found",
         f"the program is too large on {phases.schedule.name}; use fewer ranks, a shorter period, "
         "or circulant graphs, which split into small blocks",
+    )
+
+
+def find_bases(matrices: Floats) -> list[Floats]:
+    """Return orthonormal bases (n, m) of subspaces that some matrices (k, n, n) all keep."""
+    return next(
+        proposed
+        for proposed in _propose_bases(matrices)
+        if all(np.abs(matrices @ U - U @ (U.T @ matrices @ U)).max() < 1e-13 for U in proposed)
     )
 
 

@@ -5,37 +5,36 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import final
 
 import numpy as np
 
-from dectool._utils._checks import check_real
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.theory._arguments import check_algorithm, check_problem
+from dectool.theory._arguments import check_algorithm
 from dectool.theory._linearize import local_gradients
 from dectool.theory.proofs._block_analysis import BlockAnalysis, Floor, Restless
 from dectool.theory.proofs._certificate import Ansatz, Certificate
 from dectool.theory.proofs._confirm import (
     check_constants,
     choose_example,
+    confirm_bound,
     confirm_floor,
     confirm_rate,
 )
 from dectool.theory.proofs._limit import find_limit
-from dectool.theory.proofs._mixing import Mixing, enclose
+from dectool.theory.proofs._problem_class import ProblemClass, define_class
 from dectool.theory.proofs._proof import Proof
 from dectool.theory.proofs._rounds import merge_rounds
 from dectool.theory.proofs._slowest import SlowestProblem, find_slowest
 from dectool.theory.proofs._solver import Prover
 from dectool.theory.proofs._symbols import Refusal
 from dectool.theory.proofs._system import LinearSystem
-from dectool.theory.proofs._tracer import Features
 from dectool.theory.proofs._tracing import extract_system
-from dectool.topology import Schedule, Topology, as_schedule
+from dectool.theory.proofs.sublinear._search import find_theorem
+from dectool.topology import Schedule, Topology
 
 _TOLERANCE = 1e-4
 """Relative accuracy to which 1 - rate is maximized."""
@@ -53,37 +52,50 @@ def certify(
     L: float | None = None,
     problem: Problem | None = None,
 ) -> Proof:
-    r"""Prove a linear convergence rate from an algorithm's own ``init`` and ``step``.
+    r"""Prove that an algorithm converges, from its own ``init`` and ``step``.
 
-    The proof covers all L-smooth, μ-strongly convex local functions with full gradients, in any
-    dimension and from any starting point:
+    The proof covers all local functions with curvatures from μ to L, in any dimension. For μ > 0,
+    it is a linear rate with full gradients, from any starting points:
 
     .. math:: \|X^k - X^\infty\| \le C\, r^k
+
+    For μ < 0, it is a bound with stochastic gradients, which :meth:`Proof.bound` evaluates:
+
+    .. math:: \frac1K \sum_{k < K} E \|\nabla f(\bar x^k)\|^2
+       \le \frac{A (f(x^0) - f^\star) + \dots}K + B \frac{\sigma^2}n + C \sigma^2 + D \zeta^2
+
+    For μ = 0, the left side has :math:`f(\bar x^k) - f^\star`.
 
     The step must be linear in its state, its gradients and its averages. It may have any number of
     each, special first steps, and a period. On a given topology, it may also have compressors,
     proximal steps, coins, delays and push-sum weights. See :doc:`/proofs`.
+
+    For μ ≤ 0, all ranks start at one point and the matrices are doubly stochastic. Regularizers,
+    ``grad.prox``, push-sum, random graphs, a second topology and weight decay are not covered. For
+    μ = 0, a biased compressor must not move the mean of the iterates. Variance reduction gets no
+    credit, since nothing relates the noise at two points.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.
         topology: A topology, a periodic schedule, or a random one with few graphs.
         rho: Instead of a topology: every symmetric W with :math:`\|W - J\|_2 \le \rho`, on any
             number of ranks.
-        mu: Strong convexity constant of each local function.
+        mu: Least curvature of each local function: its strong convexity constant, 0 if it is
+            convex, or ``-L`` if it is only smooth.
         L: Smoothness constant of each local function.
         problem: Instead of ``mu`` and ``L``: a problem whose ``mu_min`` and ``L_max`` are used.
             It also gives the number of variables for compressors, the regularizer, and the noise
             and heterogeneity for ``proof.floor``.
 
     Returns:
-        The proof, verified without the solver. If there is none, the result is false, its ``rate``
-        is infinite, and its ``reason`` says why.
+        The proof, verified without the solver. It is true only if it has a linear rate. If nothing
+        is proved, its ``reason`` says why.
 
     Raises:
         ArgumentError: The graphs or the functions are not given or given twice, or a constant is
             out of range.
         ArgumentTypeError: An argument has the wrong type.
-        MissingDependencyError: CVXPY is not installed.
+        MissingDependencyError: CVXPY is not installed, and μ is positive.
 
     Example:
         >>> from dectool import algorithms, topology
@@ -100,75 +112,11 @@ def certify(
     return prove(algorithm, define_class(topology, rho, mu, L, problem))
 
 
-@final
-@dataclass(frozen=True, eq=False)
-class ProblemClass:
-    """The graphs and functions that a proof is about, from the arguments of :func:`certify`."""
-
-    graphs: Schedule | float
-    mu: float
-    L: float
-    problem: Problem | None
-
-    @property
-    def features(self) -> Features:
-        """What the trace for a rate must know of the problem."""
-        if self.problem is None:
-            return Features()
-        return Features(self.problem.dim, self.problem.regularizer is not None)
-
-    @property
-    def variance(self) -> float:
-        """The expected squared norm of the gradients' noise, as a mean over the ranks."""
-        return 0.0 if self.problem is None else self.problem.smooth._variance
-
-    @cached_property
-    def mixing(self) -> Mixing:
-        """The class of the mixing matrices; raises a ``Refusal`` if none holds the graphs."""
-        if isinstance(self.graphs, Schedule):
-            return enclose(self.graphs)
-        return Mixing(0.0 - self.graphs, self.graphs)
-
-
-def define_class(
-    topology: Topology | Schedule | None,
-    rho: float | None,
-    mu: float | None,
-    L: float | None,
-    problem: Problem | None,
-) -> ProblemClass:
-    """Check the arguments of :func:`certify`."""
-    if (topology is None) == (rho is None):
-        raise ArgumentError(
-            f"topology={topology!r} and rho={rho!r}; pass one of them: a graph, or a bound on "
-            "||W - J|| such as rho=0.9"
-        )
-    graphs: Schedule | float
-    if topology is None:
-        graphs = float(check_real("rho", rho, least=0, below=1))
-    else:
-        graphs = as_schedule(topology)
-    if problem is None:
-        if mu is None or L is None:
-            raise ArgumentError(
-                f"mu={mu!r} and L={L!r}; pass both, such as mu=1, L=10, or a problem that has them"
-            )
-        mu = float(check_real("mu", mu, above=0, hint="a linear rate needs strong convexity"))
-        return ProblemClass(graphs, mu, float(check_real("L", L, least=mu)), None)
-    if mu is not None or L is not None:
-        raise ArgumentError(f"mu={mu!r} and L={L!r} are given with a problem; pass only one kind")
-    check_problem(problem)
-    if isinstance(graphs, Schedule) and graphs.size != problem.size:
-        raise ArgumentError(
-            f"topology is a {graphs.name} with {graphs.size} ranks, but the problem has "
-            f"{problem.size}; build both for the same number of ranks"
-        )
-    return ProblemClass(graphs, problem.mu_min, problem.L_max, problem)
-
-
 def prove(algorithm: Algorithm, setting: ProblemClass) -> Proof:
     """Return the best proof for a class, or the reason that there is none."""
     result = partial(Proof, algorithm, setting.mu, setting.L, setting.graphs)
+    if not setting.is_strongly_convex:
+        return _prove_bound(algorithm, setting)
     find_floor = partial(_prove_floor, algorithm, setting)
     slowest = None
     try:
@@ -203,6 +151,20 @@ def prove(algorithm: Algorithm, setting: ProblemClass) -> Proof:
         _find_floor=find_floor if analysis.system.uses_gradient else None,
         _is_noisy=setting.variance > 0.0 and analysis.system.uses_gradient,
     )
+
+
+def _prove_bound(algorithm: Algorithm, setting: ProblemClass) -> Proof:
+    """Return the theorem for convex or nonconvex functions, or the reason that there is none."""
+    result = partial(Proof, algorithm, setting.mu, setting.L, setting.graphs)
+    try:
+        if setting.problem is not None:
+            check_constants(setting.problem.smooth, setting.mu, setting.L)
+        theorem = find_theorem(algorithm, setting)
+        example = choose_example(setting.graphs, setting.mu, setting.L, setting.problem)
+        confirm_bound(algorithm, *example, theorem, setting.L)
+    except Refusal as refusal:
+        return result(f"{refusal.obstacle}: {refusal.detail}")
+    return result(_theorem=theorem)
 
 
 def _prove_floor(algorithm: Algorithm, setting: ProblemClass) -> Floor | str:
@@ -276,11 +238,11 @@ def _check_functions(algorithm: Algorithm, setting: ProblemClass) -> None:
             "set composite = True if its step calls grad.prox_regularizer, or else use "
             "problem.smooth",
         )
-    if not setting.mu > 1e-12 * setting.L:
+    if not setting.is_strongly_convex:
         raise Refusal(
             "no proof found",
-            f"a local function is not strongly convex (mu_min = {setting.mu:.3g}); add an l2 "
-            "penalty",
+            f"a rate needs strongly convex local functions, and mu_min = {setting.mu:.3g}; add an "
+            "l2 penalty",
         )
     if setting.problem is not None:
         check_constants(setting.problem.smooth, setting.mu, setting.L)

@@ -19,6 +19,7 @@ from dectool.theory._trial import remove_noise, run_trial
 from dectool.theory.proofs._mixing import MOST_DENSE
 from dectool.theory.proofs._slowest import represent
 from dectool.theory.proofs._symbols import Refusal
+from dectool.theory.proofs.sublinear._theorem import Theorem
 from dectool.topology import Schedule, as_schedule, from_matrix
 
 _STEPS = 300
@@ -27,6 +28,8 @@ _SLACK = 1e3
 _FLOOR_STEPS = 600
 _FLOOR_SLACK = 20
 """Factor by which the average of one short run may exceed its expectation."""
+_BOUND_SLACK = 100
+"""Factor by which a run may exceed a bound whose f*, x* and ζ are estimated from that run."""
 _SECANTS = 12
 _ROUNDING = 1e-6
 
@@ -82,6 +85,9 @@ def choose_example(
         rng = np.random.default_rng(0)
         h = np.tile([mu, L, L], (graphs.size, 1))
         h[::2, 2] = mu
+        if mu <= 1e-12 * L:  # the mean of the functions must have a minimum
+            h[:, ::2] = L / 10, L
+            h[1::2, 2] = max(mu, -L / 2)
         problem = Quadratic(h=h, b=h * rng.normal(size=h.shape))
     return problem, graphs
 
@@ -131,6 +137,43 @@ def confirm_rate(
             f"{where} contradicts the rate {rate:.6g} of the traced step: after {trial.steps} "
             f"steps, x moves by {late[-1]:.3g}; {causes}",
         )
+
+
+def confirm_bound(
+    algorithm: Algorithm, problem: Problem, schedule: Schedule, theorem: Theorem, L: float
+) -> None:
+    """Refuse a bound of order 1/K that a real run without noise clearly exceeds."""
+    problem = remove_noise(problem)
+    x0 = problem.initial(0) + np.random.default_rng(0).normal(size=problem.shape)
+    trial = run_trial(algorithm, problem, schedule, 1, _STEPS, x0)
+    if trial is None or problem._variance:
+        return
+    where = f"a real run on {problem.name} and {schedule.name}"
+    if trial.overflows:
+        raise Refusal("diverges", f"{where} overflows within {trial.steps} steps")
+    means = trial.iterates.mean(axis=1)
+    with suppress(UnsupportedOperation), hide_effects(problem):
+        values = np.array([problem.objective(x.reshape(problem.shape)) for x in means])
+        gradients = np.array(
+            [local_gradients(problem, np.tile(x, (problem.size, 1))) for x in means]
+        )
+        squares = np.square(gradients.mean(axis=1)).sum(axis=1)
+        error = np.mean(values - values.min() if theorem.is_convex else squares)
+        bound = theorem.evaluate(
+            len(means),
+            problem.size,
+            gap=values[0] - np.min(values - squares / (2 * L)),  # a gradient step gains that much
+            distance=np.linalg.norm(means - means[0], axis=1).max(),
+            noise=0.0,
+            heterogeneity=np.sqrt(gradients.var(axis=1).sum(axis=1).max()),
+            start_norm=np.linalg.norm(x0).item(),
+        )
+        if error > _BOUND_SLACK * bound + _ROUNDING * np.abs(values).max():
+            raise Refusal(
+                "no proof found",
+                f"{where} has a mean error of {error:.3g}, against a bound of {bound:.3g}; look "
+                "for a dependence on the type of a value, and check what the compressors declare",
+            )
 
 
 def confirm_floor(

@@ -170,7 +170,7 @@ class GraphDrafter:
         for call, j in case.oracles.items():
             oracle = phase.oracles[j]
             if call not in actions:
-                operator = _OPERATORS.get(oracle.kind) or self._name_compressor(oracle)
+                operator = _OPERATORS.get(oracle.kind) or name_compressor(oracle, self._compressors)
                 actions[call] = Action(operator, j, oracle.step if operator == "prox" else None)
         return actions
 
@@ -183,15 +183,6 @@ class GraphDrafter:
         is_circulant = all(row[k:] + row[:k] == rows[0] for k, row in enumerate(rows))
         letter = "D" if np.array_equal(W, np.diag(np.diag(W))) else "W"
         return _register({"circulant": rows[:1]} if is_circulant else rows, letter, self._matrices)
-
-    def _name_compressor(self, oracle: Operator) -> str:
-        """Return the name of a compressor, and register its gain and spread² for (R7)."""
-        constants = {
-            "kind": oracle.kind,
-            "gain": spell(to_fraction(oracle.gain)),
-            "error": spell(to_fraction(oracle.spread**2)),
-        }
-        return _register(constants, "Q", self._compressors)
 
     def _convert_phase(self, t: int) -> Data:
         """Return the unknowns of (R2), (R4) and (R7) to (R9) in phase t, on all ranks."""
@@ -274,6 +265,16 @@ def _find_exact_matrix(W: Floats) -> list[list[Fraction]]:
             rows += np.diag(1 - rows.sum(axis=axis))
             break
     return [list(row) for row in rows]
+
+
+def name_compressor(operator: Operator, named: Data) -> str:
+    """Return the name of a compressor's class, which is added if it is new."""
+    constants = {
+        "kind": operator.kind,
+        "gain": spell(to_fraction(operator.gain)),
+        "error": spell(to_fraction(operator.spread**2)),
+    }
+    return _register(constants, "Q", named)
 
 
 def _register(value: object, letter: str, named: Data) -> str:

@@ -16,6 +16,7 @@ import textwrap
 from decimal import ROUND_CEILING, Context
 from fractions import Fraction
 from pathlib import Path
+from types import ModuleType
 from typing import Any, NoReturn, final
 
 import numpy as np
@@ -41,15 +42,16 @@ from dectool.theory.proofs._exact_recursion import Data, ProofError
 from dectool.theory.proofs._fractions import spell, to_fraction
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._system import LinearSystem
-
-_MODULES = (
-    _exact_algebra,
-    _exact_recursion,
-    _exact_report,
-    _exact_reference,
-    _exact_check,
-    _exact_statement,
+from dectool.theory.proofs.sublinear import (
+    _exact_inequalities,
+    _exact_setting,
+    _exact_theorem,
+    _exact_window,
 )
+
+_COMMON = (_exact_algebra, _exact_recursion, _exact_report)
+_FOR_RATES = (_exact_reference, _exact_check, _exact_statement)
+_FOR_BOUNDS = (_exact_setting, _exact_window, _exact_inequalities, _exact_theorem)
 _DIGITS = (4, 6, 8, 10, 13, 17)
 _MOST_ROWS = 400
 _WIDTH = 100
@@ -71,10 +73,7 @@ class Script:
     def __init__(self, algorithm: Algorithm, mu: float, L: float) -> None:
         self._algorithm = algorithm
         self._functions = {"mu": spell(to_fraction(mu)), "L": spell(to_fraction(L))}
-        values = getattr(algorithm, "__dict__", {}).values()
-        self._hints = [
-            value for value in values if isinstance(value, float) and math.isfinite(value)
-        ]
+        self._hints = list_hints(algorithm)
         self._theorems: list[Data] = []
 
     def add_rate(
@@ -109,14 +108,7 @@ class Script:
 
     def _add(self, draft: Data, system: LinearSystem) -> None:
         draft["class"] = self._functions | draft["class"]
-        origin = f"That the recursion is {self._algorithm!r}, from whose code it was extracted"
-        if system.centered:
-            origin += "; it also subtracts a mean of the state that affects no output"
-        draft["not verified"] = [
-            origin,
-            *draft["not verified"],
-            "That a given problem satisfies the assumptions, or the effect of rounding in a run",
-        ]
+        draft["not verified"] = list_unverified(self._algorithm, system, draft["not verified"])
         unit = max(system.gradient_unit, 1.0, *(step.units.max() for step in system.period))
         for digits in _DIGITS:
             theorem = _round_draft(draft, digits, unit)
@@ -138,23 +130,54 @@ class Script:
 
     def write(self, path: str | os.PathLike[str]) -> Path:
         """Write the script atomically."""
-        path = expand_home(path)
-        statements = map(_exact_statement.state, self._theorems)
         theorems = [dict(theorem) for theorem in self._theorems]
         certificates = [theorem.pop("certificate") for theorem in theorems]
-        header = "\n\n".join([_INTRODUCTION, *statements])
-        imports, sources = _read_checker()
-        parts = [
-            "\n".join(f"# {line}".rstrip() for line in header.splitlines()),
-            "\n".join(imports),
-            f"THEOREMS = {_format(theorems)}",
-            f"CERTIFICATES = {_format(certificates)}",
-            *sources,
-            'if __name__ == "__main__":\n    raise SystemExit(report(THEOREMS, CERTIFICATES))\n',
-        ]
-        with written_whole(path) as temporary:
-            temporary.write_text("\n\n\n".join(parts), encoding="utf-8")
-        return Path(path)
+        statements = [*map(_exact_statement.state, theorems)]
+        return _write_script(path, statements, theorems, certificates, _FOR_RATES)
+
+
+def write_bound(path: str | os.PathLike[str], theorem: Data, certificate: Data) -> Path:
+    """Write the script of a bound of order 1/K, which has passed the exact check."""
+    statement = _exact_theorem.state(theorem)
+    return _write_script(path, [statement], [theorem], [certificate], _FOR_BOUNDS)
+
+
+def _write_script(
+    path: str | os.PathLike[str],
+    statements: list[str],
+    theorems: list[Data],
+    certificates: list[Data],
+    modules: tuple[ModuleType, ...],
+) -> Path:
+    path = expand_home(path)
+    header = "\n\n".join([_INTRODUCTION, *statements])
+    imports, sources = _read_checker(_COMMON + modules)
+    parts = [
+        "\n".join(f"# {line}".rstrip() for line in header.splitlines()),
+        "\n".join(imports),
+        f"THEOREMS = {_format(theorems)}",
+        f"CERTIFICATES = {_format(certificates)}",
+        *sources,
+        'if __name__ == "__main__":\n    raise SystemExit(report(THEOREMS, CERTIFICATES))\n',
+    ]
+    with written_whole(path) as temporary:
+        temporary.write_text("\n\n\n".join(parts), encoding="utf-8")
+    return Path(path)
+
+
+def list_hints(algorithm: Algorithm) -> list[float]:
+    """Return the hyperparameters from which the coefficients of a step may be computed."""
+    values = getattr(algorithm, "__dict__", {}).values()
+    return [value for value in values if isinstance(value, float) and math.isfinite(value)]
+
+
+def list_unverified(algorithm: Algorithm, system: LinearSystem, others: list[str]) -> list[str]:
+    """Return what the check of a script leaves open."""
+    origin = f"That the recursion is {algorithm!r}, from whose code it was extracted"
+    if system.centered:
+        origin += "; it also subtracts a mean of the state that affects no output"
+    last = "That a given problem satisfies the assumptions, or the effect of rounding in a run"
+    return [origin, *others, last]
 
 
 def _spell_above(value: float, digits: int) -> str:
@@ -209,16 +232,16 @@ def _format(value: Any, depth: int = 0) -> str:
         return repr(value)
     line = ", ".join(items)
     is_short = "\n" not in line and "], [" not in line and len(indent + line) < _WIDTH - 20
-    if not (is_short or all(isinstance(item, int) for item in value)):
+    if not (is_short or all(isinstance(item, int | float) for item in value)):
         line = "".join(f"\n{indent}    {item}," for item in items) + f"\n{indent}"
     return line.join(brackets)
 
 
-def _read_checker() -> tuple[list[str], list[str]]:
+def _read_checker(modules: tuple[ModuleType, ...]) -> tuple[list[str], list[str]]:
     """Return the checker's imports from the standard library, and its modules without imports."""
     imports: dict[str, set[str]] = {}
     sources = []
-    for module in _MODULES:
+    for module in modules:
         source = inspect.getsource(module)
         lines = source.splitlines()
         docstring, *body = ast.parse(source).body

@@ -71,7 +71,7 @@ class Operator:
     - "projection": a compressor whose result is also orthogonal to e.
     - "unbiased": e has mean 0, is independent between ranks, and is bounded in mean square.
       Without a compressor, it is a rank's own coin, and returns what a "delay" does.
-    - "noise": likewise, but z is 0, and e is the noise of a gradient.
+    - "noise": likewise, but e is the noise of a gradient, whose point is z if it depends on that.
     - "delay": returns z if the rank has drawn the outcome ``index`` or a later one, or else 0.
 
     Three kinds are linear and have no e:

@@ -86,7 +86,8 @@ def plot_rates(
             )
         if all(proof.slowest is None for proof in proofs):
             raise ArgumentError(
-                f"{proofs[0].algorithm.name} has no rates to plot; {proofs[0].reason}"
+                f"{proofs[0].algorithm.name} has no rates to plot; "
+                f"{proofs[0].reason or 'a linear rate needs mu > 0'}"
             )
         rates = [(proof.rate, proof.slowest.rate if proof.slowest else np.inf) for proof in proofs]
         curves.append((label or proofs[0].algorithm.name, np.array(rates)))

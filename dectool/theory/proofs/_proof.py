@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import ROUND_CEILING, Context
@@ -15,6 +16,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._display._html import display
+from dectool._utils._checks import check_int, check_scalar
 from dectool._utils._text import make_printable
 from dectool.algorithms import Algorithm
 from dectool.problems import Quadratic
@@ -24,30 +26,33 @@ from dectool.theory.proofs._block_analysis import Floor
 from dectool.theory.proofs._block_certificate import BlockCertificate, Program
 from dectool.theory.proofs._certificate import Certificate
 from dectool.theory.proofs._compressors import describe_operators
-from dectool.theory.proofs._export import Script
+from dectool.theory.proofs._export import Script, write_bound
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._mixing import Mixing, enclose
 from dectool.theory.proofs._slowest import SlowestProblem, represent
 from dectool.theory.proofs._system import LinearSystem
+from dectool.theory.proofs.sublinear._theorem import Theorem
 from dectool.topology import Schedule
 
 
 @final
 @dataclass(frozen=True, eq=False, repr=False)
 class Proof:
-    """The result of :func:`certify`; true only if a rate was proved.
+    """The result of :func:`certify`; true only if a linear rate was proved.
 
-    ``print(proof)`` gives the statement with its assumptions.
+    ``print(proof)`` gives the statement with its assumptions. For μ ≤ 0 there is no linear rate:
+    the theorem is proved if ``reason`` is empty, and :meth:`bound` evaluates it.
 
     Attributes:
         algorithm: The algorithm, with its hyperparameters.
-        mu: Strong convexity constant of the local functions.
+        mu: Least curvature of the local functions.
         L: Their smoothness constant.
         reason: Why there is no proof; otherwise empty. It begins with "not linear", "random",
             "depends on the rank", "changes from step to step", "diverges" or "no proof found".
         slowest: The slowest quadratic problem of the class that was found, with its ``rate`` and
-            ``topology``, for :func:`dectool.solve`; ``None`` if the step is no linear system.
-        certificate: The Lyapunov matrices and multipliers, with a method ``verify``.
+            ``topology``, for :func:`dectool.solve`; ``None`` if the step is no linear system,
+            or μ ≤ 0.
+        certificate: The Lyapunov matrices and multipliers of the rate, with a method ``verify``.
         changing_graph_rate: The rate that is proved if W is any other matrix of the class in each
             step; infinite if none is.
     """
@@ -63,6 +68,7 @@ class Proof:
     _limit: Limit | None = None
     _find_floor: Callable[[], Floor | str] | None = None
     _is_noisy: bool = False
+    _theorem: Theorem | None = None
 
     @property
     def rate(self) -> float:
@@ -91,6 +97,56 @@ class Proof:
         if self._find_floor is not None and self.exact and not self._is_noisy:
             return 0.0
         return self._floor.value if isinstance(self._floor, Floor) else math.inf
+
+    def bound(
+        self,
+        steps: int,
+        *,
+        gap: float | None = None,
+        distance: float | None = None,
+        noise: float | None = None,
+        heterogeneity: float | None = None,
+        n: int | None = None,
+        start_norm: float = 0.0,
+    ) -> float:
+        r"""Evaluate the printed theorem for μ ≤ 0. Values that it does not need are ignored.
+
+        Args:
+            steps: The number K of steps.
+            gap: :math:`f(x^0) - f^\star`.
+            distance: :math:`\|x^0 - x^\star\|`, for μ = 0.
+            noise: σ, whose square bounds the variance of each rank's stochastic gradient.
+            heterogeneity: ζ, whose square bounds the variance of the local gradients over the
+                ranks: at the optimum for μ = 0, and else at every point, or at :math:`x^0` if the
+                theorem has only ``zeta0``.
+            n: The number of ranks, if the proof is for ``rho``. By default, the result holds for
+                any number.
+            start_norm: :math:`\|x^0\|`, for methods whose replicas start at 0, such as CHOCO.
+
+        Returns:
+            A bound on the mean over the first K steps of :math:`E \|\nabla f(\bar x^k)\|^2`, or
+            for μ = 0 of :math:`E f(\bar x^k) - f^\star`. It is infinite if no such theorem was
+            proved, as for μ > 0, or if there is noise and the theorem needs full gradients.
+
+        Raises:
+            ArgumentError: A value is negative, the theorem needs one that is missing, or ``n`` is
+                not the size of the proof's topology.
+
+        Example:
+            >>> from dectool import algorithms, theory
+            >>> proof = theory.certify(algorithms.ATC(lr=0.01), rho=0.5, mu=-1, L=1)
+            >>> round(proof.bound(10_000, gap=1.0, noise=1.0, heterogeneity=1.0, n=16), 2)
+            0.01
+        """
+        check_int("steps", steps, 1)
+        if n is not None:
+            check_int("n", n, 1)
+        given = {"gap": gap, "distance": distance, "noise": noise, "heterogeneity": heterogeneity}
+        values = {
+            name: None if value is None else check_scalar(name, value, least=0, finite=False)
+            for name, value in (given | {"start_norm": start_norm}).items()
+        }
+        return math.inf if self._theorem is None else self._theorem.evaluate(steps, n, **values)
 
     @cached_property
     def _floor(self) -> Floor | str:
@@ -122,13 +178,15 @@ class Proof:
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Write a Python script that checks the proof in exact arithmetic, and return its path.
 
-        The script has the rate and the floor that ``print(proof)`` states, the recursion, and
-        integer Lyapunov matrices. It needs no packages. The write is atomic. See :doc:`/proofs`.
+        The script has the rate, floor or bound that ``print(proof)`` states, the recursion, and
+        the Lyapunov matrices. It needs no packages. The write is atomic. See :doc:`/proofs`.
 
         Raises:
             UnsupportedOperation: There is no proof, or it is too large, or it fails the exact
                 check. Nothing is written.
         """
+        if self._theorem is not None:
+            return write_bound(path, self._theorem.data, self._theorem.certificate)
         script = Script(self.algorithm, self.mu, self.L)
         if self.certificate is not None:
             assert self._limit is not None
@@ -152,6 +210,8 @@ class Proof:
         return self.certificate is not None
 
     def __repr__(self) -> str:
+        if self._theorem is not None:
+            return f"<Proof that {self.algorithm!r} has {self._theorem.write_claim()}>"
         if not self:
             return make_printable(f"<No proof for {self.algorithm!r}. {self.reason}>")
         return f"<Proof that {self.algorithm!r} converges with rate {_round_up(self.rate)}>"
@@ -161,6 +221,10 @@ class Proof:
         return make_printable(self._state())
 
     def _state(self) -> str:
+        if self._theorem is not None:
+            lines = (f"- {line}" for line in self._theorem.list_assumptions())
+            headline = f"{self.algorithm!r} has, as a mean over its first K steps, for every K,"
+            return "\n".join([headline, f"  {self._theorem.write_claim()}", *lines])
         if not self:
             return "\n".join(
                 [f"No {self._missing} for {self.algorithm!r}.", self.reason, *self._state_floor()]
@@ -284,7 +348,13 @@ class Proof:
     @display
     def _repr_markdown_(self) -> str:
         """Return the notebook view: the theorem, and the published bounds."""
-        if not self:
+        if self._theorem is not None:
+            parts = [
+                f"**Theorem.** For every K, `{self.algorithm!r}` has",
+                self._theorem.write_formula(),
+                _list_items(self._theorem.list_assumptions()),
+            ]
+        elif not self:
             parts = [
                 f"**No {self._missing}** for `{self.algorithm!r}`.",
                 f"```text\n{self.reason}\n```",
@@ -321,6 +391,11 @@ class Proof:
         if self._program and self._program.phases.weight_rate is not None:
             decrease += r" \text{ at the limit of the weights}"
         return rf"$${claim}, \qquad {decrease}, \qquad r = {_round_up(self.rate)}$$"
+
+
+def _list_items(lines: list[str]) -> str:
+    """Return a Markdown list in which names and formulas stay text."""
+    return "\n".join("- " + re.sub(r"([\\`*_$<>|~&]|\](?=[(\[]))", r"\\\1", line) for line in lines)
 
 
 def _describe_start(is_common: bool) -> str:

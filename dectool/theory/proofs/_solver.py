@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import warnings
 from collections.abc import Callable
 from typing import Any, TypeVar, final
@@ -11,13 +10,7 @@ import numpy as np
 
 from dectool._utils._optional import require
 from dectool.theory._arguments import Floats
-from dectool.theory.proofs._block_certificate import (
-    BlockCertificate,
-    Inequality,
-    Key,
-    Program,
-    Unknown,
-)
+from dectool.theory.proofs._block_certificate import BlockCertificate, Key, Program
 from dectool.theory.proofs._certificate import (
     Ansatz,
     Certificate,
@@ -28,7 +21,7 @@ from dectool.theory.proofs._certificate import (
     build_windows,
     list_inequalities,
 )
-from dectool.theory.proofs._interior import Cones, maximize
+from dectool.theory.proofs._cones import ConeProgram
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._system import LinearSystem
 
@@ -130,81 +123,24 @@ class Prover:
 
 @final
 class BlockProver:
-    """Like :class:`Prover`, for a program on given graphs.
-
-    All unknowns are entries of one vector, whose first entry is the margin.
-    """
+    """Like :class:`Prover`, for a program on given graphs."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
-        self._places: dict[Key, Any] = {}
-        positive = []
-        self._count = 1
-        for key, unknown in program.unknowns.items():
-            places = self._count + _number_entries(unknown)
-            self._places[key] = places
-            self._count = int(places.max()) + 1
-            if unknown.kind == "positive":
-                positive += list(np.diag(places) if places.ndim == 2 else places)
-        self._margin = self._select([0])
-        self._size = self._select(positive) / len(positive)
-        alike: dict[Any, list[tuple[Any, Floats]]] = {}
-        for places, parts in map(self._expand, program.inequalities):
-            alike.setdefault(parts.shape[1:], []).append((places, parts))
-        self._cones = [[*map(np.concatenate, zip(*cones, strict=True))] for cones in alike.values()]
-
-    def _select(self, places: Any) -> Floats:
-        return np.bincount(places, minlength=self._count).astype(np.float64)
-
-    def _expand(self, inequality: Inequality) -> tuple[Any, Floats]:
-        """Return the unknowns (k, v) of its cones, and their matrices (k, 2, v, s, s) for 1, r²."""
-        keys = {product.key for product in inequality.products}
-        used = np.unique(np.concatenate([[0], *(self._places[key].ravel() for key in keys)]))
-        size = inequality.products[0].left.shape[1]
-        entry = "i" if inequality.diagonal else "ij"
-        parts = np.zeros((2, len(used), *[size] * len(entry)))
-        parts[0, 0] = 1.0 if inequality.diagonal else np.eye(size)
-        for left, key, right, discounted in inequality.products:
-            places = np.searchsorted(used, self._places[key])
-            axes = "ab"[: places.ndim]
-            outer = np.einsum(f"ai,{axes[-1]}{entry[-1]}->{axes}{entry}", left, right)
-            rows = np.broadcast_to(places, outer.shape[: places.ndim])
-            for row, matrices in zip(rows, outer, strict=True):
-                parts[int(discounted), row] += matrices
-        if inequality.diagonal:
-            distinct = np.unique(np.moveaxis(parts, 2, 0).round(15), axis=0)
-            return np.tile(used, (len(distinct), 1)), distinct[..., None, None]
-        return used[None], (parts + parts.swapaxes(2, 3))[None] / 2
+        self._cones = ConeProgram(program.unknowns, program.inequalities)
 
     def prove(self, rate: float) -> BlockCertificate | None:
         """Return a verified certificate of a rate, or ``None``."""
-        return self._certify(rate, self._margin, [self._size], accuracy=0.1, least=0.0)
+        return self._verify(rate, self._cones.maximize_margin(rate))
 
     def prove_floor(self, variance: float, heterogeneity: float) -> BlockCertificate | None:
         """Return a verified certificate of about the smallest floor, or ``None``."""
         costs = self._program.weigh_floor(variance, heterogeneity)
-        total = sum(costs.values()) or 1.0
-        floor = sum(cost / total * self._select(self._places[key]) for key, cost in costs.items())
-        rows = [self._select(self._places["error",]), self._margin - _FLOOR_MARGIN * self._size]
-        return self._certify(1.0, -self._margin - floor, rows, accuracy=1e-3, least=-math.inf)
+        return self._verify(1.0, self._cones.minimize(costs, _FLOOR_MARGIN))
 
-    def _certify(
-        self, rate: float, objective: Floats, rows: list[Floats], **ends: float
-    ) -> BlockCertificate | None:
-        """Maximize an objective while the first row is 1 and any other 0, and check the result."""
-        cones = [Cones(places, A[:, 0] + rate**2 * A[:, 1]) for places, A in self._cones]
-        vector = maximize(objective, cones, np.array(rows), np.eye(len(rows))[0], **ends)
-        values = {key: vector[places] for key, places in self._places.items()}
-        certificate = BlockCertificate(rate, self._program, values)
-        return certificate if np.isfinite(vector).all() and certificate.verify() else None
-
-
-def _number_entries(unknown: Unknown) -> Any:
-    """Return a number from 0 on for each entry; those that symmetry makes equal share theirs."""
-    numbers = np.arange(math.prod(unknown.shape)).reshape(unknown.shape)
-    if unknown.kind != "free":
-        numbers = np.minimum(numbers, numbers.T)
-    return np.unique(numbers, return_inverse=True)[1].reshape(unknown.shape)
+    def _verify(self, rate: float, values: dict[Key, Floats] | None) -> BlockCertificate | None:
+        certificate = values and BlockCertificate(rate, self._program, values)
+        return certificate if certificate and certificate.verify() else None
 
 
 def bisect(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -47,11 +47,19 @@ _BY_RANK = (
 
 
 class Features(NamedTuple):
-    """What a trace must know of the problem; ``dim`` is ``None`` for any number of variables."""
+    """What a trace must know of the problem.
+
+    Attributes:
+        dim: The number of variables, or ``None`` for any.
+        regularized: Whether it has a regularizer.
+        noisy: Whether gradients have noise.
+        minibatches: Whether the noise of one batch may differ from point to point.
+    """
 
     dim: int | None = None
     regularized: bool = False
     noisy: bool = False
+    minibatches: bool = False
 
 
 @final
@@ -94,7 +102,7 @@ class Recording:
         # After a draw, the points could coincide in only some of its outcomes.
         if self.draws.tosses or not all(type(form) is LinearForm for form in point):
             return self.apply(None, point)
-        key = tuple((form.coordinate, frozenset(form.terms.items())) for form in point)
+        key = _identify(point)
         if key not in self._gradients:
             self._gradients[key] = self.apply(None, point)
         return self._gradients[key].copy()
@@ -155,6 +163,14 @@ class Recording:
             raise _unlike_coordinates()
         coefficients: Floats = rows[0]
         return coefficients
+
+
+def _identify(point: Any) -> Hashable:
+    """Return a key that equal vectors share."""
+    return tuple(
+        (form.coordinate, frozenset(form.terms.items())) if type(form) is LinearForm else form
+        for form in point
+    )
 
 
 def map_vectors(function: Callable[[Vector], Any], leaf: Any) -> Any:
@@ -371,9 +387,11 @@ class TracingCommunicator:
 
 @final
 class _Batch:
-    """All samples, with the noise that their gradients share."""
+    """All samples, with their number in the step and their noise at each point."""
 
-    noise: Any = None
+    def __init__(self) -> None:
+        self.index = 0
+        self.noise: dict[Hashable, Any] = {}
 
 
 @final
@@ -400,12 +418,17 @@ class TracingOracle:
         if not self._features.noisy:
             return gradients
         batch = batch or _Batch()
-        if batch.noise is None:
-            recording = self._comm.recording
-            noise = Operator("noise", 0.0, 1.0, recording.batches)
-            batch.noise = recording.apply(noise, np.zeros(DIM))
+        recording = self._comm.recording
+        if not batch.noise:
+            batch.index = recording.batches
             recording.batches += 1
-        return gradients + batch.noise
+        noise = []
+        for point in np.reshape(x, (-1, DIM)):
+            given = point if self._features.minibatches else np.zeros(DIM)
+            if (key := _identify(given)) not in batch.noise:
+                batch.noise[key] = recording.apply(Operator("noise", 0.0, 1.0, batch.index), given)
+            noise.append(batch.noise[key])
+        return gradients + np.reshape(noise, np.shape(x))
 
     def full(self, x: Any) -> Any:
         """Return the exact gradient."""

@@ -24,7 +24,7 @@ class Action(NamedTuple):
     Attributes:
         operator: Its name in the text; empty if the call returns its argument.
         key: Identifies an unknown result within the step.
-        parameter: The step size of a proximal step.
+        parameter: The step size of a proximal step, or the batch of a minibatch's noise.
     """
 
     operator: str
@@ -94,7 +94,8 @@ class Transcript:
                     operator = "solve"
                     given = self._combine(outputs[call, :own], values)
                     parameter = -outputs[call, own]
-                arguments = "" if operator == "noise" else _write_sum(given, names)
+                is_additive = operator == "noise" and parameter is None
+                arguments = "" if is_additive else _write_sum(given, names)
                 if parameter is not None:
                     arguments += f", {spell(self._exact[parameter])}"
                 place = places.setdefault((call, key, operator, arguments), len(names))

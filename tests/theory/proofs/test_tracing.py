@@ -143,7 +143,7 @@ def test_periods_are_found_in_any_spelling(phase, period):
         ({"rho": 0.5, "topology": topology.ring(3), "mu": 1, "L": 2}, "pass one of them"),
         ({"rho": 1, "mu": 1, "L": 2}, "rho"),
         ({"rho": 0.5, "mu": 1}, "pass both"),
-        ({"rho": 0.5, "mu": 0, "L": 2}, "strong convexity"),
+        ({"rho": 0.5, "mu": -1, "L": 0}, "L"),
         ({"rho": 0.5, "mu": 3, "L": 2}, "L"),
         ({"topology": topology.ring(3), "problem": problems.Averaging([[1.0]])}, "same number"),
     ],

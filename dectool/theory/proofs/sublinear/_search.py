@@ -1,0 +1,236 @@
+"""Searches the multipliers of a bound with the smallest constants."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from decimal import ROUND_CEILING, Context
+from fractions import Fraction
+from itertools import islice
+from typing import Any, final
+
+import numpy as np
+
+from dectool.algorithms import Algorithm
+from dectool.theory._arguments import Floats
+from dectool.theory.proofs._block_certificate import (
+    Inequality,
+    Key,
+    Product,
+    Unknown,
+    require_signs,
+)
+from dectool.theory.proofs._compressors import describe_operators
+from dectool.theory.proofs._cones import ConeProgram, estimate_seconds
+from dectool.theory.proofs._exact_recursion import Data, ProofError
+from dectool.theory.proofs._export import list_hints, list_unverified
+from dectool.theory.proofs._fractions import spell, to_fraction
+from dectool.theory.proofs._problem_class import ProblemClass
+from dectool.theory.proofs._symbols import Refusal
+from dectool.theory.proofs._tracing import extract_system
+from dectool.theory.proofs.sublinear._describe import list_classes, write_recursion
+from dectool.theory.proofs.sublinear._exact_inequalities import IN_EVERY_STEP, Inequalities
+from dectool.theory.proofs.sublinear._exact_setting import Setting
+from dectool.theory.proofs.sublinear._exact_theorem import compute_constants
+from dectool.theory.proofs.sublinear._exact_window import Window, measure
+from dectool.theory.proofs.sublinear._reference import find_reference
+from dectool.theory.proofs.sublinear._theorem import Theorem
+
+_MOST_ROWS = 4000
+"""Rows of the vectors and calls of all steps, from which the fractions alone take too long."""
+_LONGEST_SOLVE = 20.0
+"""Nominal time [s] of one solve. It follows from sizes, never from a clock."""
+_MARGIN = 1e-14
+_MAIN_TERMS = {
+    "(f(x0) - f*) / K": (-1, 1.0),
+    "|x0 - x*|^2 / K": (-1, 1.0),
+    "sigma^2 / n": (1, 1.0),
+    "sigma^2": (2, 0.75),
+    "zeta^2": (2, 0.75),
+}
+"""The usual power of the step size in a constant, as a first guess of its size, and its exponent
+in the product that is minimized. The terms that dominate in the long run count most."""
+_OTHER_TERMS = (1, 0.05)
+
+
+class Infeasible(Refusal):
+    """The inequalities cover the algorithm, but have no solution for its hyperparameters."""
+
+
+def find_theorem(algorithm: Algorithm, given: ProblemClass, *, quick: bool = False) -> Theorem:
+    """Return a bound with noise, or else one without. With ``quick``, any constants will do.
+
+    Raises:
+        Refusal: There is none.
+    """
+    with suppress(Refusal):
+        return search(algorithm, given, noisy=True, quick=quick)
+    return search(algorithm, given, noisy=False, quick=quick)
+
+
+def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: bool) -> Theorem:
+    """Like :func:`find_theorem`, for stochastic or for full gradients."""
+    if given.features.regularized:
+        raise Refusal("no proof found", "a bound for mu <= 0 does not cover regularizers")
+    if not given.mixing.is_enclosed:
+        raise Refusal(
+            "no proof found",
+            "a bound for mu <= 0 needs doubly stochastic matrices, and covers no random graphs",
+        )
+    features = given.features._replace(noisy=noisy, minibatches=noisy)
+    # The curvatures only scale the signals, and choose the problem of a short real run.
+    system = extract_system(algorithm, given.mixing, given.L / 10, given.L, features)
+    if not system.uses_gradient:
+        raise Refusal("no proof found", "the step has no gradient; pass mu > 0 for its rate")
+    text, compressors = write_recursion(system, given.mixing, list_hints(algorithm))
+    graphs = given.mixing.graphs
+    assumed: Data = {"mu": spell(to_fraction(given.mu)), "L": spell(to_fraction(given.L))}
+    assumed |= {} if graphs is None else {"ranks": graphs.size}
+    unverified = [] if graphs is None else [f"That {graphs.name} is in the class of W"]
+    unverified += ["That the algorithm's compressors satisfy the assumptions"] * bool(compressors)
+    where = f"every {given.mixing.describe()}, for any n" if graphs is None else graphs.name
+    failure = Refusal("no proof found", "a mixing matrix has rho = 1, so it may not contract")
+    uses_graph = any(" = W(" in step for step in text.start + text.period)
+    for W in list_classes(given.mixing, uses_graph):
+        data: Data = {
+            "claim": {"error": "value" if given.mu >= 0 else "gradient", "bound": {}},
+            "class": assumed | {"W": W, "compressors": compressors},
+            "start": text.start,
+            "period": text.period,
+            "not verified": list_unverified(algorithm, system, unverified),
+        }
+        try:
+            certificate, data["claim"]["bound"] = _solve(Setting(data), quick=quick)
+        except ProofError as error:
+            failure = Refusal("no proof found", str(error))
+        except Infeasible as refusal:
+            failure = refusal
+        else:
+            lines = [f"on {where}", *describe_operators(system.operators)]
+            return Theorem(data, certificate, tuple(lines), noisy)
+    raise failure
+
+
+def _solve(setting: Setting, *, quick: bool) -> tuple[Data, Data]:
+    """Return a certificate and the constants that it proves.
+
+    Raises:
+        ProofError: The inequalities cannot be built.
+        Infeasible: They have no solution.
+    """
+    too_large = ProofError(
+        "the program is too large; use fewer ranks, a shorter period, or fewer averages in a step"
+    )
+    if setting.width * sum(len(s.lines) + len(s.next_fields) for s in setting.steps) > _MOST_ROWS:
+        raise too_large
+    reference = find_reference(setting)
+    inequalities = Inequalities(setting, reference)
+    floats = _Floats(inequalities)
+    seconds = estimate_seconds(floats.unknowns, floats.inequalities, len(setting.steps))
+    if seconds > _LONGEST_SOLVE:
+        raise too_large
+
+    def check(values: dict[Key, Floats]) -> tuple[Data, Data] | None:
+        multipliers = {
+            str(key[0]): v.tolist() if v.ndim == 2 else v.item() for key, v in values.items()
+        }
+        try:
+            constants = compute_constants(inequalities, multipliers)
+        except ProofError:
+            return None
+        bound = {term: _round_up(constant) for term, constant in constants.items()}
+        return {"reference": reference, "multipliers": multipliers}, bound
+
+    solutions = floats.improve()
+    if (first := next(map(check, solutions), None)) is None:
+        raise Infeasible(
+            "no proof found",
+            "no Lyapunov function of the searched form decreases; that is common with large step "
+            "sizes, and theory.tune finds the largest one that has a proof",
+        )
+    better = [*islice(solutions, 0 if quick else 2 if seconds < _LONGEST_SOLVE / 20 else 1)]
+    return next(filter(None, map(check, reversed(better))), first)
+
+
+def _round_up(constant: Fraction) -> str:
+    """Return a constant with three digits, rounded so that the bound stays true."""
+    rounded = Context(3, ROUND_CEILING).divide(constant.numerator, constant.denominator)
+    return f"{float(rounded):g}"
+
+
+@final
+class _Floats:
+    """The inequalities in floating point, as the solver takes them."""
+
+    def __init__(self, exact: Inequalities) -> None:
+        self._exact = exact
+        self.unknowns: dict[Key, Unknown] = {
+            (name,): Unknown(shape or (1,), "free" if name in exact.signed else "positive")
+            for name, shape in exact.shapes.items()
+        }
+        self.inequalities: list[Inequality] = []
+        for w in exact.windows:
+            blocks = (self._convert_block(w, b) for b in range(len(exact.setting.blocks)))
+            self.inequalities += [Inequality(products) for products in blocks if products]
+            self._convert_values(w)
+        self.inequalities += require_signs(self.unknowns)
+
+    def _convert_block(self, w: Window, b: int) -> list[Product]:
+        places = {j: place for place, j in enumerate(self._exact.list_unknowns(w, b))}
+
+        def to_dense(rows: Any) -> Floats:
+            matrix = np.zeros((len(rows), len(places)))
+            for dense, row in zip(matrix, rows, strict=True):
+                dense[[places[j] for j in row]] = [*map(float, row.values())]
+            return matrix
+
+        products = [
+            Product(float(term.factor) * to_dense(term.left), (term.name,), to_dense(term.right))
+            for term in self._exact.matrices[w.t]
+            if term.block == b
+        ]
+        own = self._exact.setting.blocks[b].rows
+        for name, term in self._exact.scalars[w.t].items():
+            if rows := [(f, x[i], y[i]) for f, x, y in term.products for i in own if x[i] and y[i]]:
+                factors, left, right = zip(*rows, strict=True)
+                weights = np.array(factors, float)[:, None]
+                products.append(Product(weights * to_dense(left), (name,), to_dense(right)))
+        return products if places else []
+
+    def _convert_values(self, w: Window) -> None:
+        """Require a negative coefficient of delta and of each psi."""
+        one = np.ones((1, 1))
+        by_value = defaultdict(list)
+        for name, term in self._exact.scalars[w.t].items():
+            for value, factor in term.values.items():
+                by_value[value].append(Product(float(factor) * one, (name,), one))
+        self.inequalities += [Inequality(products, diagonal=True) for products in by_value.values()]
+
+    def improve(self) -> Iterator[dict[Key, Floats]]:
+        """Yield multipliers. Each round weighs the constants by their inverses in the last one."""
+        program = ConeProgram(self.unknowns, self.inequalities)
+        first = self._exact.setting.first
+        terms: dict[str, dict[Key, float]] = defaultdict(dict)
+        for t, charges in enumerate(self._exact.charges):
+            for term, weights in charges.items():
+                name = IN_EVERY_STEP.get(term, term) if t < first else term
+                terms[name] |= {(key,): float(weight) for key, weight in weights.items()}
+        moves = (ending.moved.y[0] for w in self._exact.windows[first:] for ending in w.endings)
+        lr = float(measure(moves))
+        sizes = {term: lr ** _MAIN_TERMS.get(term, _OTHER_TERMS)[0] for term in terms}
+        while True:
+            costs = {
+                key: _MAIN_TERMS.get(term, _OTHER_TERMS)[1] * weight / sizes[term]
+                for term, weights in terms.items()
+                for key, weight in weights.items()
+            }
+            if (values := program.minimize(costs, _MARGIN)) is None:
+                return
+            yield values
+            sizes = {
+                term: sum(
+                    weight * np.trace(np.atleast_2d(values[key])) for key, weight in weights.items()
+                )
+                for term, weights in terms.items()
+            }
