@@ -14,6 +14,9 @@ from dectool.theory.proofs._mixing import Mixing, enclose
 from dectool.theory.proofs._tracer import Features
 from dectool.topology import Schedule, Topology, as_schedule
 
+_ROUNDING = 1e-12
+"""Share of L below which a computed curvature counts as 0."""
+
 
 @final
 @dataclass(frozen=True, eq=False)
@@ -28,7 +31,7 @@ class ProblemClass:
     @property
     def is_strongly_convex(self) -> bool:
         """Whether a linear rate is searched, or else a bound of order 1/K."""
-        return self.mu > 1e-12 * self.L
+        return self.mu > _ROUNDING * self.L
 
     @property
     def features(self) -> Features:
@@ -84,4 +87,5 @@ def define_class(
             f"topology is a {graphs.name} with {graphs.size} ranks, but the problem has "
             f"{problem.size}; build both for the same number of ranks"
         )
-    return ProblemClass(graphs, problem.mu_min, problem.L_max, problem)
+    is_convex = abs(problem.mu_min) <= _ROUNDING * problem.L_max
+    return ProblemClass(graphs, 0.0 if is_convex else problem.mu_min, problem.L_max, problem)

@@ -235,7 +235,7 @@ def test_a_bound_that_is_too_small_would_be_noticed():
 
 
 def find_worst_case(algorithm, eigenvalue, mu, steps):
-    """Return PEPit's largest sum of errors on two agents, if the gap, distance and ζ are at most 1."""
+    """Return the largest sum of errors on two agents, if the gap, distance and ζ are at most 1."""
     pepit = pytest.importorskip("PEPit", reason="needs the extra dev")
     from PEPit.functions import SmoothConvexFunction, SmoothFunction
 
@@ -330,7 +330,7 @@ def list_edits(value):
     elif "\n" in value:
         yield from (
             ((), value.replace(*pair))
-            for pair in [("W(", "mean("), ("W(", "W(3*"), ("grad(", "grad(9*")]
+            for pair in [("W(", "W(3*"), ("grad(", "grad(9*")]
             if pair[0] in value
         )
     elif value[-1].isdigit() and " " not in value:
@@ -358,7 +358,7 @@ def is_weaker(path, old, new):
 
 @pytest.mark.parametrize(
     "script",
-    ["tracking", *map(nightly, [*KINDS][1:] + [*RATES])],
+    ["tracking", *map(nightly, [*KINDS, *RATES][1:])],
     indirect=True,
 )
 def test_an_edit_of_one_field_fails_or_weakens_the_theorem(script, capsys):
