@@ -14,6 +14,7 @@ import numpy as np
 from dectool._display._column_table import ColumnTable
 from dectool._display._html import display, find_varying, panel, picture_of
 from dectool._io._archive import read_archive, write_archive
+from dectool._utils._columns import read_error
 from dectool.fault_report import FaultReport
 from dectool.metrics import COLUMNS, main_column
 
@@ -49,9 +50,10 @@ class History(ColumnTable):
         records: Logged metrics, one array per column (see :data:`dectool.metrics.COLUMNS`) with one
             entry per recorded step. The ``metrics`` of the run follow, and "accuracy" for a neural
             network classifier. "gradients" counts per-sample gradients, summed over the ranks.
-            "communication_rounds" is the ranks' mean number of exchanges. Operations that are in
-            flight together are one exchange, as are a step's single messages and window accesses
-            until a peer recurs in the same direction. Barriers and locks are none.
+            "communication_rounds" is the ranks' mean number of exchanges, however many arrays each
+            carries. Operations that are in flight together are one exchange, as are a step's single
+            messages and window accesses until a peer recurs in the same direction. Barriers and
+            locks are none.
         state: Algorithm state at the last recorded step. Maps each name to an array of shape (n,
             ...), or to a scalar shared by all ranks. Lists and dicts hold such values. A value
             whose shape or structure differs between ranks is a list with one entry per rank.
@@ -61,7 +63,8 @@ class History(ColumnTable):
             of a ``KeyboardInterrupt``).
         about: Metadata of the run: algorithm, parameters, problem, topology, backend, device, seed,
             network, "weights" (the rule that gave W at step 0), "execution" (how the steps
-            ran; see :doc:`/architecture`), and "among" if the metrics are those of some ranks.
+            ran; see :doc:`/architecture`), "among" if the metrics are those of some ranks, and
+            "replaced" if your own metrics have the names of built-in columns.
         faults: Fault report, if faults were injected. Crashed ranks have NaN rows in ``state``.
     """
 
@@ -90,13 +93,22 @@ class History(ColumnTable):
 
     def __repr__(self) -> str:
         last = self.last
-        main = main_column(self.records)
-        name = "gap" if main == "distance" else main
+        name = (
+            "gap" if self._main == "distance" and "distance" not in self._replaced else self._main
+        )
         return (
             f"<History of {self.about['algorithm']} on {self.about['topology']}: "
             f"{self.step} steps, {name} {last[name]:.3g}, "
             f"time {last['time']:.4g} s, {self.status}>"
         )
+
+    @property
+    def _replaced(self) -> list[str]:
+        return list(self.about.get("replaced", ()))
+
+    @property
+    def _main(self) -> str:
+        return main_column(self.records, self._replaced)
 
     @display
     def _repr_html_(self) -> str:
@@ -109,9 +121,10 @@ class History(ColumnTable):
         notes = [ended_by(self.records)] if count and self.status == "diverged" else []
         if self.faults is not None:
             notes.append(str(self.faults).partition("\n")[0])
-        shown = _SHOWN if main_column(self.records) == "distance" else _SHOWN_OF_NETWORKS
+        shown = _SHOWN if self._main == "distance" else _SHOWN_OF_NETWORKS
         shown = {name: title for name, title in shown.items() if self._has(name)}
         shown |= {name: name for name in self.records if name not in COLUMNS}
+        shown |= {name: name for name in self._replaced}
         names = find_varying({name: self.records[name].tolist() for name in shown})[0]
         names = names if count > 1 else list(shown)
         table = self._to_html_table(names, [shown[name] for name in names])
@@ -119,12 +132,14 @@ class History(ColumnTable):
         return panel(title, table, notes=notes, picture=picture)
 
     def _has(self, name: str) -> bool:
-        return name not in ("objective", "grad_norm") or not np.isnan(self.records[name]).all()
+        return (
+            name not in ("objective", "gap", "grad_norm") or not np.isnan(self.records[name]).all()
+        )
 
     def _finite(self) -> History:
         """Return the history without the records in which a plotted metric is not finite."""
-        keep = np.isfinite(self.records[main_column(self.records)])
-        if keep.any() and main_column(self.records) == "distance":
+        keep = np.isfinite(self.records[self._main])
+        if keep.any() and self._main == "distance" and "distance" not in self._replaced:
             keep &= np.isfinite(self.records["gap"])
         records = {name: column[keep] for name, column in self.records.items()}
         return History(records, self.state, self.x0, self.status, self.about)
@@ -150,6 +165,8 @@ class History(ColumnTable):
     def first(self, **criteria: float) -> dict[str, float] | None:
         """Return the first record in which every named metric is at most its limit, if any.
 
+        A gap that is negative by more than rounding error counts by its size.
+
         Example:
             >>> import numpy as np, dectool
             >>> from dectool import algorithms, problems, topology
@@ -160,7 +177,7 @@ class History(ColumnTable):
         """
         good = np.ones(len(self), bool)
         for column, limit in criteria.items():
-            good &= self[column] <= limit
+            good &= read_error(self.records | {column: self[column]}, column) <= limit
         hits = np.flatnonzero(good)
         return self._record(int(hits[0])) if len(hits) else None
 
@@ -200,8 +217,9 @@ class History(ColumnTable):
         than two decades. Curves on the same axes differ in color, or in color and marker.
 
         Args:
-            y: Column to plot. Default: "distance", or "objective" if the optimum is unknown, or
-                "consensus_error" for a run without a problem.
+            y: Column to plot. Default: a measure of progress that you have replaced, else
+                "distance", or "objective" if the optimum is unknown, or "consensus_error" for a run
+                without a problem.
             x: "step", "time" (also "seconds"), "bytes", "messages", "gradients" or
                 "communication_rounds" (also "rounds", unless a metric has that name).
             ax: Axes to plot on; default: new axes. A figure without a layout engine is switched to
@@ -214,7 +232,7 @@ class History(ColumnTable):
         """
         from dectool.plotting import draw_history
 
-        return draw_history(self, main_column(self.records) if y is None else y, x, ax, line)
+        return draw_history(self, self._main if y is None else y, x, ax, line)
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Save the history to a ``.npz`` file (arrays and JSON metadata; no pickle).
@@ -297,6 +315,7 @@ def ended_by(records: Mapping[str, Any]) -> str:
     """
     away = float(records["worst_distance"][-1])
     if math.isnan(away) and math.isfinite(records["consensus_error"][-1]):  # no known optimum
-        return f"the objective is {records['objective'][-1]:.3g} at step {records['step'][-1]:.0f}"
+        name = main_column(records).replace("consensus_error", "change")
+        return f"the {name} is {records[name][-1]:.3g} at step {records['step'][-1]:.0f}"
     how = f"is {away:.3g} from the optimum" if math.isfinite(away) else "is not finite"
     return f"x of rank {int(records['worst_rank'][-1])} {how} at step {records['step'][-1]:.0f}"

@@ -15,6 +15,7 @@ from dectool._utils._columns import (
     KNOWN as KNOWN,
     NEED_OPTIMUM as NEED_OPTIMUM,
     OF_CLASSIFIERS as OF_CLASSIFIERS,
+    REPLACEABLE,
     main_column as main_column,
 )
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -170,7 +171,7 @@ def check_metrics(metrics: Any, taken: Collection[str] = ()) -> Metrics:
     """Return the user's metrics as a dict.
 
     Raises:
-        ArgumentError: A name is that of a built-in column, or is ``taken``.
+        ArgumentError: A name is ``taken``, or is that of a column that cannot be replaced.
         ArgumentTypeError: They are not functions by name.
 
     Example:
@@ -185,13 +186,24 @@ def check_metrics(metrics: Any, taken: Collection[str] = ()) -> Metrics:
             raise ArgumentTypeError(
                 f"metrics contains {name!r}: {function!r}; expected functions by name, {example}"
             )
-        # Papers differ in what they call a round, so a user's count may replace the built-in one.
-        if name in (*COLUMNS, "seconds", *taken) and name != "communication_rounds":
+        if name in {*COLUMNS, "seconds", *taken} - {*REPLACEABLE, "communication_rounds"}:
             raise ArgumentError(
                 f"metrics contains {name!r}, which is a built-in column; choose another name, such "
                 f"as 'my_{name}'"
             )
     return dict(metrics or {})
+
+
+def _list_replaced(metrics: Collection[str]) -> list[str]:
+    """Return the built-in columns that the user's metrics replace."""
+    return [name for name in REPLACEABLE if name in metrics]
+
+
+def _select_measured(problem: Problem, metrics: Collection[str]) -> Problem:
+    """Return the problem of the built-in metrics; none if the user says what the solution is."""
+    if "distance" not in metrics:
+        return problem
+    return NoProblem(problem.size, problem.shape, "a run with its own 'distance'")
 
 
 def _takes_state(function: Callable[..., Any]) -> bool:

@@ -61,7 +61,7 @@ def test_a_value_per_rank_is_averaged_over_the_survivors():
 @pytest.mark.parametrize(
     ("metrics", "match"),
     [
-        ({"gap": np.sum}, "built-in column"),
+        ({"step": np.sum}, "built-in column"),
         ({"both": lambda X: X[:2, 0]}, r"metrics\['both'\] returned an array of shape \(2,\)"),
         ([np.sum], "functions by name"),
     ],

@@ -58,7 +58,7 @@ _SEEDS = 3
 
 def compare(
     algorithms: Mapping[str, Any] | Sequence[Any],
-    problem: Problem | Callable[..., Any] | str | os.PathLike[str],
+    problem: Problem | Callable[..., Any] | str | os.PathLike[str] | None = None,
     *,
     topologies: Mapping[str, Graph] | Sequence[Graph] | None = None,
     steps: int | None = None,
@@ -133,7 +133,8 @@ def compare(
             both that returns one. Or the path of a script for ``torchrun``. Or a function
             ``train(comm, strategy)``, which yields a loss or a dict of metrics whenever it has one.
             It may instead return :meth:`dectool.optim.Record.curves`, a dict by step, a list with
-            one loss per step, or a dict of final metrics.
+            one loss per step, or a dict of final metrics. Omit it if the algorithms have their own
+            data, and pass ``x0``, as for :func:`dectool.solve`.
         topologies: Topologies, as a list or a mapping; required for a problem. There, each may also
             be a function of ``n`` and optionally ``seed``, such as ``topology.ring``.
         steps: Number of steps per run; a problem needs this or ``duration``. For training, it
@@ -181,7 +182,8 @@ def compare(
             "mpi".
         tolerance: Thresholds by metric, all of which a record must meet to count as converged;
             default: ``{"gap": 1e-6, "consensus_error": 1e-3}``, or none if the optimum is not
-            known. The gap is that of the mean iterate, and does not show that the ranks agree.
+            known, or ``{"distance": 1e-3}`` if that metric is yours. The gap is that of the mean
+            iterate, and does not show that the ranks agree.
         stop: Early stopping criterion, as for :func:`dectool.solve`; default: none.
         x0: Initial iterates of all runs, as for :func:`dectool.solve`, or a function of ``seed``
             and optionally ``n`` that returns them.

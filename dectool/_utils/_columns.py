@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import numpy as np
@@ -38,6 +38,16 @@ AGAINST_OPTIMUM = ("gap", "grad_norm", "distance", "worst_distance")
 NEED_OPTIMUM = ("gap", "distance", "worst_distance")
 """Columns that are NaN where the optimum is not known."""
 
+REPLACEABLE = (
+    "distance", "gap", "objective", "grad_norm", "worst_distance", "consensus_error",
+    "bytes", "messages", "gradients",
+)  # fmt: skip
+"""Columns that ``about["replaced"]`` lists if a user's metric has their name.
+
+The first four that are replaced measure progress, in this order. Papers differ in what they call a
+round or an accuracy, so "communication_rounds" and "accuracy" may be the user's without a note.
+"""
+
 COSTS = {
     "step": "steps",
     "time": "seconds",
@@ -55,15 +65,41 @@ KEYS = ("algorithm", "topology", "network", "compute")
 """Columns in which the runs of a group agree; their seeds differ."""
 
 
-def main_column(records: Mapping[str, Any]) -> str:
+def read_error(records: Mapping[str, Any], name: str) -> Any:
+    """Return a column or one value as it is compared with a limit.
+
+    A gap below 0 by more than the optimum's accuracy is no convergence, so its size counts.
+
+    Example:
+        >>> read_error({"gap": np.array([-2.0, -1e-15, 3.0]), "objective": 1.0}, "gap").tolist()
+        [2.0, -1e-15, 3.0]
+    """
+    values = records[name]
+    if name != "gap":
+        return values
+    with np.errstate(invalid="ignore"):
+        accuracy = np.fmax(1e-9 * np.abs(records.get("objective", 0.0) - values), 1e-12)
+    return np.where(values < -accuracy, -values, values)
+
+
+def has_negative_gap(records: Mapping[str, Any]) -> bool:
+    """Return whether a gap is below 0 by more than the optimum's accuracy."""
+    return bool(np.any(read_error(records, "gap") > records["gap"]))
+
+
+def main_column(records: Mapping[str, Any], replaced: Collection[str] = ()) -> str:
     """Return the column that measures progress.
 
-    That is "distance" if it is known, else "objective", and "consensus_error" without a problem.
+    That is one that the user has replaced, else "distance" if it is known, else "objective", and
+    "consensus_error" without a problem.
 
     Example:
         >>> main_column({"distance": np.array([np.nan]), "consensus_error": np.array([0.1])})
         'objective'
     """
+    for name in REPLACEABLE[:4]:
+        if name in replaced:
+            return name
     distances, apart = (np.asarray(records[name]) for name in ("distance", "consensus_error"))
     # Iterates that are not finite have neither.
     if not (np.isnan(distances).all() and np.isfinite(apart).any()):

@@ -70,6 +70,12 @@ class Gradient(Protocol):
     def value(self, x: Any, batch: Any = None) -> Any:
         """Return f_i(x)."""
 
+    def hessian(self, x: Any) -> Any:
+        """Return the Hessian of f_i at x, shape (d, d)."""
+
+    def of(self, problem: Any, batch_size: int | None = None) -> Gradient:
+        """Return the oracle of a second problem."""
+
     def prox(self, v: Any, weight: Any) -> Any:
         r"""Return :math:`\arg\min_x f_i(x) + \frac c2 \|x - v\|^2`, where c is ``weight``."""
 

@@ -596,13 +596,24 @@ class Communicator:
             return self._request(started, coded.layout)
         buffers, layout = ops.pack_resident(x, MOVED)
         if missing is not None and not isinstance(missing, str):
-            rows, row_layout = pack(missing, 1, MOVED if are_on_device(buffers) else ())
-            same_layout(layout, row_layout, "neighbor_allgather: x and the rows of missing")
-            plan = ops.tolerating(plan, rows)
+            plan = self._substitute_rows(plan, missing, buffers, layout, "neighbor_allgather")
         return self._request(ops.start_gather(buffers, layout, plan), layout)
 
+    def _substitute_rows(
+        self, plan: Any, missing: Any, buffers: Any, layout: Any, operation: str
+    ) -> Any:
+        """Return a plan in which the rows of an edge array stand in for lost messages."""
+        rows, row_layout = pack(missing, 1, MOVED if are_on_device(buffers) else ())
+        same_layout(layout, row_layout, f"{operation}: x and the rows of missing")
+        return self._operations.tolerating(plan, rows)
+
     def neighbor_alltoall(
-        self, x: Any, topology: Topology | None = None, *, compressor: Compressor | None = None
+        self,
+        x: Any,
+        topology: Topology | None = None,
+        *,
+        compressor: Compressor | None = None,
+        missing: Any = None,
     ) -> Any:
         """Send each out-neighbor its own row of ``x``; return the rows that in-neighbors sent.
 
@@ -612,28 +623,46 @@ class Communicator:
             topology: Default ``comm.topology``.
             compressor: Compressor applied to each row separately; the result holds decompressed
                 values.
+            missing: An edge array shaped like the result, such as the previous result, which
+                supplies the rows of lost messages. ``comm.missing`` does not apply, because only
+                the sender knows its row.
 
         Returns:
             Arrays whose leading axis runs over the in-neighbors, as in
             :meth:`neighbor_allgather`.
 
         Raises:
-            ArgumentError: The compressor needs a reference vector to decompress.
+            ArgumentError: The compressor needs a reference vector to decompress, or ``missing``
+                is the name of a policy.
             ContractError: The leading axis is not the number of out-neighbors, or neighbors pass
                 different shapes or dtypes.
-            MessageLostError: A message was lost.
+            MessageLostError: A message was lost, and ``missing`` is not given.
         """
-        return self.ineighbor_alltoall(x, topology, compressor=compressor).wait()
+        return self.ineighbor_alltoall(x, topology, compressor=compressor, missing=missing).wait()
 
     def ineighbor_alltoall(
-        self, x: Any, topology: Topology | None = None, *, compressor: Compressor | None = None
+        self,
+        x: Any,
+        topology: Topology | None = None,
+        *,
+        compressor: Compressor | None = None,
+        missing: Any = None,
     ) -> Request[Any]:
         """Start a :meth:`neighbor_alltoall`."""
         if type(x) is Buckets:
-            return x.start(self.ineighbor_alltoall, topology, compressor=compressor)
+            return x.start(
+                self.ineighbor_alltoall, topology, compressor=compressor, missing=missing
+            )
+        if isinstance(missing, str):
+            raise ArgumentError(
+                f"neighbor_alltoall: missing={missing!r} cannot stand in for a neighbor's row; "
+                "pass the rows to use, one for each in-neighbor, such as the previous result"
+            )
         ops, plan = self._operations, self._plan(topology)
         resident = compressor is None and not ops.lead
         buffers, layout = ops.pack_resident(x, MOVED, 1) if resident else pack(x, 1)
+        if missing is not None:
+            plan = self._substitute_rows(plan, missing, buffers, layout, "neighbor_alltoall")
         if compressor is None:
             return self._request(ops.start_scatter(buffers, layout, plan), layout)
         layout.require_averageable("neighbor_alltoall with a compressor")
@@ -1325,6 +1354,7 @@ class Communicator:
         Raises:
             ArgumentError: ``seconds`` is negative or not finite.
         """
+        self._clock.work.add("elapsed")
         self._clock.elapse(check_elapsed(seconds, self._operations.lead))
 
     @contextmanager
@@ -1345,6 +1375,7 @@ class Communicator:
             [0.25, 0.25]
         """
         yield
+        self._clock.work.add("computation")
         self._clock.compute(flops)
 
     @property

@@ -155,10 +155,15 @@ class Comparison:
         if self._is_training or "tuning" in self.about:
             return str(self.about.get("metric", "loss"))
         tables = [run.records for run in self.runs if run.records]
-        return main_column(tables[0]) if tables else "distance"
+        return main_column(tables[0], self._replaced) if tables else "distance"
+
+    @property
+    def _replaced(self) -> list[str]:
+        return list(self.about.get("replaced", ()))
 
     def _own_metrics(self) -> list[str]:
-        return [name for name in _run.list_columns(self.runs) if name not in COLUMNS]
+        added = (name for name in _run.list_columns(self.runs) if name not in COLUMNS)
+        return [*self._replaced, *added]
 
     def select(self, **names: Any) -> Comparison:
         """Return the runs of the given algorithm, topology, network, compute, seed or status.
@@ -286,12 +291,15 @@ class Comparison:
                 "target= and cost= apply to algorithms, since training is tuned by its final "
                 "value; for the time to a target, use ranking(target=...)"
             )
+        is_default = metric is None
         metric, target, maximize = self._fill_defaults(metric, target, maximize)
         base = [run for run in runs if run.algorithm == runs[0].algorithm]
         cost = cost or self.about.get("tuning", {}).get("cost")
         tuning = Tuning(runs, metric, find_sign(base, metric, maximize), self.about, target, cost)
         if maximize is None:
             tuning.check_direction()
+        if is_default:
+            tuning.check_agreement()
         return tuning
 
     def best(
@@ -318,8 +326,9 @@ class Comparison:
             target: The value to reach. Default: your ``tolerance`` for this metric, or ``stop``.
                 Otherwise, for a built-in error such as "distance", it is 1e-10 times the initial
                 value (1e-4 in float32), rounded up to a power of ten.
-            cost: "step", "time", "rounds", "bytes", "messages" or "gradients"; default: "time" if
-                it passes in the runs, else "step".
+            cost: "step", "time", "rounds", "bytes", "messages", "gradients", or any other column,
+                such as your own count. Default: "time" if it passes in the runs, else "step". The
+                delay of the failure detector alone does not count as time that passes.
             maximize: Whether higher values are better; default: as for :meth:`ranking`.
 
         Raises:
@@ -461,7 +470,7 @@ class Comparison:
         known_optimum = self._column() == "distance"
         smooth = any(math.isfinite(_run.final(run, "grad_norm")) for run in self)
         usual = (
-            (*REACHED, "gap")
+            (*REACHED, "distance" if "distance" in self._replaced else "gap")
             if known_optimum
             else ("objective", "grad_norm" if smooth else "accuracy")
         )
@@ -501,7 +510,8 @@ class Comparison:
 
         Args:
             y: Column to plot; see :meth:`dectool.History.plot` for the scale. Default: "distance",
-                or "objective" if the optimum is unknown; for training, the ranked metric.
+                or "objective" if the optimum is unknown, unless you have replaced another measure
+                of progress; for training, the ranked metric.
             x: "step", "time" (also "seconds"), "rounds", "bytes", "messages" or "gradients".
                 Default: "time" for runs with a duration, and for training and ``study`` if time
                 passes; else "step". It has no effect on the choice of settings.
@@ -518,19 +528,20 @@ class Comparison:
         """
         from dectool.plotting import _panels, _studies, draw_comparison
 
-        y = self._column() if y is None else y
         is_tuned = y in _run.list_columns(self.runs) and y not in _columns.COSTS
         tuning = self._tune(
             y if is_tuned and not self._is_training else None, target, cost, maximize
         )
+        y = self._column() if y is None else y
         best = [run for group in tuning.best for run in group]
         if self._is_study:
             grid = Grid(self.runs, tuning)
             panels = dict(zip(grid.list_titles(), grid.columns.values(), strict=True))
             width = len({column[-1:] for column in grid.columns})
-            is_timed = all(_run.final(run, "time") > 0.0 for run in best if run.records)
+            is_timed = all(tuning.is_timed(run) for run in best if run.records)
             x = x or ("time" if is_timed else "step")
-            return _panels.draw_panels(panels, width if width > 1 else len(panels), y, x, ax, line)
+            width = width if width > 1 else len(panels)
+            return _panels.draw_panels(panels, width, y, x, ax, line, self._replaced)
         if not self._is_training:
             swept = any(run.settings for run in self)
             shown = Comparison(best, self.about) if swept else self

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._display._html import format_html_table
-from dectool._utils._columns import COSTS, KEYS
+from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import format_table, listing
 from dectool.comparison import _run, _tables
@@ -51,7 +51,7 @@ class Grid:
             column = tuple(values.get(name, "") for name in self.names)
             self.columns.setdefault(column, {})[group[0].algorithm] = group
         targets = [tuning.get_target(group[0]) for group in tuning.best if group[0].records]
-        self._costs = [*dict.fromkeys(COSTS[target.cost] for target in targets)]
+        self._costs = [*dict.fromkeys(target.unit for target in targets)]
         goals = {str(target) for target in targets}
         self._title = f"final {_run.spell(tuning.metric)}"
         if shows_costs:
@@ -74,13 +74,13 @@ class Grid:
         notes += self._tuning.describe_rule()
         if any(map(self._tuning.list_edges, self._tuning.best)):
             notes.append("A value with * is at the edge of its grid, so a better may lie beyond.")
-        same = [
+        varying = {
             group[0].algorithm
             for group in self._tuning.best
-            if len(group) > 1 and all(_is_same(run, group[0]) for run in group)
-        ]
-        if same:
-            notes.append(f"All seeds of {listing([*dict.fromkeys(same)])} give the same run.")
+            if len(group) < 2 or not all(_is_same(run, group[0]) for run in group)
+        }
+        if same := [method for method in self._methods if method not in varying]:
+            notes.append(f"All seeds of {listing(same)} give the same run.")
         return [*notes, *self._tuning.describe_limits(), *_tables.list_failures(self._runs)]
 
     def to_pandas(self) -> pd.DataFrame:
@@ -127,7 +127,7 @@ class Grid:
         if self._shows_costs:
             target = self._tuning.get_target(group[0])
             values = select_finite([target.find_cost(run) for run in group])
-            unit = f" {COSTS[target.cost]}" * (len(self._costs) > 1)
+            unit = f" {target.unit}" * (len(self._costs) > 1)
             if 0 < len(values) < len(group):
                 remarks.append(f"only {len(values)} of {len(group)} seeds")
             if not self._tuning.reaches(group):  # the mean of a few lucky seeds would mislead

@@ -58,7 +58,8 @@ def html(comparison: Comparison) -> str:
     }
     columns["settings"] = [", ".join(key[len(KEYS) :]) for key in groups]
     for name, head in (_SHOWN | {name: name for name in comparison._own_metrics()}).items():
-        if name in ("objective", "grad_norm") and comparison._column() == "distance":
+        is_minor = name in ("objective", "grad_norm") and comparison._column() == "distance"
+        if is_minor and name not in comparison._replaced:
             continue
         values = [_mean(runs, name) for runs in groups.values()]
         if name != "time_to" or any(value > 0.0 for value in values):

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._columns import KEYS
+from dectool._utils._columns import KEYS, read_error
 from dectool._utils._fields import OPTIONAL
 from dectool.errors import DataError
 from dectool.metrics import COLUMNS
@@ -269,7 +269,8 @@ def first_reaching(run: Run, metric: str, target: float, sign: int) -> dict[str,
 
 def find_hits(run: Run, metric: str, target: float, sign: int) -> Any:
     """Return for each value of a metric's :func:`curve` whether it meets a target."""
-    values = curve(run, metric)[metric]
+    records = curve(run, metric)
+    values = records[metric] if run.training else read_error(records, metric)
     return (sign * values <= sign * target) & np.isfinite(values)
 
 

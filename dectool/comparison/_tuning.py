@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._utils._columns import ALIASES, COSTS, KNOWN
+from dectool._utils._columns import ALIASES, COSTS, KNOWN, read_error
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _run
 from dectool.comparison._quality import list_finals
@@ -24,6 +24,8 @@ from dectool.errors import ArgumentError
 
 TOLERANCE = {"gap": 1e-6, "consensus_error": 1e-3}
 """When a run of ``compare`` has converged by default; the gap is about the square of a distance."""
+OWN_TOLERANCE = {"distance": 1e-3}
+"""The same, if the distance is the user's."""
 
 _ROUNDING = "a level above rounding error"
 _ERRORS = ("distance", "worst_distance", "gap", "grad_norm", "consensus_error", "change")
@@ -54,6 +56,11 @@ class Target(NamedTuple):
         """Whether the user has set it, as a target, a tolerance or ``stop``."""
         return bool(self.limits) and self.origin != _ROUNDING
 
+    @property
+    def unit(self) -> str:
+        """What the cost counts, in words."""
+        return COSTS.get(self.cost, _run.spell(self.cost))
+
     def find_cost(self, run: Run, column: str | None = None) -> float:
         """Return a column of :meth:`find_record`; infinite if there is none."""
         return (self.find_record(run) or {}).get(column or self.cost, math.inf)
@@ -63,7 +70,7 @@ class Target(NamedTuple):
         records = run.records or {}
         if run.status == "diverged" or not self.limits or self.limits.keys() - records.keys():
             return None
-        values = self.sign * np.array([records[name] for name in self.limits], float).T
+        values = self.sign * np.array([read_error(records, name) for name in self.limits], float).T
         logged = np.flatnonzero(~np.isnan(values).any(axis=1))
         bounds = self.sign * np.array([*self.limits.values()])
         hits = np.asarray((values[logged] <= bounds).all(axis=1))
@@ -86,7 +93,7 @@ class Tuning:
         about: The metadata of their comparison.
         target: The value to reach; default: ``stop`` or the tolerance, or else a level above
             rounding error.
-        cost: A key of :data:`COSTS`; default: time, if it passes in all runs, or else steps.
+        cost: A column; default: time, if it passes in all runs, or else steps.
 
     Attributes:
         best: The runs of each best setting, one per seed.
@@ -125,8 +132,13 @@ class Tuning:
             return target
         # Time may pass on only some of a comparison's networks.
         cell = [other for other in self._cells[_run.get_cell(run)] if _run.final(other, "step") > 0]
-        is_timed = cell and all(_run.final(other, "time") > 0.0 for other in cell)
+        is_timed = cell and all(map(self.is_timed, cell))
         return target._replace(cost="time" if is_timed else "step")
+
+    def is_timed(self, run: Run) -> bool:
+        """Return whether time passes in a run, other than for the detection of failures."""
+        is_untimed = [run.network, run.compute] in self._about.get("untimed", ())
+        return not is_untimed and _run.final(run, "time") > 0.0
 
     @property
     def has_choice(self) -> bool:
@@ -148,7 +160,8 @@ class Tuning:
             for name, limit in (run.stop or {}).items():
                 stop[name] = max(limit, stop.get(name, limit))
         tolerance = self._about.get("tolerance", {})
-        is_own = metric in tolerance and tolerance != TOLERANCE
+        usual = OWN_TOLERANCE if "distance" in self._about.get("replaced", ()) else TOLERANCE
+        is_own = metric in tolerance and tolerance != usual
         if is_own and tolerance[metric] > stop.get(metric, -math.inf):
             return Target({metric: tolerance[metric]}, self.sign, cost, "the tolerance")
         if stop:
@@ -194,7 +207,7 @@ class Tuning:
         # Settings that end at the same value differ only by rounding, so the first there is best.
         ends = {}
         for run in best:
-            end = _run.final(run, self.metric)
+            end = self._read_final(run)
             slack = self._resolution * self._find_scale([run], end) + 1e-14 * abs(end)
             ends[run.seed] = Target({self.metric: end + self.sign * slack}, self.sign, target.cost)
 
@@ -208,8 +221,13 @@ class Tuning:
         return 1 - len(select_finite(list_finals(group, self.metric))) / len(group)
 
     def _average_finals(self, group: Sequence[Run]) -> float:
-        finals = select_finite(list_finals(group, self.metric))
+        finals = select_finite([self._read_final(run) for run in group if run.status != "diverged"])
         return self.sign * sum(finals) / max(1, len(finals))
+
+    def _read_final(self, run: Run) -> float:
+        """Return the final value of the metric, as it is compared with a target."""
+        last = {name: _run.final(run, name) for name in (self.metric, "objective")}
+        return last[self.metric] if run.training else float(read_error(last, self.metric))
 
     def reaches(self, group: Sequence[Run]) -> bool:
         """Return whether most seeds of a setting reach the target."""
@@ -237,13 +255,18 @@ class Tuning:
             return
         if not self.has_choice or self._runs[0].training:
             return
+        if unused := self._list_unused():
+            yield (
+                f"Your metrics play no part in the choice; pass one, as in table({unused[0]!r}), "
+                "or name it 'distance'."
+            )
         best_final = f"the {'lowest' if self.sign > 0 else 'highest'} final "
         best_final += _run.spell(self.metric)
         targets = [self.get_target(group[0]) for group in self.best if group[0].records]
         if not (targets := [target for target in targets if target.limits]):
             yield f"The best setting has {best_final}; pass target= to choose the fastest instead."
             return
-        costs = " or ".join(dict.fromkeys(COSTS[target.cost] for target in targets))
+        costs = " or ".join(dict.fromkeys(target.unit for target in targets))
         goals = [*dict.fromkeys(map(str, targets))]
         goal = " or ".join(goals) + ", by column" * (len(goals) > 1)
         origin = targets[0].origin and f" ({targets[0].origin})"
@@ -256,6 +279,25 @@ class Tuning:
             yield (
                 f"Chosen by the final value: {'all' if len(missed) == len(self.best) else names}. "
                 "target= sets another target."
+            )
+
+    def _list_unused(self) -> list[str]:
+        """Return the user's metrics, if settings are chosen and none of them plays a part."""
+        added = (name for name in _run.list_columns(self._runs) if name not in KNOWN)
+        own = [name for name in (*self._about.get("replaced", ()), *added) if name not in COSTS]
+        used = {name for goal in self._targets.values() for name in (*goal.limits, goal.cost)}
+        is_chosen = self.has_choice and "tuning" not in self._about and not self._runs[0].training
+        return own if is_chosen and {*own}.isdisjoint([self.metric, *used]) else []
+
+    def check_agreement(self) -> None:
+        """Warn if the consensus error chooses the settings, although the user has other metrics."""
+        if self.metric == "consensus_error" and (unused := self._list_unused()):
+            warnings.warn(
+                "the runs have no problem, so the best setting is the one whose ranks agree "
+                f"soonest, whatever they agree on. To choose by your metric {unused[0]!r}, pass it "
+                "to this method, or name it 'distance'",
+                RuntimeWarning,
+                stacklevel=4,
             )
 
     def describe_limits(self) -> Iterator[str]:
@@ -313,8 +355,9 @@ def _score_costs(group: Sequence[Run], target: Target) -> tuple[float, float]:
 
 def _check_cost(cost: str, runs: Sequence[Run]) -> str:
     column = ALIASES.get(cost, cost)
-    if column not in COSTS:
-        raise ArgumentError(f"cost={cost!r} is unknown; {nearest(cost, [*COSTS, *ALIASES])}")
+    known = [*COSTS, *ALIASES, *_run.list_columns(runs)]
+    if runs and column not in known:
+        raise ArgumentError(f"cost={cost!r} is unknown; {nearest(cost, {*known})}")
     totals = [_run.final(run, column) for run in runs]
     if runs and (any(map(math.isnan, totals)) or not any(totals)):
         fix = "pass network= or compute= to solve" if column == "time" else "use cost='step'"
@@ -330,7 +373,7 @@ def _infer_stop(runs: Sequence[Run], metric: str, cost: str) -> Target | None:
     stopped = [run for run in runs if run.status == "stopped"]
     best: tuple[int, Target | None] = (1, None)
     for name in dict.fromkeys([metric, *_run.list_columns(stopped)]):
-        if name in COSTS or not stopped:
+        if name in (*COSTS, cost) or not stopped:
             continue
         for sign in (1,) if name in (*_ERRORS, "objective") else (1, -1):
             curves = (sign * _run.curve(run, name)[name][:-1] for run in runs)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from dectool._utils._optional import require
@@ -58,10 +59,11 @@ def new_figure(**options: Any) -> Figure:
     return figure
 
 
-def label_axes(axes: Axes, x: str, y: str) -> None:
-    """Label both axes with the columns of a history that they show."""
-    axes.set_xlabel(_LABELS.get(x, literal(x)))
-    axes.set_ylabel(_LABELS.get(y, literal(y)))
+def label_axes(axes: Axes, x: str, y: str, replaced: Collection[str] = ()) -> None:
+    """Label both axes with their columns; those that the user has replaced keep their names."""
+    labels = {name: label for name, label in _LABELS.items() if name not in replaced}
+    axes.set_xlabel(labels.get(x, literal(x)))
+    axes.set_ylabel(labels.get(y, literal(y)))
     if x == "bytes":
         show_bytes(axes.xaxis)
     if y == "bytes":

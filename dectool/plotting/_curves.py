@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool._utils._columns import AGAINST_OPTIMUM, ALIASES, COSTS, KEYS, KNOWN, main_column
+from dectool._utils._columns import (
+    AGAINST_OPTIMUM,
+    ALIASES,
+    COSTS,
+    KEYS,
+    KNOWN,
+    has_negative_gap,
+    main_column,
+)
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
 from dectool.plotting._axes import label_axes, literal, new_axes
@@ -38,7 +46,7 @@ def draw_history(
     name = f"{history.about['algorithm']}, {history.about['topology']}"
     axes = new_axes() if ax is None else ax
     shown = np.isfinite(values) & (values > set_scale(axes, y, [history.records]))
-    label_axes(axes, x, y)
+    label_axes(axes, x, y, history.about.get("replaced", ()))
     draw_line(axes, along[shown], values[shown], name, line)
     return axes
 
@@ -102,7 +110,7 @@ def draw_comparison(
             label = wrap_label(axes, ", ".join(filter(None, names)))
         look = {**look, "label": label, **line}
         draw_median(axes, tables, y, x, (bottom, top), look, len(groups))
-    label_axes(axes, x, y)
+    label_axes(axes, x, y, comparison.about.get("replaced", ()))
     shown = {name: value for name, value in line.items() if name != "label"}
     # A section for each style cannot name swept values, which differ from curve to curve.
     parts = (
@@ -132,7 +140,7 @@ def draw_median(
 
 def set_scale(axes: Axes, y: str, tables: Sequence[Mapping[str, Any]]) -> float:
     """Choose the scale of the y axis; return the value at or below which nothing can be shown."""
-    linear = y == "accuracy"
+    linear = y == "accuracy" or (y == "gap" and any(map(has_negative_gap, tables)))
     if y == "objective" or y not in KNOWN:
         earlier = [np.asarray(line.get_ydata(), float) for line in axes.lines]
         values = np.concatenate([[], *earlier, *(table[y] for table in tables)])

@@ -36,6 +36,10 @@ class TrainingData(MetricColumns, Protocol):
 class ComparisonData(Protocol):
     """A :class:`dectool.Comparison`."""
 
+    @property
+    def about(self) -> Mapping[str, Any]:
+        """Its metadata."""
+
     def __iter__(self) -> Iterator[Any]:
         """Iterate over runs with ``status``, ``records`` and ``settings``."""
 

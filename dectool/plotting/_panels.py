@@ -27,7 +27,13 @@ _LEGEND = "dectool-methods"
 
 
 def draw_panels(
-    panels: Mapping[str, Panel], width: int, y: str, x: str, ax: Any, line: dict[str, Any]
+    panels: Mapping[str, Panel],
+    width: int,
+    y: str,
+    x: str,
+    ax: Any,
+    line: dict[str, Any],
+    replaced: Sequence[str],
 ) -> Axes:
     """Draw the panels, by title, in rows of ``width``; return the axes of the first."""
     runs = [run for panel in panels.values() for group in panel.values() for run in group]
@@ -50,7 +56,7 @@ def draw_panels(
                     **_curves.normalize_line(line),
                 }
                 _curves.draw_median(axes, tables, y, x, (bottom, top), look, len(methods))
-        label_axes(axes, x, y)
+        label_axes(axes, x, y, replaced)
         axes.set_title(literal(title), fontsize="medium")
         if (place := axes.get_subplotspec()) and len(grid) > 1 and not place.is_first_col():
             axes.set_ylabel("")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ from dectool.communicator._random import create_streams
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import IndexArray, split_layers
 from dectool.problems._calling import ProblemCall, enter
-from dectool.problems._overrides import grads_of, overrides, values_of
+from dectool.problems._overrides import grads_of, hessians_of, overrides, values_of
 from dectool.problems._problem import Problem
 from dectool.problems._samplers import SAMPLERS, check_sampler
 from dectool.problems._sampling import Draw, batch_values_of, pass_generator
@@ -27,6 +28,8 @@ from dectool.problems._sampling import Draw, batch_values_of, pass_generator
 _COMPUTED = (np.dtype(np.float64), np.dtype(np.float32))
 """Dtypes in which problems compute without a conversion."""
 _UNSEEDED = nullcontext()
+_MOST_FURTHER = 8
+"""Oracles of other problems that are kept; a step may build a new problem every time."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,6 +48,15 @@ class Batch:
     number: int
 
 
+@dataclass
+class _Counts:
+    """The counters of a rank, which the oracles of all its problems share."""
+
+    number: int
+    step: int = 0
+    evaluations: Any = 0
+
+
 class Oracle:
     r"""The ``grad`` argument of an algorithm: gradients and values of the local function f_i.
 
@@ -56,6 +68,7 @@ class Oracle:
     samples counts as one sample per rank.
 
     :func:`dectool.solve` creates the oracle. Create one yourself for a loop in :func:`dectool.run`.
+    In a step, use :meth:`of` for a second problem.
 
     Args:
         comm: Communicator of the rank, or of all ranks at once.
@@ -67,9 +80,6 @@ class Oracle:
 
     Attributes:
         batch_size: As given.
-        evaluations: Number of per-sample gradients that this rank has evaluated. A proximal point
-            counts as a gradient on the whole shard.
-        number: Number of minibatches drawn.
 
     Raises:
         ArgumentError: ``batch_size`` is below 1, the problem has no samples, ``first`` is
@@ -96,6 +106,39 @@ class Oracle:
         *,
         sampler: str | None = None,
     ) -> None:
+        if type(self) is Oracle and comm._exchanges.graphs is not None:
+            warnings.warn(
+                "an Oracle that is created in a step draws the same minibatches in every step, and "
+                "its gradients are not counted; use grad.of(problem)",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+        self._set_up(comm, problem, batch_size, _Counts(check_int("first", first, 0)), sampler)
+
+    @staticmethod
+    def _create(
+        comm: Communicator,
+        problem: Problem,
+        batch_size: int | None,
+        counts: _Counts,
+        sampler: str | None,
+    ) -> Oracle:
+        """Return an oracle that continues some counts, also in the middle of a step."""
+        oracle = Oracle.__new__(Oracle)
+        oracle._set_up(comm, problem, batch_size, counts, sampler)
+        return oracle
+
+    def _set_up(
+        self,
+        comm: Communicator,
+        problem: Problem,
+        batch_size: int | None,
+        counts: _Counts,
+        sampler: str | None,
+    ) -> None:
+        self._counts = counts
+        self._sampler_name = sampler
+        self._further: dict[tuple[int, int | None], Oracle] = {}
         self._comm = comm
         self._problem = problem
         self._smooth = problem if overrides(problem, "grad") else problem.smooth
@@ -103,10 +146,10 @@ class Oracle:
         self._rank: Any = problem.ranks if self._stacked else int(comm.rank)
         self._ranks: list[int] = np.atleast_1d(self._rank).tolist()
         self._rows = slice(None) if self._stacked else slice(self._rank, self._rank + 1)
-        counts = self._smooth._count_samples(self._rows)  # this may load the shards
+        sizes = self._smooth._count_samples(self._rows)  # this may load the shards
         self.batch_size = check_batch_size(problem, batch_size)
-        self._has_positions = counts is not None
-        self._sizes = np.ones(len(self._ranks), np.intp) if counts is None else counts
+        self._has_positions = sizes is not None
+        self._sizes = np.ones(len(self._ranks), np.intp) if sizes is None else sizes
         create_sampler = SAMPLERS[check_sampler(sampler)]
         self._sampler = create_sampler(comm._clock.seed, self._ranks[0], self._sizes)
         self._has_samples = self._smooth._has_samples
@@ -114,18 +157,36 @@ class Oracle:
         self._dim = problem.dim
         self._lead = (problem.size,) * self._stacked
         self._shape = (*self._lead, self._dim)
-        self._step = 0
-        self.number = check_int("first", first, 0)
-        self.evaluations: Any = 0
 
     @property
     def step(self) -> int:
         """Number k of the current step, from 0; it is 0 in ``init``. Set it in your own loop."""
-        return self._step
+        return self._counts.step
 
     @step.setter
     def step(self, k: int) -> None:
-        self._step = k
+        self._counts.step = k
+
+    @property
+    def number(self) -> int:
+        """Number of minibatches drawn."""
+        return self._counts.number
+
+    @number.setter
+    def number(self, number: int) -> None:
+        self._counts.number = number
+
+    @property
+    def evaluations(self) -> Any:
+        """Number of per-sample gradients that this rank has evaluated.
+
+        A proximal point and a Hessian each count as a gradient on the whole shard.
+        """
+        return self._counts.evaluations
+
+    @evaluations.setter
+    def evaluations(self, count: Any) -> None:
+        self._counts.evaluations = count
 
     @property
     def samples(self) -> Any:
@@ -210,10 +271,16 @@ class Oracle:
         return size, problem._bind(self._rows, size)
 
     def _call_bound(self, estimate: Callable[..., Any], x: Any, size: int | None) -> Any:
-        G = estimate(x) if size is None else estimate(x, self._sampler.positions(self.number, size))
-        self.number += 1
-        self.evaluations = self.evaluations + (size or self._sizes)
-        self._comm._clock.compute(None)
+        counts, clock = self._counts, self._comm._clock
+        G = (
+            estimate(x)
+            if size is None
+            else estimate(x, self._sampler.positions(counts.number, size))
+        )
+        counts.number += 1
+        counts.evaluations = counts.evaluations + (size or self._sizes)
+        clock.work.add("computation")
+        clock.compute(None)
         return G
 
     def full(self, x: Any) -> Any:
@@ -275,6 +342,54 @@ class Oracle:
         self._charge(call, None if chosen is None else chosen.shape[1], counted=False)
         return call.answer(values, ())
 
+    def hessian(self, x: Any) -> Any:
+        """Return the Hessian of f_i at x, shape (d, d), on the whole shard.
+
+        It takes the time of a gradient on the whole shard, and counts as one. For a higher price,
+        add ``comm.elapse`` and your own "gradients" metric.
+        """
+        call = self._enter(x)
+        with self._seed_passes(None):
+            H = hessians_of(self._smooth, call.X, call.rows)
+        self._charge(call, None)
+        return call.answer(H, (self._dim, self._dim))
+
+    def of(self, problem: Problem, batch_size: int | None = None) -> Oracle:
+        """Return the oracle of a second problem, such as the lower level of a bilevel problem.
+
+        Its draws, its gradients and its time count as this oracle's do, so its minibatches are
+        independent of all others, and continue when a run resumes. With the sampler "epochs", the
+        draws for one problem make the other skip samples.
+
+        Args:
+            problem: A problem with the same number of ranks; its variable may have another shape.
+            batch_size: Its samples per gradient. Default: this oracle's ``batch_size``, if the
+                problem has samples. The compute model gives the time of one such gradient.
+
+        Raises:
+            ArgumentError: The problem has another number of ranks, or no samples to draw.
+            ArgumentTypeError: It is no problem.
+        """
+        if not isinstance(problem, Problem):
+            raise ArgumentTypeError(
+                f"grad.of: problem is a {type(problem).__name__}; expected a problem, such as "
+                "problems.from_functions(loss, data, shape=...)"
+            )
+        if problem.size != self._problem.size:
+            raise ArgumentError(
+                f"grad.of: {problem!r} has {problem.size} ranks, but the run has "
+                f"{self._problem.size}; build both for the same number of ranks"
+            )
+        if (key := (id(problem), batch_size)) not in self._further:
+            if len(self._further) == _MOST_FURTHER:
+                self._further.clear()
+            if batch_size is None and problem.smooth._has_samples:
+                batch_size = self.batch_size
+            self._further[key] = self._create(
+                self._comm, problem, batch_size, self._counts, self._sampler_name
+            )
+        return self._further[key]
+
     def prox(self, v: Any, weight: Any) -> Any:
         """Return the proximal point of f_i at v: see :meth:`dectool.problems.Problem.prox`."""
         return self._invert("prox", v, weight, per_rank=np.ndim(weight) > 0)
@@ -312,7 +427,7 @@ class Oracle:
         """Return a context in which a model is seeded by a drawn batch, or else by the step."""
         if not self._smooth._is_costly:
             return _UNSEEDED
-        key = ("pass", batch.number) if isinstance(batch, Batch) else ("step's pass", self._step)
+        key = ("pass", batch.number) if isinstance(batch, Batch) else ("step's pass", self.step)
         return _set_pass_generator(lambda rank: generator(self._comm._clock.seed, rank, *key))
 
     def _unflatten(self, x: Any) -> Any:
@@ -388,6 +503,7 @@ class Oracle:
         used = self.samples if size is None else size
         if points != 1:
             used = points * used
+        clock.work.add("computation")
         if counted:
             self.evaluations = self.evaluations + used
         if size == self.batch_size and points == 1:

@@ -67,20 +67,20 @@ class L1(Regularizer):
 
 
 @final
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Box(Regularizer):
     r"""The constraint that every entry lies in an interval.
 
-    .. math:: r(x) = 0 \text{ if } l \le x_j \le u \text{ for all } j, \text{ else } \infty, \qquad
-       \mathrm{prox}_{s r}(v) = \min(\max(v, l), u)
+    .. math:: r(x) = 0 \text{ if } l_j \le x_j \le u_j \text{ for all } j, \text{ else } \infty,
+       \qquad \mathrm{prox}_{s r}(v) = \min(\max(v, l), u)
 
     Args:
-        low: Lower bound l; minus infinity for none.
-        high: Upper bound u, at least l; infinity for none.
+        low: Lower bound l: a number, or an array in the shape of x. Minus infinity means none.
+        high: Upper bound u, likewise, and at least l. Infinity means none.
 
     Raises:
         ArgumentError: ``low`` is above ``high``, or a bound is NaN.
-        ArgumentTypeError: A bound is not a number.
+        ArgumentTypeError: A bound is neither a number nor an array of numbers.
 
     Example:
         >>> import numpy as np
@@ -89,25 +89,53 @@ class Box(Regularizer):
         array([0. , 0.3])
     """
 
-    low: float = -np.inf
-    high: float = np.inf
+    low: Any = -np.inf
+    high: Any = np.inf
 
     def __post_init__(self) -> None:
         """Check the interval."""
-        ends: tuple[tuple[str, Any], ...] = (("low", self.low), ("high", self.high))
-        for name, end in ends:
-            check_real(f"Box: {name}", end, finite=False, hint="use infinity for no bound")
-        if not self.low <= self.high or self.low == np.inf or self.high == -np.inf:
+        for name, end in (("low", self.low), ("high", self.high)):
+            if np.ndim(end) and np.asarray(end).dtype.kind in "fiu":
+                object.__setattr__(self, name, np.array(np.asarray(end), np.float64).ravel())
+            else:
+                check_real(f"Box: {name}", end, finite=False, hint="use infinity for no bound")
+        if len(self._list_sizes()) > 1:
+            raise ArgumentError(
+                f"Box: low has {self.low.size} entries and high {self.high.size}; pass one for "
+                "each entry of x, or a number"
+            )
+        if not np.all((self.low <= self.high) & (self.low < np.inf) & (self.high > -np.inf)):
             raise ArgumentError(
                 f"Box: low={self.low} and high={self.high} define an empty interval; pass "
                 "numbers, with the lower bound first"
             )
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Box) and self._list_ends() == other._list_ends()
+
+    def __hash__(self) -> int:
+        return hash(self._list_ends())
+
+    def _list_ends(self) -> tuple[tuple[float, ...], ...]:
+        return tuple(tuple(np.ravel(end).tolist()) for end in (self.low, self.high))
+
+    def _list_sizes(self) -> set[int]:
+        return {end.size for end in (self.low, self.high) if np.ndim(end)}
+
+    def _convert(self, X: Any) -> list[Any]:
+        """Return the bounds on the device of X, and so that they do not widen its floats."""
+        if not self._list_sizes():
+            return [self.low, self.high]
+        like = X if hasattr(X, "__array_function__") else np.asarray(X)
+        dtype = like.dtype if like.dtype.kind == "f" else None
+        ends = (self.low, self.high)
+        return [np.asarray(end, dtype, like=like) if np.ndim(end) else end for end in ends]
+
     def value(self, X: Any) -> Any:
         """Return 0 where all entries of the last axis lie in the interval, else infinity."""
-        inside = ((self.low <= X) & (self.high >= X)).all(axis=-1)
-        return np.where(inside, 0.0, np.inf)
+        low, high = self._convert(X)
+        return np.where(((low <= X) & (high >= X)).all(axis=-1), 0.0, np.inf)
 
     def prox(self, V: Any, step: float) -> Any:
         """Project V onto the box."""
-        return np.clip(V, self.low, self.high)
+        return np.clip(V, *self._convert(V))

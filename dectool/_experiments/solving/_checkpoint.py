@@ -17,7 +17,7 @@ import itertools
 import math
 import os
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -28,6 +28,7 @@ from dectool._experiments.solving._among import Judged
 from dectool._io._lookup import exists, is_directory
 from dectool._io._paths import expand_home
 from dectool._utils._checks import check_int
+from dectool._utils._columns import AGAINST_OPTIMUM, read_error
 from dectool._utils._tasks import may_be_task
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from dectool.history import UNFINISHED, History
@@ -136,7 +137,20 @@ def has_stopped(history: History | None, stop: Any) -> bool:
     """Return whether a history has ended at thresholds, and also meets those in ``stop``."""
     if history is None or history.status != "stopped" or not isinstance(stop, Mapping):
         return False
-    return all(history.last.get(name, math.nan) <= limit for name, limit in stop.items())
+    last = dict.fromkeys(stop, math.nan) | history.last
+    return all(read_error(last, name) <= limit for name, limit in stop.items())
+
+
+def blank_redefined(history: History, replaced: Collection[str]) -> History:
+    """Return a history with NaN in the columns that only it or the new run has replaced."""
+    changed = {*history.about.get("replaced", ())} ^ {*replaced}
+    if "distance" in changed:
+        changed |= {*AGAINST_OPTIMUM, "objective"} - ({*replaced} - changed)
+    if not changed:
+        return history
+    blanked = copy.copy(history)
+    blanked.records = history.records | {name: np.full(len(history), math.nan) for name in changed}
+    return blanked
 
 
 def name_backup(path: Path, first: int) -> Path | None:

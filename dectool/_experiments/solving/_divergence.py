@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._columns import main_column
 from dectool.problems import Problem
 
 _Columns = Mapping[str, np.ndarray[Any, Any]]
@@ -63,8 +64,9 @@ def find_far_away(
 
 
 def find_growth(columns: _Columns, first: float, early: float, last: float) -> str | None:
-    """Describe the end of a run without a known optimum if objective and iterates blow up.
+    """Describe the end of a run without a known optimum if its error and its iterates blow up.
 
+    The error is the user's distance, else the objective, else the change of the iterates.
     The objective alone does not tell: it may rise on the way to a saddle point. There the iterates
     come to rest and the gradient shrinks, which shows even if only the two ends are recorded.
     Under bounded gradients, iterates that have blown up jump about instead of growing further.
@@ -75,14 +77,23 @@ def find_growth(columns: _Columns, first: float, early: float, last: float) -> s
         early: Their largest norm in the first half of the run.
         last: Their norm at the end.
     """
-    objective, gradient = columns["objective"], columns["grad_norm"]
-    # An objective that starts at zero changes by the norm of its gradient over a unit length.
-    scale = abs(objective[0]) or gradient[0]
-    has_risen = scale > 0.0 and not objective[-1] <= FAR * scale
+    name = main_column(columns)
+    gradient = columns["grad_norm"]
+    if name == "objective":
+        # An objective that starts at zero changes by the norm of its gradient over a unit length.
+        scale = abs(columns[name][0]) or gradient[0]
+    elif name == "distance":  # the user's, which a resumed run may lack at first
+        scale = columns[name][np.argmax(columns[name] > 0.0)]
+    else:
+        name = "change"
+        moves = columns[name][1:-1]
+        # Without a record in between, only a size that no solution has tells.
+        scale = np.max(moves[: 1 + len(moves) // 4]) if len(moves) else FAR**2 * max(first, 1.0)
+    has_risen = scale > 0.0 and not columns[name][-1] <= FAR * scale
     has_grown = last > GROWTH * early or FAR * first < last < FAR * columns["change"][-1]
     if not (has_risen and has_grown) or gradient[-1] < gradient[0]:
         return None
     return (
-        f"the objective at step {columns['step'][-1]:.0f} is {objective[-1]:.3g}, more than "
+        f"the {name} at step {columns['step'][-1]:.0f} is {columns[name][-1]:.3g}, more than "
         f"{FAR:g} times its initial size, and the iterates have grown"
     )

@@ -179,7 +179,7 @@ class _Run:
                 outcome = self.attempt("unchecked")
             except Exception:
                 raise error from error.__cause__
-            warn_of_rank_axis(error, algorithm)
+            warn_of_rank_axis(error, algorithm, program.problem.shape)
             return outcome
         if reason:
             _warn_once(algorithm, reason)
@@ -217,7 +217,7 @@ class _Run:
             raise
         except Exception as error:
             if not is_vectorized(algorithm):
-                note_rank_axis(error, algorithm)
+                note_rank_axis(error, algorithm, program.problem.shape)
             raise
         finally:
             program.generators.forget()

@@ -35,6 +35,7 @@ class RankClock(Clock):
     def __init__(self, lockstep: Lockstep, rank: int) -> None:
         self._all: Any = lockstep.comm._clock
         super().__init__(self._all.seed, rank)
+        self.work = self._all.work
         self._clocks, self._computations = lockstep.clocks, 0
 
     def now(self) -> float:
@@ -176,6 +177,7 @@ class RankCommunicator:
 
     def elapse(self, seconds: Any) -> None:
         """See :meth:`dectool.Communicator.elapse`."""
+        self._clock.work.add("elapsed")
         self._clock.elapse(check_elapsed(seconds, ()))
 
     @property

@@ -57,7 +57,6 @@ class ProcessReporter:
         self._meter = meter = ShardMeter(
             comm,
             None if self._is_deferred else device,
-            program.problem,
             measurement,
             start.previous,
             interrupts=self._is_asynchronous,

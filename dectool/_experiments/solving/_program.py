@@ -36,6 +36,7 @@ from dectool.communicator import _ambient
 from dectool.communicator._generators import OwnGenerators
 from dectool.communicator._used_graphs import UsedGraphs
 from dectool.problems import Oracle, Problem
+from dectool.problems._oracle import _Counts
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
@@ -171,7 +172,7 @@ class Program:
             if poll is not None:
                 poll()
             comm._topology = self.schedule.at(k) if static is None else static
-            grad._step = k
+            grad.step = k
             comm._exchanges.begin_step(graphs)
             if self.duration is not None:
                 on_host.hold_counts(k)
@@ -239,7 +240,7 @@ class Program:
         """Return an oracle that continues after a number of draws; default: those of the past."""
         if draws is None:
             draws = self.past_draws[0 if np.ndim(comm.rank) else comm.rank]
-        return Oracle(comm, self.problem, self.batch_size, draws, sampler=self.sampler)
+        return Oracle._create(comm, self.problem, self.batch_size, _Counts(draws), self.sampler)
 
     def restore(
         self, comm: Communicator, start: RankStart, wrap: Callable[[Any], Any] | None = None

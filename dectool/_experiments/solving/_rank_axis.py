@@ -60,21 +60,32 @@ def _is_in_inlined_comprehension(code: CodeType, line: int) -> bool:
     return any(span and (span.lineno or 0) <= line <= (span.end_lineno or 0) for span in spans)
 
 
-def note_rank_axis(error: Exception, algorithm: Algorithm) -> None:
+def _advise_reshape(shape: tuple[int, ...]) -> str:
+    """Return a sentence on the flat x if the variable is a matrix, or else nothing."""
+    if len(shape) < 2:
+        return ""
+    return (
+        f"x is flat in init and step, although the variable has shape {shape}: use "
+        f"X = s.x.reshape{shape}, pass X.ravel() to grad, and return x=X.ravel(). "
+    )
+
+
+def note_rank_axis(error: Exception, algorithm: Algorithm, shape: tuple[int, ...]) -> None:
     """Add to an error of one rank that its code may have been written for all ranks' arrays."""
     if not isinstance(error, DectoolError) and may_lack_rank_axis(error, algorithm):
         error.add_note(
-            "init and step get the arrays of one rank, such as x of shape (d,). If they are "
-            "written for one row per rank, set vectorized = True in the class"
+            f"{_advise_reshape(shape)}init and step get the arrays of one rank, such as x of shape "
+            "(d,). If they are written for one row per rank, set vectorized = True in the class"
         )
 
 
-def warn_of_rank_axis(error: Exception, algorithm: Algorithm) -> None:
+def warn_of_rank_axis(error: Exception, algorithm: Algorithm, shape: tuple[int, ...]) -> None:
     """Warn that a step has run unchecked; unlike ``warnings.warn``, also at a repeated call."""
     frame = sys._getframe()
     while frame.f_back is not None and is_dectool(frame.f_globals.get("__name__", "")):
         frame = frame.f_back
     warnings.warn_explicit(
+        f"{_advise_reshape(shape)}"
         f"{algorithm.name} fails on a single rank ({error!r}), so it ran with x as a matrix of all "
         "ranks, and nothing checked that it keeps the ranks apart. Set vectorized = True in the "
         "class if it is meant for 'stacked' only, or write it for x of shape (d,) with "

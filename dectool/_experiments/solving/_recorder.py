@@ -26,6 +26,7 @@ from dectool._experiments.solving._start import find_previous, repeat_start
 from dectool._experiments.solving._streams import UNUSED, SideStreams
 from dectool._experiments.solving._timer import RecordTimer
 from dectool._io._atomic import remove_drafts
+from dectool._utils._columns import has_negative_gap
 from dectool.algorithms import State
 from dectool.algorithms._states import describe_widening, encode, gather, snapshot
 from dectool.communicator import Observation
@@ -71,7 +72,7 @@ class HistoryRecorder:
     """Collects the metrics of recorded steps; a single process has it.
 
     Args:
-        problem: The problem to solve.
+        problem: The problem that the built-in metrics refer to.
         steps: Number of the last step, or of the last record of a timed run.
         start: The starting points, (n, dim), or one for all ranks, (1, dim).
         about: Description of the run; see :class:`dectool.History`.
@@ -87,6 +88,7 @@ class HistoryRecorder:
         live: Whether it needs each record without delay.
         asynchronous: Whether the ranks step at their own pace.
         waits: Whether a step may wait for another rank.
+        expects_compute: Whether the steps should take the time of a compute model.
         device: The device of the run, on which a metric may evaluate a model.
         defers: Whether nothing changes the problem during the run; see :class:`Meter`.
     """
@@ -107,6 +109,7 @@ class HistoryRecorder:
     live: bool
     asynchronous: bool
     waits: bool
+    expects_compute: bool
     device: SolveDevice | None
     defers: bool
 
@@ -428,7 +431,25 @@ class HistoryRecorder:
             messages.append(f"{self.about['algorithm']} diverged: {self._where}; use a smaller lr")
         reports = [] if self._last is None else _reports(self._last)[0]
         graphs = [used for report in reports for used in report.graphs]
-        return Conclusion(self._history(self._status), messages, graphs)
+        history = self._history(self._status)
+        work = {kind for report in reports for kind in report.work}
+        has_stepped = history.step > (0 if self.resume is None else self.resume.step)
+        if self.expects_compute and has_stepped and "computation" not in work:
+            messages.append(
+                f"compute={self.about['compute']} has had no effect, because "
+                f"{self.about['algorithm']} has not called grad; put the work of a step into "
+                "`with comm.computing():`"
+            )
+        if self.optimum and "gap" not in self.metrics and has_negative_gap(history.records):
+            messages.append(
+                f"the gap falls to {np.nanmin(history['gap']):.3g}, so the optimum of "
+                f"{self.about['problem']} is no minimizer of f, but perhaps a saddle point or a "
+                "local minimum. Judge the run by 'distance', which your own metric may replace"
+            )
+        is_modeled = self.about["network"] != "None" or self.about["compute"] != "None"
+        if "faults" in self.about and not is_modeled and "elapsed" not in work:
+            history.about["untimed"] = True  # only the failure detector has moved the clocks
+        return Conclusion(history, messages, graphs)
 
     def interrupted(self) -> History | None:
         """Return the history up to an interrupt, which may have come in the middle of a record.

@@ -6,7 +6,7 @@ block of them, and wherever the state is needed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -59,6 +59,7 @@ class Report(NamedTuple):
         steps: Number of steps, if the rank runs at its own pace for a duration.
         graphs: The graphs that its steps have used, if the state is whole.
         wall_time: The rank's real time [s], if that leaves out its waits for slower ranks.
+        work: The kinds of work that the rank has put on its clock; see :class:`Clock`.
         is_saved: Whether a signal has asked for a checkpoint at this step.
         is_extra: Whether the step is recorded only for that checkpoint.
     """
@@ -76,6 +77,7 @@ class Report(NamedTuple):
     steps: int = 0
     graphs: Sequence[UsedGraphs] = ()
     wall_time: float | None = None
+    work: Collection[str] = ()
     is_saved: bool = False
     is_extra: bool = False
 
@@ -200,6 +202,7 @@ class Reporter:
             steps=0 if self._held is None else self._held[0],
             wall_time=self._clock.now() if self.omits_waits else None,
             graphs=[log.graphs for log in logs if log.graphs is not None],
+            work=(*self._clock.work,),
             **flags,
         )
 

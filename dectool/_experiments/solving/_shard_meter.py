@@ -34,12 +34,14 @@ class Measurement(NamedTuple):
     """What the ranks measure.
 
     Attributes:
+        problem: The problem of all ranks, as far as the built-in metrics refer to it.
         judged: The ranks to measure.
         optimum: Whether to measure against their optimum.
         needs_iterates: Whether the user's metrics need all iterates in one process anyway.
         expected: The objective at which a resumed run has ended, if the ranks are to check it.
     """
 
+    problem: Problem
     judged: Judged
     optimum: bool
     needs_iterates: bool
@@ -78,7 +80,6 @@ class ShardMeter:
     Args:
         comm: The rank's communicator.
         device: The device of the iterates, or ``None`` for the host.
-        problem: The problem of all ranks.
         measurement: What to measure.
         previous: The rank's iterate at the record before the first, (dim,), if there is one.
         interrupts: Whether it may be called while a blocking collective of the step waits.
@@ -88,7 +89,6 @@ class ShardMeter:
         self,
         comm: Communicator,
         device: ArrayDevice | None,
-        problem: Problem,
         measurement: Measurement,
         previous: Any,
         *,
@@ -97,7 +97,7 @@ class ShardMeter:
         self._comm = create_side_communicator(comm, "records")
         self._clock = cast("WallClock", comm._clock)
         self._device = device
-        self._problem = problem
+        problem = self._problem = measurement.problem
         self._interrupts = interrupts
         self._judged = measurement.judged.problem
         self._ranks = measurement.judged.rows(problem.ranks)

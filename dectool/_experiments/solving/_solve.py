@@ -16,6 +16,7 @@ from dectool._display._progress import progress_bar
 from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.solving._among import check_among, judged_by
 from dectool._experiments.solving._checkpoint import (
+    blank_redefined,
     check_checkpoint,
     check_nodes,
     check_resume,
@@ -37,11 +38,21 @@ from dectool._runtime._arguments import checked_faults, default_backend
 from dectool._runtime._pool import TIMEOUT, BaseCluster
 from dectool._runtime._run import DETECTION, start as start_run
 from dectool._utils._checks import check_int
+from dectool._utils._columns import read_error
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError, UnsupportedOperation
 from dectool.fault_report import FaultReport
 from dectool.history import History
-from dectool.metrics import KNOWN, NEED_OPTIMUM, Metrics, _takes_state, check_known, check_metrics
+from dectool.metrics import (
+    KNOWN,
+    NEED_OPTIMUM,
+    Metrics,
+    _list_replaced,
+    _select_measured,
+    _takes_state,
+    check_known,
+    check_metrics,
+)
 from dectool.problems import Problem
 from dectool.problems._oracle import check_batch_size
 from dectool.problems._samplers import check_sampler
@@ -123,7 +134,8 @@ def solve(
             see :doc:`/gpus`.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by
             "mpi", which uses the real network.
-        compute: Model of the time per gradient or proximal evaluation; default: zero.
+        compute: Model of the time per call of ``grad`` and per block of ``comm.computing()``;
+            default: zero. The run warns if its steps have neither.
         faults: Faults to inject ("sim" only); see :func:`dectool.run`. Metrics are those of the
             surviving ranks, relative to their own optimum. A rank that restarts begins at its
             initial point, and joins at the next step that no rank has begun.
@@ -150,7 +162,8 @@ def solve(
             second required parameter, as in ``lambda X, state: ...``, also gets a copy of the whole
             state, in the form of ``history.state``. Recording is not part of the run's time, on
             any backend. Metrics run in the process of rank 0 on "mpi", and in the caller's on
-            "elastic".
+            "elastic". A metric may replace a built-in column of progress or cost; see the note
+            below.
         among: The ranks by which the run is judged, such as the honest ones: their numbers, or a
             boolean mask; default: all. The built-in metrics, ``stop`` and divergence are those of
             these ranks, relative to their own optimum, and so is the mean of a metric per rank.
@@ -164,7 +177,8 @@ def solve(
             ``duration / 100``. Each record reflects the states of all ranks at that time, and its
             "step" is their mean number of steps.
         stop: Early stopping criterion, checked at each record: thresholds such as ``{"gap": 1e-6}``
-            (every named metric must be at or below its threshold), or a function of the record.
+            (every named metric must be at or below its threshold), or a function of the record. A
+            gap that is negative by more than rounding error counts by its size.
             The history ends at that record. Asynchronous ranks on real processes do not wait for
             the check, so they may stop late, and their further steps are discarded.
         check: Whether to raise if the topology or the local functions violate the algorithm's
@@ -199,7 +213,8 @@ def solve(
         any earlier record, and 1000 times as far as the start, the origin and the minima of the
         local functions. Without a known optimum, it holds if the objective has risen 1000-fold,
         its gradient has not shrunk, and the iterates grow: by half in the second half of the run,
-        or 1000-fold without coming to rest.
+        or 1000-fold without coming to rest. Your own "distance" takes the objective's place, and
+        without either, the change of the iterates does.
 
     Raises:
         ArgumentError: An argument is invalid or conflicts with another, the problem lacks an
@@ -213,6 +228,14 @@ def solve(
             records so far; it is ``None`` on "mpi", where they end with the processes. In a
             notebook, get it as ``sys.last_value.history``. Its state usually has only ``x``, so
             pass ``checkpoint`` to a run that you may want to resume.
+
+    Note:
+        A metric named "distance", "gap", "objective", "grad_norm", "worst_distance",
+        "consensus_error", "bytes", "messages", "gradients" or "communication_rounds" replaces that
+        column. The first of the first four that you replace is what histories and studies show and
+        tune by default. With your own "distance", the minimizer of f is not searched, and the gap,
+        the objective, its gradient and the largest distance are NaN unless you replace them too.
+        If a resumed run replaces other columns than its history, their earlier values become NaN.
 
     Note:
         On real processes with ``checkpoint``, SIGTERM, SIGUSR1 and SIGUSR2 make the ranks agree on
@@ -276,8 +299,9 @@ def solve(
     schedule = seed_schedule(schedule, check_int("seed", seed, 0))
     metrics = check_metrics(metrics)
     ranks = check_among(among, problem.size)
-    judged = judged_by(problem, ranks)
-    rule = stop_rule(stop, problem, metrics)
+    measured = _select_measured(problem, metrics)
+    judged = judged_by(measured, ranks)
+    rule = stop_rule(stop, measured, metrics)
     tasks = join_tasks(problem.size, timeout, env) if backend == "mpi" and not hosts else None
     backend_name = backend.backend if isinstance(backend, BaseCluster) else backend
     place = Placement(backend_name, algorithm, missing, tasks)
@@ -286,6 +310,7 @@ def solve(
     history = check_resume(
         given.resume, algorithm, problem, steps, given.x0, with_values=place.records_here
     )
+    history = None if history is None else blank_redefined(history, _list_replaced(metrics))
     first = 0 if history is None else history.step
     is_over = given.is_own and has_stopped(history, stop)
     steps = first if is_over else steps
@@ -303,7 +328,8 @@ def solve(
     gpu = check_device(device, problem, backend_name, batch_size)
     start = place.find_start(problem, given.x0, history)
     limits = stop if isinstance(stop, Mapping) else {}
-    optimum = find_optimum(judged.problem, optimum, limits, on_ranks=place.can_measure_on_ranks)
+    needed = [name for name in limits if name not in metrics]
+    optimum = find_optimum(judged.problem, optimum, needed, on_ranks=place.can_measure_on_ranks)
     is_spread = place.can_measure_on_ranks and is_local(problem, optimum=optimum)
     about = {
         "algorithm": algorithm.name,
@@ -323,8 +349,12 @@ def solve(
     }
     if ranks is not None:
         about["among"] = ranks
+    if replaced := _list_replaced(metrics):
+        about["replaced"] = replaced
+    checks_objective = history is not None and check and "objective" not in metrics
     if history is not None and check:
-        warn_of_changes(history, judged if place.records_here and not is_spread else None, about)
+        is_here = checks_objective and place.records_here and not is_spread
+        warn_of_changes(history, judged if is_here else None, about)
     if history is not None and first == steps > 0:
         if check:
             warn_of_unused_parameters(history, algorithm.parameters())
@@ -359,11 +389,17 @@ def solve(
     on_host = problem
     if gpu is not None:
         problem = evaluate_on(gpu.open, problem)
+        measured = _select_measured(problem, metrics)
         judged = judged._replace(problem=evaluate_on(gpu.open, judged.problem))
     expected = None
-    if history is not None and check and is_spread and history.about.get("among") == ranks:
+    if (
+        history is not None
+        and checks_objective
+        and is_spread
+        and history.about.get("among") == ranks
+    ):
         expected = history.last["objective"]
-    measurement = Measurement(judged, optimum, bool(metrics), expected)
+    measurement = Measurement(measured, judged, optimum, bool(metrics), expected)
     program = Program(
         algorithm,
         problem,
@@ -414,7 +450,7 @@ def solve(
 
     def new_recorder() -> HistoryRecorder:
         recorder = HistoryRecorder(
-            problem,
+            measured,
             program.steps,
             start,
             about,
@@ -430,6 +466,7 @@ def solve(
             live=is_live,
             asynchronous=place.is_asynchronous(on_gpus=on_gpus),
             waits=algorithm.waits,
+            expects_compute=compute is not None and algorithm.uses_gradient,
             device=gpu,
             defers=not problem._has_own_code or all(map(is_stateless, callbacks)),
         )
@@ -551,7 +588,7 @@ def stop_rule(
     for name, limit in limits.items():
         if isinstance(limit, bool) or not isinstance(limit, (int, float)) or math.isnan(limit):
             raise ArgumentTypeError(f"stop[{name!r}] is {limit!r}; it must be a number")
-    return lambda record: all(record[name] <= limit for name, limit in limits.items())
+    return lambda record: all(read_error(record, name) <= limit for name, limit in limits.items())
 
 
 def check_limits(

@@ -232,7 +232,7 @@ class VectorizedOracle:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._oracle, name)
-        if name in ("full", "prox", "conjugate"):
+        if name in ("full", "hessian", "prox", "conjugate"):
             return functools.partial(self._evaluate, found)
         if name in ("samples", "evaluations"):
             return combine(np.broadcast_to(found, RANKS.get()).tolist())
@@ -247,6 +247,10 @@ class VectorizedOracle:
         if batch is None:
             return Batched(self._oracle(stacked(x)))
         return self._evaluate(self._oracle, x, check_vector(batch))
+
+    def of(self, problem: Any, batch_size: int | None = None) -> VectorizedOracle:
+        """See :meth:`Oracle.of`."""
+        return VectorizedOracle(self._oracle.of(problem, batch_size))
 
     def value(self, x: Any, batch: Any = None) -> Any:
         """See :meth:`Oracle.value`."""

@@ -19,6 +19,7 @@ from dectool._experiments.solving._among import check_among, judged_by
 from dectool._experiments.solving._channel import UsersChannel
 from dectool._experiments.solving._checkpoint import check_checkpoint
 from dectool._experiments.solving._device import MissingDeviceError, check_device
+from dectool._experiments.solving._no_problem import stand_in
 from dectool._experiments.solving._solve import (
     check_limits,
     check_numbers,
@@ -42,11 +43,13 @@ from dectool._utils._text import nearest
 from dectool.backends import backend_of
 from dectool.backends._table import check_system
 from dectool.comparison import Comparison, Run
-from dectool.comparison._tuning import TOLERANCE
+from dectool.comparison._tuning import OWN_TOLERANCE, TOLERANCE
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
-from dectool.metrics import check_metrics
+from dectool.metrics import _select_measured, check_metrics
 from dectool.problems import Problem
 from dectool.problems._samplers import PHILOX, SAMPLERS, check_sampler
+from dectool.problems.objectives._absent import NoProblem
+from dectool.topology import ring
 
 _OF_SIZE = (
     "to sweep the number of ranks, pass functions of n, as in compare(algorithms, lambda n: ..., "
@@ -74,6 +77,8 @@ def compare_algorithms(
     check_system(backend)
     if tolerance is not None and not tolerance:
         raise ArgumentError("tolerance is empty; specify a metric, such as {'gap': 1e-6}")
+    if problem is None:
+        problem = _describe_absent(places["topologies"], options)
     sizes = _sizes(sweep, problem, places["topologies"])
     problems = {(n, seed): _problem(problem, n, seed) for n in sizes for seed in seeds}
     first = problems[sizes[0], seeds[0]]
@@ -92,7 +97,9 @@ def compare_algorithms(
         graph = places["topologies"][name]
         return _create(f"topologies[{name!r}]", graph, "n", n, seed) if callable(graph) else graph
 
-    if tolerance is None and given(sizes[0], seeds[0]).get("optimum", first.has_optimum):
+    if tolerance is None and "distance" in options.get("metrics", ()):
+        limits = dict(OWN_TOLERANCE)
+    elif tolerance is None and given(sizes[0], seeds[0]).get("optimum", first.has_optimum):
         limits = dict(TOLERANCE)
     algorithms = named("algorithms", algorithms, lambda a: a.name)
     planned = []
@@ -120,10 +127,10 @@ def compare_algorithms(
     by_seed = {seed: instance for (_, seed), instance in problems.items()}
     kinds = {"algorithms": algorithms, **places, "problems": by_seed}
     parts = {f"{kind}[{k!r}]": part for kind, many in kinds.items() for k, part in many.items()}
-    runs, _ = run_solves(execution, trials, parts | options)
+    runs, _, noted = run_solves(execution, trials, parts | options)
     timed = "duration" in options
     length = {"duration": float(options["duration"])} if timed else {"steps": int(options["steps"])}
-    about = {"problem": first.name, "backend": backend, **length, "tolerance": limits}
+    about = {"problem": first.name, "backend": backend, **length, "tolerance": limits, **noted}
     if starting_points(first, given(sizes[0], seeds[0]).get("x0")).dtype == np.float32:
         about["dtype"] = "float32"
     if "device" in options:
@@ -150,8 +157,9 @@ def _check_options(
     metrics = check_metrics(
         options.get("metrics"), taken=[*Run("", "", "", "", 0, "").row(), *sweep]
     )
-    stop_rule(options["stop"], problem, metrics)
-    check_limits(tolerance or {}, "tolerance", problem, metrics)
+    measured = _select_measured(problem, metrics)
+    stop_rule(options["stop"], measured, metrics)
+    check_limits(tolerance or {}, "tolerance", measured, metrics)
     if "channel" in options:
         UsersChannel(options["channel"])
     if "checkpoint" in options:
@@ -176,10 +184,12 @@ def _options_of(
     """Return the options for a problem, whose optimum is computed here once for all processes."""
     own = dict(options)
     stop = options["stop"]
-    columns = [*needed, *(stop if isinstance(stop, Mapping) else ())]
+    metrics = options.get("metrics", ())
+    limited = (*needed, *(stop if isinstance(stop, Mapping) else ()))
+    columns = [name for name in limited if name not in metrics]
     if "among" in own:
         own["among"] = check_among(own["among"], problem.size)
-    judged = judged_by(problem, own.get("among")).problem
+    judged = judged_by(_select_measured(problem, metrics), own.get("among")).problem
     on_ranks = getattr(own["backend"], "backend", own["backend"]) in ("mpi", "elastic")
     known = find_optimum(judged, own.get("optimum"), columns, on_ranks=on_ranks)
     if known != problem.has_optimum:
@@ -189,6 +199,27 @@ def _options_of(
     if "x0" in own:
         starting_points(problem, own["x0"])
     return own
+
+
+def _describe_absent(topologies: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
+    """Return a function of the seed, and of n if that is swept, in place of the problem."""
+    x0 = options.get("x0")
+    fixed = next((graph for graph in topologies.values() if not callable(graph)), None)
+
+    @cache  # runs are joined only if they have the same problem
+    def share(size: int, shape: tuple[int, ...]) -> Problem:
+        return NoProblem(size, shape)
+
+    def create(seed: int, n: int | None = None) -> Problem:
+        graph = fixed if n is None else ring(n)
+        size = None if graph is None else graph.size
+        if callable(x0) and size is None and "n" in inspect.signature(x0).parameters:
+            raise ArgumentError("x0 takes n, but nothing gives it; pass a topology, or sweep n")
+        start = _create("x0", x0, "seed", size or 0, seed) if callable(x0) else x0
+        absent = stand_in(start, graph, None, options["batch_size"])
+        return share(absent.size, absent.shape)
+
+    return create
 
 
 def _sizes(sweep: Sweep, problem: Any, topologies: Mapping[str, Any]) -> list[int | None]:

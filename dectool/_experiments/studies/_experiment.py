@@ -74,11 +74,11 @@ def run_experiment(
         return replace(run, status="refused", error=str(error))
 
     parts = {"experiment": experiment, "tune": methods, "across": columns}
-    runs, warned = run_solves(execution, trials, parts, refuse)
+    runs, warned, noted = run_solves(execution, trials, parts, refuse)
     if errors and all(run.status == "refused" for run in runs):
         raise errors[0]
     name = getattr(getattr(experiment, "func", experiment), "__name__", "an experiment")
-    about = {"problem": name, "across": [*columns[0].labels]}
+    about = {"problem": name, "across": [*columns[0].labels], **noted}
     about["assumptions"] = [f"Warning: {text}." for text in warned]
     return Comparison(_unify_names(runs), about)
 

@@ -26,7 +26,7 @@ from dectool._experiments.studies._solves import record_warnings, summarize
 from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms._states import WIDENED
-from dectool.metrics import _takes_state
+from dectool.metrics import _list_replaced, _takes_state
 from dectool.topology import Topology, as_schedule
 
 _Outcomes = Iterator[tuple[int, Outcome]]
@@ -208,6 +208,7 @@ def _can_join(member: Member) -> bool:
         and not options.keys() & {"channel", "duration"}
         and not callable(options["stop"])
         and not any(map(_takes_state, options.get("metrics", {}).values()))
+        and not _list_replaced(options.get("metrics", {}))
         and (network is None or network.node_sizes is None)
         and (is_builtin(type(algorithm)) or not is_vectorized(algorithm))
         and not (member.problem._is_costly or loads_shards(member.problem))

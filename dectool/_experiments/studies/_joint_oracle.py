@@ -7,12 +7,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, final
+from typing import Any, NoReturn, final
 
 import numpy as np
 
 from dectool._experiments.studies._swept import list_by_member
-from dectool._utils._batched import Batched, stacked
+from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool.communicator import Communicator
 from dectool.problems import Oracle, Problem
 from dectool.problems._calling import ProblemCall
@@ -78,6 +78,12 @@ class JointOracle(Oracle):
         if batch is None:
             return self._evaluate_by_seed("__call__", x)
         return self._evaluate_by_member("__call__", x, batch)
+
+    def of(self, problem: Problem, batch_size: int | None = None) -> NoReturn:
+        raise NotVectorized("has a second problem", "")
+
+    def hessian(self, x: Any) -> NoReturn:
+        raise NotVectorized("evaluates a Hessian", "")
 
     def full(self, x: Any) -> Any:
         return self._evaluate_by_seed("full", x)

@@ -26,6 +26,7 @@ from dectool._experiments.studies._joint_oracle import JointOracle
 from dectool._experiments.studies._swept import merge
 from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._utils._batched import Batched, NotVectorized, stacked
+from dectool._utils._columns import has_negative_gap, read_error
 from dectool.algorithms import Algorithm, check_needs
 from dectool.communicator._used_graphs import UsedGraphs, describe_split
 from dectool.history import History
@@ -111,7 +112,9 @@ class MemberRecords:
         if stop := options["stop"]:
             block |= self._meter.complete()
             self._meter.truncate(0, X[-1].copy())
-            is_met = np.all([block[name][:finite] <= stop[name] for name in stop], axis=0)
+            is_met = np.all(
+                [read_error(block, name)[:finite] <= stop[name] for name in stop], axis=0
+            )
             if is_met.any():
                 self._count = first + int(is_met.argmax()) + 1
                 self.status = "stopped"
@@ -128,6 +131,8 @@ class MemberRecords:
 
     def create_history(self) -> History:
         """Return a history with the records and the status, but without the final state."""
+        if has_negative_gap(self.complete()):
+            raise NotVectorized("has a negative gap, of which a separate run warns", "")
         return History(self.complete(), {"x": self.start}, self.start, self.status, {})
 
     def _measure_norm(self, x: _Array) -> float:

@@ -18,6 +18,8 @@ from dectool.history import History
 from dectool.metrics import COLUMNS
 
 _FIELDS = frozenset(field.name for field in dataclasses.fields(Run))
+_NOTED = ("replaced", "untimed")
+"""The entries of a history's ``about`` that a comparison needs to judge the run."""
 
 
 @contextmanager
@@ -37,6 +39,7 @@ def summarize(history: History, limits: Mapping[str, float], warned: Sequence[st
         "reached": history.first(**limits) if limits else None,
         "records": history.records,
         "warned": json.dumps([*dict.fromkeys(warned)]),
+        **{name: json.dumps(history.about[name]) for name in _NOTED if name in history.about},
     }
 
 
@@ -45,8 +48,13 @@ def run_solves(
     trials: Sequence[Trial],
     parts: Mapping[str, Any],
     failed: Callable[[Run, Exception], Run] | None = None,
-) -> tuple[list[Run], list[str]]:
-    """Return the runs of some trials and their warnings, each of which it shows once."""
+) -> tuple[list[Run], list[str], dict[str, Any]]:
+    """Return the runs of some trials, their warnings, and what they add to ``Comparison.about``.
+
+    Each warning is shown once.
+    """
+    replaced: set[str] = set()
+    untimed: set[tuple[str, str]] = set()
     is_shown: dict[str, bool] = {}
     # The threads of an executor share this process's handler of warnings, and replace it.
     may_have_threads = execution.executor is not None
@@ -65,9 +73,14 @@ def run_solves(
         if records := fields.get("records"):  # earlier versions have stored fewer columns
             fields["records"] = {name: np.full(len(records["step"]), np.nan) for name in COLUMNS}
             fields["records"].update(records)
-        return dataclasses.replace(run, **fields)
+        run = dataclasses.replace(run, **fields)
+        replaced.update(json.loads(outcome.get("replaced", "[]")))
+        if "untimed" in outcome:
+            untimed.add((run.network, run.compute))
+        return run
 
     with warnings.catch_warnings() if may_have_threads else nullcontext():
         runs = execution.run(trials, finish, parts, failed)
     show_warnings()
-    return runs, sorted(is_shown)
+    about = {"replaced": sorted(replaced), "untimed": [*map(list, sorted(untimed))]}
+    return runs, sorted(is_shown), {name: value for name, value in about.items() if value}

@@ -14,6 +14,7 @@ from dectool.algorithms.asynchronous import _clocks
 from dectool.algorithms.asynchronous.gossip import PAIRS
 from dectool.algorithms.relay import total
 from dectool.communicator import Communicator
+from dectool.errors import MessageLostError, PeerLostError
 
 
 @final
@@ -39,6 +40,12 @@ class AsynchronousADMM(Algorithm):
     activation sends one d-dimensional vector in each direction. A rank without neighbors takes one
     gradient step per step.
 
+    Unless ``missing`` is "error", the method survives faults. A lost message leaves the multipliers
+    of its edge unbalanced. From then on, that edge takes the update of relaxed ADMM, which is the
+    same for balanced multipliers and converges from any:
+    :math:`w_{ei} \leftarrow \tfrac12 (w_{ei} + 2 \rho x_j - w_{ej})`, with
+    :math:`w_{ei} = \rho z_e - \lambda_{ei}`. The edge to a crashed rank is dropped.
+
     Args:
         lr: Step size α of the linearized objective.
         rho: Penalty parameter ρ of the consensus constraint.
@@ -56,7 +63,8 @@ class AsynchronousADMM(Algorithm):
         E. Wei & A. Ozdaglar, On the O(1/k) convergence of asynchronous distributed alternating
         direction method of multipliers, GlobalSIP 2013; Q. Ling, W. Shi, G. Wu & A. Ribeiro,
         DLM: decentralized linearized alternating direction method of multipliers, IEEE TSP
-        63(15), 2015.
+        63(15), 2015; N. Bastianello, R. Carli, L. Schenato & M. Todescato, Asynchronous distributed
+        optimization over lossy networks via relaxed ADMM, IEEE TAC 66(6), 2021.
     """
 
     lr: StepSize
@@ -82,12 +90,29 @@ class AsynchronousADMM(Algorithm):
         """Process all edge activations within one unit of clock time."""
         near, alpha = comm.topology.out_neighbors(comm.rank), cast(float, self.lr)
         x, z, multipliers = s.x, s.z.copy(), s.multipliers.copy()
+        relaxed = {*s.get("relaxed", ())}
         for peer in _clocks.partners(comm, s.seed, s.k):
             pull = total(self.rho * z - multipliers)
             x = (x - alpha * (grad(x) - pull)) / (1.0 + alpha * self.rho * len(near))
             if peer is None:
                 continue
             e = near.index(peer)
-            z[e] = 0.5 * (x + comm.sendrecv(x, peer, peer))
-            multipliers[e] += self.rho * (x - z[e])
-        return s.replace(x=x, z=z, multipliers=multipliers, k=s.k + 1)
+            w = self.rho * z[e] - multipliers[e]
+            sent = {"relaxed": 2 * self.rho * x - w} if e in relaxed else x
+            try:
+                received = comm.sendrecv(sent, peer, peer)
+            except MessageLostError as error:
+                if comm.missing == "error":
+                    raise
+                relaxed.add(e)
+                if isinstance(error, PeerLostError):
+                    z[e], multipliers[e] = x, 0.0
+                continue
+            if isinstance(received, dict):
+                relaxed.add(e)
+                multipliers[e] = self.rho * z[e] - 0.5 * (w + received["relaxed"])
+            elif e not in relaxed:
+                z[e] = 0.5 * (x + received)
+                multipliers[e] += self.rho * (x - z[e])
+        faults = {"relaxed": sorted(relaxed)} if relaxed else {}
+        return State(x=x, z=z, multipliers=multipliers, seed=s.seed, k=s.k + 1, **faults)

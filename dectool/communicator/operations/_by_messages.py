@@ -131,8 +131,8 @@ class ByMessages(GroupMember):
         ]
         like = Message(tuple(empty_row(buffer) for buffer in buffers), layout, number)
         pending = self.exchange(sends, [(source, like) for source in plan.sources], channel, like)
-        # No policy but "error": only the sender knows its row.
-        return pending, lambda received: self._rows(like, received, plan, "error")
+        # Only the sender knows its row, so the run's policy has no substitute.
+        return pending, lambda received: self._rows(like, received, plan, plan.missing or "error")
 
     def _rows(
         self, like: Message, received: Sequence[Any], plan: NeighborPlan, missing: Any

@@ -11,11 +11,12 @@ from dectool.communicator.arrays._packing import (
     Layout,
     Message,
     empty_row,
+    row,
     row_bytes,
     stack,
 )
 from dectool.communicator.compressed._encode import encode_nothing, encode_rows
-from dectool.communicator.operations._missing import present_rows
+from dectool.communicator.operations._missing import Missing, present_rows
 
 if TYPE_CHECKING:
     from dectool.communicator.compressed._coded import Coded
@@ -107,11 +108,17 @@ def start_scatter(
     mine = encode_nothing(likes, layout, compressor)
     message = Message(mine.wire, mine.wire_layout, number)
 
-    def finish(received: Sequence[Message]) -> Sequence[Buffer]:
-        for source, other in zip(plan.sources, received, strict=True):
+    def finish(received: Sequence[Any]) -> Sequence[Buffer]:
+        values: list[Sequence[Buffer]] = []
+        decoded = 0
+        for index, (source, other) in enumerate(zip(plan.sources, received, strict=True)):
+            if type(other) is Missing and plan.missing is not None:
+                values.append([row(buffer, index) for buffer in plan.missing])
+                continue
             ops.check(message, other, source)
-        values = [mine.received(other.buffers, ()) for other in received]
-        ops.clock.spend_on(compressor, "decompress", len(values) * row_bytes(likes))
+            values.append(mine.received(other.buffers, ()))
+            decoded += 1
+        ops.clock.spend_on(compressor, "decompress", decoded * row_bytes(likes))
         return [stack([value[k] for value in values], like) for k, like in enumerate(likes)]
 
     return [ops.expect(source, channel) for source in plan.sources], finish

@@ -45,6 +45,8 @@ class Missing:
             f"(detected at t = {self.told:.4g} s); "
         )
         kind = PeerLostError if self.peer else MessageLostError
+        if "neighbor_alltoall" in operation:
+            return kind(f"{text}pass the rows to use instead as missing=, or catch {kind.__name__}")
         if "neighbor" in operation or operation == "pair_gossip":
             return kind(
                 f"{text}pass missing='self' or 'renormalize', which apply only without a "

@@ -49,6 +49,8 @@ class Clock(abc.ABC):
 
     Attributes:
         attachments: What higher layers keep for one start of the rank's program, by its class.
+        work: Has "computation" once an oracle or ``comm.computing`` has asked for the compute
+            model's time, and "elapsed" once the program has called ``comm.elapse``.
     """
 
     virtual: ClassVar[bool] = False
@@ -65,6 +67,7 @@ class Clock(abc.ABC):
         self._me = rank
         self._generators: dict[str, Any] = {}
         self.attachments: dict[type, Any] = {}
+        self.work: set[str] = set()
 
     @abc.abstractmethod
     def now(self) -> Any:

@@ -489,7 +489,16 @@ class AlgorithmCoroutine:
 
     def __getattr__(self, name: str) -> Any:
         """Explain the error if an algorithm uses a part of ``grad`` that a training loop lacks."""
-        if name not in ("sample", "samples", "batch_size", "full", "per_sample", "value"):
+        if name not in (
+            "sample",
+            "samples",
+            "batch_size",
+            "full",
+            "per_sample",
+            "value",
+            "hessian",
+            "of",
+        ):
             raise AttributeError(name)
         raise UnsupportedOperation(
             f"{self._algorithm.name} uses grad.{name}, but a training loop provides only one "

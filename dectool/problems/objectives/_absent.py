@@ -18,13 +18,17 @@ class NoProblem(Problem):
     Args:
         size: Number of ranks n.
         shape: Shape of one rank's variable.
+        run: What messages call the run.
     """
 
-    def __init__(self, size: int, shape: tuple[int, ...]) -> None:
+    def __init__(
+        self, size: int, shape: tuple[int, ...], run: str = "a run without a problem"
+    ) -> None:
         super().__init__(size, shape, "no problem")
+        self._run = run
 
     def __repr__(self) -> str:
-        return "a run without a problem"
+        return self._run
 
     def _values(self, X: FloatArray, rows: Rows) -> NoReturn:
         raise _missing()
@@ -40,8 +44,8 @@ class NoProblem(Problem):
 
     def _solve(self) -> NoReturn:
         raise ArgumentError(
-            "optimum=True, but solve has no problem to minimize; omit optimum, and record the "
-            "distance to a known solution with metrics="
+            f"optimum=True, but {self._run} has no problem to minimize; omit optimum, and record "
+            "the distance to a known solution with metrics={'distance': ...}"
         )
 
 

@@ -22,7 +22,7 @@ from dectool.problems.objectives._data_problem import DataProblem
 def among(problem: Problem, ranks: Iterable[int]) -> Problem:
     """Restrict a problem to a subset of the ranks, keeping its regularizer."""
     if isinstance(problem, NoProblem):
-        return NoProblem(len([*ranks]), problem.shape)
+        return NoProblem(len([*ranks]), problem.shape, repr(problem))
     if isinstance(problem, Composite):
         return Composite(Among(problem.smooth, ranks), problem.regularizer)
     return Among(problem, ranks)

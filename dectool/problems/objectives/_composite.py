@@ -18,9 +18,11 @@ from dectool.problems._arrays import FloatArray, Rows
 from dectool.problems._optimum import TOLERANCE
 from dectool.problems._overrides import gradient_of, grads_of, hessians_of, objective_of, values_of
 from dectool.problems._problem import Curvature, Problem
-from dectool.problems._regularizers import Regularizer
+from dectool.problems._regularizers import Box, Regularizer
 
 _STEPS = 200_000
+_ROUNDING = 1e-6
+"""Relative distance from the domain of r that a mean of its points may have, also in float32."""
 
 
 @final
@@ -33,7 +35,9 @@ class Composite(Problem):
     Hessians and curvature constants refer to :math:`f_i`; `gradient`, which is 0 at the optimum, is
     the gradient mapping :math:`L\,(x - \mathrm{prox}_{r/L}(x - \nabla f(x) / L))`. Algorithms that
     support r have ``composite`` set (`PGEXTRA`, `NIDS`); `solve` rejects the others. If L is not
-    known, the gradient mapping uses L = 1, and the optimum is not available.
+    known, the gradient mapping uses L = 1, and the optimum is not available. A point that is
+    outside the domain of r only by rounding, as a mean of feasible iterates can be, has the
+    `objective` of its projection.
 
     Args:
         smooth: The problem that defines the :math:`f_i`.
@@ -70,6 +74,11 @@ class Composite(Problem):
             raise ArgumentError(
                 f"{smooth!r} has no known L, which the common term needs; put the term into the "
                 "loss of each rank"
+            )
+        if isinstance(regularizer, Box) and (sizes := regularizer._list_sizes() - {smooth.dim}):
+            raise ArgumentError(
+                f"the bounds of the Box have {sizes.pop()} entries, but x has shape "
+                f"{smooth.shape}; all ranks share one box, so pass arrays of that shape"
             )
         super().__init__(smooth.size, smooth.shape, f"{smooth.name} + {type(regularizer).__name__}")
         self._smooth = smooth
@@ -142,12 +151,23 @@ class Composite(Problem):
         return self._smooth._starts(rows)
 
     def _objective(self, X: FloatArray) -> FloatArray:
-        return np.asarray(objective_of(self._smooth, X) + self._regularizer.value(X))
+        X, penalty = self._restore_feasibility(X)
+        return np.asarray(objective_of(self._smooth, X) + penalty)
+
+    def _restore_feasibility(self, X: FloatArray) -> tuple[Any, Any]:
+        """Return the points and r there, after projecting those that rounding made infeasible."""
+        penalty = self._regularizer.value(X)
+        if not np.any(is_outside := np.isinf(penalty)):
+            return X, penalty
+        inside = self._regularizer.prox(X, 1e-30)  # the projection onto the domain
+        is_near = np.linalg.norm(inside - X, axis=-1) <= _ROUNDING * np.linalg.norm(X, axis=-1)
+        X = np.where((is_near & is_outside)[..., None], inside, X)
+        return X, self._regularizer.value(X)
 
     def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
+        X, penalty = self._restore_feasibility(X)
         terms = self._smooth._local_metrics(X, rank)
-        penalty = np.sum(self._regularizer.value(X))
-        return {**terms, "objective": terms["objective"] + penalty}
+        return {**terms, "objective": terms["objective"] + np.sum(penalty)}
 
     def _gradient(self, X: FloatArray) -> FloatArray:
         return np.asarray(self._map_gradient(X, gradient_of(self._smooth, X)))

@@ -485,6 +485,14 @@ class TracingOracle:
         """Refuse: the class says nothing about samples."""
         raise Refusal("depends on the rank", "the step reads its number of samples")
 
+    def of(self, *args: Any, **options: Any) -> NoReturn:
+        """Refuse: the class describes one problem."""
+        raise Refusal("not linear", "the step uses a second problem")
+
+    def hessian(self, x: Any) -> NoReturn:
+        """Refuse: a Hessian is no vector."""
+        raise Refusal("not linear", "the step uses a Hessian")
+
     def value(self, *args: Any) -> NoReturn:
         """Refuse: function values are not linear."""
         raise Refusal("not linear", "the step uses function values")
