@@ -61,8 +61,9 @@ class Tuning:
     _remarks: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
+        holds = "stable" if self.proof is None or self.proof else "proved"
         lines = [
-            f"{name} = {self.values[name]:.4g}, stable from {low:.4g} to {high:.4g}"
+            f"{name} = {self.values[name]:.4g}, {holds} from {low:.4g} to {high:.4g}"
             for name, (low, high) in self.stable.items()
         ]
         return "\n".join([self._headline(), *lines, *self._remarks])

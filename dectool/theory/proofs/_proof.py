@@ -107,7 +107,7 @@ class Proof:
         noise: float | None = None,
         heterogeneity: float | None = None,
         n: int | None = None,
-        start_norm: float = 0.0,
+        start_norm: float | None = None,
     ) -> float:
         r"""Evaluate the printed theorem for μ ≤ 0. Values that it does not need are ignored.
 
@@ -121,7 +121,8 @@ class Proof:
                 theorem has only ``zeta0``.
             n: The number of ranks, if the proof is for ``rho``. By default, the result holds for
                 any number.
-            start_norm: :math:`\|x^0\|`, for methods whose replicas start at 0, such as CHOCO.
+            start_norm: :math:`\|x^0\|`, for methods whose replicas start at 0, such as CHOCO. If the
+                theorem needs it and it is missing, a warning says that 0 is assumed.
 
         Returns:
             A bound on the mean over the first K steps of :math:`E \|\nabla f(\bar x^k)\|^2`, or

@@ -6,6 +6,7 @@ Two calls at one point would otherwise be two unknowns, and a proof would lose t
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import pairwise, starmap
 
 import numpy as np
 
@@ -15,19 +16,18 @@ from dectool.theory.proofs._system import LinearStep, LinearSystem
 
 def remember_gradients(system: LinearSystem) -> LinearSystem:
     """Return a system with the same iterates, whose period repeats no gradient of the last step."""
-    period = system.period
+    first, period = len(system.warm_up), system.period
     repeated = [_list_repeated(period[t - 1], step) for t, step in enumerate(period)]
     if not any(repeated):
         return system
+    repeated = [[], *starmap(_list_repeated, pairwise(system.warm_up)), *repeated]
+    steps = system.warm_up + period
     points = [
-        step.inputs[calls, : len(step.fields)] for step, calls in zip(period, repeated, strict=True)
+        step.inputs[calls, : len(step.fields)] for step, calls in zip(steps, repeated, strict=True)
     ]
-    keeping = map(_keep_gradients, period, [*points[1:], points[0]])
-    return replace(
-        system,
-        warm_up=(*system.warm_up[:-1], _keep_gradients(system.warm_up[-1], points[0])),
-        period=tuple(map(_read_from_state, keeping, repeated)),
-    )
+    keeping = map(_keep_gradients, steps, [*points[1:], points[first]])
+    steps = tuple(map(_read_from_state, keeping, repeated))
+    return replace(system, warm_up=steps[:first], period=steps[first:])
 
 
 def _list_explicit(step: LinearStep) -> list[int]:

@@ -209,6 +209,7 @@ class _Payload(NamedTuple):
     """A compressed vector, as its receivers decompress it."""
 
     vector: Any
+    __array_ufunc__ = None  # NumPy would compute with it as with any tuple
 
     def decompress_by(self, compressor: Any, reference: Any) -> Any:
         return self.unpacked()
@@ -376,6 +377,12 @@ class TracingCommunicator:
 
     def _average(self, x: Any, mixing: Mixing) -> Any:
         def receive(leaf: Any) -> Any:
+            is_zero = np.shape(leaf) == (DIM,) and not any(
+                isinstance(entry, LinearForm | Weight) or entry != 0 for entry in leaf
+            )
+            # A rank that sends zeros because of its own coin still receives vectors.
+            if is_zero and not all(t.source.stream.shared for t in self.recording.draws.tosses):
+                return self.recording.apply(mixing, leaf)
             numbers = np.frompyfunc(partial(self.recording.average_number, mixing), 1, 1)(leaf)
             has_weight = any(type(number) is Weight for number in np.ravel(numbers))
             return map_vectors(

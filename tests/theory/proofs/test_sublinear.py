@@ -149,6 +149,44 @@ def test_a_method_that_noise_may_break_has_a_theorem_with_full_gradients(move):
     assert proof.bound(100, **VALUES | {"noise": 0.0}) < proof.bound(100, **VALUES) == math.inf
 
 
+def test_a_field_that_nothing_reads_changes_no_proof():
+    class Logging(Own):
+        def init(self, comm, x, grad):
+            return State(x=x, y=grad(x), log=0 * x)
+
+    proof = certify(Logging(lambda *args: recompute(*args) | {"log": args[1].y}))
+    values = VALUES | {"noise": 0.0}
+    expected = certify(Own(recompute)).bound(100, **values)
+    assert proof.bound(100, **values) == pytest.approx(expected, rel=0.02)
+
+
+def test_a_rank_that_does_not_work_may_send_zeros():
+    def send_gradient(comm, s, grad):
+        works = comm.rng("works", grad.step).random() < 0.5
+        return {"x": comm.allreduce(s.x) - 0.01 * comm.allreduce(works * grad(s.x))}
+
+    def send_model(comm, s, grad):
+        works = comm.rng("works", grad.step).random() < 0.5
+        return {"x": comm.allreduce(s.x - 0.01 * works * grad(s.x))}
+
+    found, expected = (certify(Own(f)).bound(100, **VALUES) for f in (send_gradient, send_model))
+    assert found == pytest.approx(expected, rel=0.02)
+    assert found < math.inf
+
+
+def test_a_bound_says_that_it_assumes_a_start_at_zero():
+    proof = certify(*KINDS["replicas"])
+    with pytest.warns(UserWarning, match="only for x0 = 0; pass start_norm="):
+        assumed = proof.bound(100, **VALUES)
+    at_zero, elsewhere = (proof.bound(100, start_norm=norm, **VALUES) for norm in (0.0, 10.0))
+    assert assumed == at_zero < elsewhere
+
+
+def test_a_payload_is_no_vector():
+    with pytest.raises(TypeError, match="Payload"):
+        certify(Own(lambda comm, s, grad: {"x": s.x - comm.compress(s.y, compression.TopK(0.5))}))
+
+
 def test_the_noise_of_one_batch_does_not_cancel_between_two_points():
     def move(comm, s, grad):
         batch = grad.sample()

@@ -42,6 +42,8 @@ _MOST_ROWS = 4000
 _LONGEST_SOLVE = 20.0
 """Nominal time [s] of one solve. It follows from sizes, never from a clock."""
 _MARGIN = 1e-14
+_NEGLIGIBLE = 1e-5
+"""A constant this far below its first guess is tried as 0; the exact check decides."""
 _MAIN_TERMS = {
     "(f(x0) - f*) / K": (-1, 1.0),
     "|x0 - x*|^2 / K": (-1, 1.0),
@@ -109,6 +111,9 @@ def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: boo
         else:
             lines = [f"on {where}", *describe_operators(system.operators)]
             return Theorem(data, certificate, tuple(lines), noisy)
+    if any(operator.kind == "delay" for operator in system.operators):
+        delays = "; a rank's own draw counts as a delay, unless it is a coin for one vector"
+        raise type(failure)(failure.obstacle, failure.detail + delays)
     raise failure
 
 
@@ -147,10 +152,11 @@ def _solve(setting: Setting, *, quick: bool) -> tuple[Data, Data]:
         raise Infeasible(
             "no proof found",
             "no Lyapunov function of the searched form decreases; that is common with large step "
-            "sizes, and theory.tune finds the largest one that has a proof",
+            "sizes, also those of gossip or compression, and theory.tune finds the largest proved one",
         )
     better = [*islice(solutions, 0 if quick else 2 if seconds < _LONGEST_SOLVE / 20 else 1)]
-    return next(filter(None, map(check, reversed(better))), first)
+    candidates = (variant for values in better[::-1] for variant in floats.list_variants(values))
+    return next(filter(None, map(check, candidates)), first)
 
 
 def _round_up(constant: Fraction) -> str:
@@ -175,6 +181,14 @@ class _Floats:
             self.inequalities += [Inequality(products) for products in blocks if products]
             self._convert_values(w)
         self.inequalities += require_signs(self.unknowns)
+        first = exact.setting.first
+        self._terms: dict[str, dict[Key, float]] = defaultdict(dict)
+        for t, charges in enumerate(exact.charges):
+            for term, weights in charges.items():
+                name = IN_EVERY_STEP.get(term, term) if t < first else term
+                self._terms[name] |= {(key,): float(weight) for key, weight in weights.items()}
+        lr = float(measure(end.moved.y[0] for w in exact.windows[first:] for end in w.endings))
+        self._guesses = {term: lr ** _MAIN_TERMS.get(term, _OTHER_TERMS)[0] for term in self._terms}
 
     def _convert_block(self, w: Window, b: int) -> list[Product]:
         places = {j: place for place, j in enumerate(self._exact.list_unknowns(w, b))}
@@ -210,27 +224,30 @@ class _Floats:
     def improve(self) -> Iterator[dict[Key, Floats]]:
         """Yield multipliers. Each round weighs the constants by their inverses in the last one."""
         program = ConeProgram(self.unknowns, self.inequalities)
-        first = self._exact.setting.first
-        terms: dict[str, dict[Key, float]] = defaultdict(dict)
-        for t, charges in enumerate(self._exact.charges):
-            for term, weights in charges.items():
-                name = IN_EVERY_STEP.get(term, term) if t < first else term
-                terms[name] |= {(key,): float(weight) for key, weight in weights.items()}
-        moves = (ending.moved.y[0] for w in self._exact.windows[first:] for ending in w.endings)
-        lr = float(measure(moves))
-        sizes = {term: lr ** _MAIN_TERMS.get(term, _OTHER_TERMS)[0] for term in terms}
+        sizes = self._guesses
         while True:
             costs = {
                 key: _MAIN_TERMS.get(term, _OTHER_TERMS)[1] * weight / sizes[term]
-                for term, weights in terms.items()
+                for term, weights in self._terms.items()
                 for key, weight in weights.items()
             }
             if (values := program.minimize(costs, _MARGIN)) is None:
                 return
             yield values
-            sizes = {
-                term: sum(
-                    weight * np.trace(np.atleast_2d(values[key])) for key, weight in weights.items()
-                )
-                for term, weights in terms.items()
-            }
+            sizes = self._measure_terms(values)
+
+    def list_variants(self, values: dict[Key, Floats]) -> list[dict[Key, Floats]]:
+        """Return some multipliers; first without the terms that only the solver's margin keeps."""
+        zeros = {
+            key: 0.0 * values[key]
+            for term, size in self._measure_terms(values).items()
+            for key in self._terms[term]
+            if size < _NEGLIGIBLE * self._guesses[term]
+        }
+        return [values | zeros, values] if zeros else [values]
+
+    def _measure_terms(self, values: dict[Key, Floats]) -> dict[str, float]:
+        return {
+            term: sum(weight * np.trace(np.atleast_2d(values[k])) for k, weight in weights.items())
+            for term, weights in self._terms.items()
+        }

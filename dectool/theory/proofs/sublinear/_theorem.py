@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import warnings
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import final
@@ -58,6 +59,13 @@ class Theorem:
             )
         if values["noise"] and not self.covers_noise:
             return math.inf
+        if values["start_norm"] is None and "|x0|^2 / K" in self.data["claim"]["bound"]:
+            warnings.warn(
+                "the bound has a term |x0|^2 / K, and this value holds only for x0 = 0; pass "
+                "start_norm=, the norm of x0",
+                stacklevel=3,
+            )
+            values["start_norm"] = 0.0
         divisors = {"K": steps, "n": ranks or n or 1}
         total = 0.0
         for term, constant in self.data["claim"]["bound"].items():
