@@ -84,6 +84,46 @@ def test_a_study_of_the_trigger_chooses_the_fewest_broadcasts(recipes):
         counts = {lr: run.last[column] for lr, run in runs.items() if run.status == "stopped"}
         (best,) = recipes["study"].best(cost=cost)
         assert best.settings["lr"] == min(counts, key=counts.get)
+    # With lr=1, all ranks have the same count, which the state holds as one scalar.
+    totals = [np.broadcast_to(run.state["count"], 4).sum() for run in runs.values()]
+    assert [4 * run.last["broadcasts"] for run in runs.values()] == totals
+
+
+@dataclass(frozen=True)
+class Iterated(Algorithm):
+    move: object
+    field: str = "x"
+
+    def init(self, comm, x, grad):
+        return State(x=x, p=x)
+
+    def step(self, comm, s, grad):
+        return s.replace(**{self.field: self.move(getattr(s, self.field))})
+
+
+@pytest.mark.parametrize("factor", [2.0, 1e3])
+def test_a_distance_of_variables_in_the_state_can_diverge(factor):
+    metrics = {"distance": lambda X, state: np.linalg.norm(state["p"])}
+    method = Iterated(lambda p: factor * p, "p")
+    with pytest.warns(RuntimeWarning, match="diverged"):
+        history = dectool.solve(method, topology=RING, x0=[1.0], steps=60, metrics=metrics)
+    assert history.status == "diverged"
+
+
+@pytest.mark.parametrize("metrics", [{}, {"distance": np.linalg.norm}])
+def test_leaving_a_tiny_start_is_no_divergence(metrics):
+    method = Iterated(lambda x: x + 0.03 * (x - x**3))
+    history = dectool.solve(method, topology=RING, x0=[1e-6], steps=400, metrics=metrics)
+    assert history.status == "completed"
+
+
+def test_a_choice_by_agreement_warns_if_the_own_target_is_missed(recipes):
+    metrics = {"residual": recipes["game"]["distance"]}
+    options = {"x0": np.zeros(4), "steps": 5, "metrics": metrics, "stop": {"residual": 1e-9}}
+    grid = {"topologies": [RING], "sweep": {"lr": [1e-6, 0.5]}, "processes": 1}
+    result = dectool.compare([recipes["GradientPlay"](1.0)], **grid, **options)
+    with pytest.warns(RuntimeWarning, match="whatever they agree on.*'residual'"):
+        result.table()
 
 
 @pytest.mark.parametrize(

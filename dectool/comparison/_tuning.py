@@ -291,10 +291,14 @@ class Tuning:
 
     def check_agreement(self) -> None:
         """Warn if the consensus error chooses the settings, although the user has other metrics."""
-        if self.metric == "consensus_error" and (unused := self._list_unused()):
+        if self.metric != "consensus_error" or not self.has_choice:
+            return
+        missed = (self.get_target(g[0]) for g in self.best if g[0].records and not self.reaches(g))
+        unreached = [name for target in missed for name in target.limits if name not in KNOWN]
+        if unused := self._list_unused() or unreached:
             warnings.warn(
                 "the runs have no problem, so the best setting is the one whose ranks agree "
-                f"soonest, whatever they agree on. To choose by your metric {unused[0]!r}, pass it "
+                f"best, whatever they agree on. To choose by your metric {unused[0]!r}, pass it "
                 "to this method, or name it 'distance'",
                 RuntimeWarning,
                 stacklevel=4,

@@ -391,7 +391,10 @@ class Oracle:
         return self._further[key]
 
     def prox(self, v: Any, weight: Any) -> Any:
-        """Return the proximal point of f_i at v: see :meth:`dectool.problems.Problem.prox`."""
+        """Return the x that minimizes ``f_i(x) + weight / 2 * |x - v|^2``.
+
+        ``weight`` is the inverse of a step size; see :meth:`dectool.problems.Problem.prox`.
+        """
         return self._invert("prox", v, weight, per_rank=np.ndim(weight) > 0)
 
     def conjugate(self, y: Any, start: Any = None) -> Any:

@@ -83,7 +83,10 @@ def find_growth(columns: _Columns, first: float, early: float, last: float) -> s
         # An objective that starts at zero changes by the norm of its gradient over a unit length.
         scale = abs(columns[name][0]) or gradient[0]
     elif name == "distance":  # the user's, which a resumed run may lack at first
-        scale = columns[name][np.argmax(columns[name] > 0.0)]
+        distances = columns[name]
+        scale = distances[np.argmax((distances > 0.0) & (distances < math.inf))]
+        if not np.nan_to_num(columns["change"]).any():  # the variables are in the state, not in x
+            early, last = distances[: max(1, len(distances) // 2)].max(), distances[-1]
     else:
         name = "change"
         moves = columns[name][1:-1]
@@ -91,7 +94,10 @@ def find_growth(columns: _Columns, first: float, early: float, last: float) -> s
         scale = np.max(moves[: 1 + len(moves) // 4]) if len(moves) else FAR**2 * max(first, 1.0)
     has_risen = scale > 0.0 and not columns[name][-1] <= FAR * scale
     has_grown = last > GROWTH * early or FAR * first < last < FAR * columns["change"][-1]
-    if not (has_risen and has_grown) or gradient[-1] < gradient[0]:
+    has_grown = has_grown or last == math.inf
+    # Without a gradient, a run that leaves a tiny start looks like one that blows up.
+    is_settling = gradient[-1] < gradient[0] if name == "objective" else not last > FAR
+    if not (has_risen and has_grown) or is_settling:
         return None
     return (
         f"the {name} at step {columns['step'][-1]:.0f} is {columns[name][-1]:.3g}, more than "

@@ -160,7 +160,8 @@ def solve(
             the iterates of all ranks, of shape ``(n, *shape)``, and returns a number, or one per
             rank, of which the mean is recorded. Rows of crashed ranks are NaN. A function with a
             second required parameter, as in ``lambda X, state: ...``, also gets a copy of the whole
-            state, in the form of ``history.state``. Recording is not part of the run's time, on
+            state, in the form of ``history.state``, where a number that is equal on all ranks is
+            one scalar; so count with a mean over the ranks, not a sum. Recording is not part of the run's time, on
             any backend. Metrics run in the process of rank 0 on "mpi", and in the caller's on
             "elastic". A metric may replace a built-in column of progress or cost; see the note
             below.
@@ -214,7 +215,7 @@ def solve(
         local functions. Without a known optimum, it holds if the objective has risen 1000-fold,
         its gradient has not shrunk, and the iterates grow: by half in the second half of the run,
         or 1000-fold without coming to rest. Your own "distance" takes the objective's place, and
-        without either, the change of the iterates does.
+        without either, the change of the iterates does; their norm must then exceed 1000.
 
     Raises:
         ArgumentError: An argument is invalid or conflicts with another, the problem lacks an
