@@ -165,7 +165,7 @@ class Stepper:
             except Exception:
                 raise error from error.__cause__
             self._run = self._run_stacked
-            warn_of_rank_axis(error, self._algorithm)
+            warn_of_rank_axis(error, self._algorithm, self._grad._problem.shape)
             return after
         states, draws = zip(*values, strict=True)
         self.draws = max(draws)

@@ -121,8 +121,8 @@ class Proof:
                 theorem has only ``zeta0``.
             n: The number of ranks, if the proof is for ``rho``. By default, the result holds for
                 any number.
-            start_norm: :math:`\|x^0\|`, for methods whose replicas start at 0, such as CHOCO. If the
-                theorem needs it and it is missing, a warning says that 0 is assumed.
+            start_norm: :math:`\|x^0\|`, for methods whose replicas start at 0, such as CHOCO. If
+                the theorem needs it and it is missing, a warning says that 0 is assumed.
 
         Returns:
             A bound on the mean over the first K steps of :math:`E \|\nabla f(\bar x^k)\|^2`, or

@@ -209,13 +209,16 @@ class _Payload(NamedTuple):
     """A compressed vector, as its receivers decompress it."""
 
     vector: Any
-    __array_ufunc__ = None  # NumPy would compute with it as with any tuple
 
     def decompress_by(self, compressor: Any, reference: Any) -> Any:
         return self.unpacked()
 
     def unpacked(self) -> Any:
         return map_leaves(np.copy, self.vector)
+
+
+# NumPy would otherwise compute with a payload, as with any tuple.
+_Payload.__array_ufunc__ = None  # type: ignore[attr-defined]
 
 
 @final

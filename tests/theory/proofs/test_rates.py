@@ -180,7 +180,8 @@ def test_constants_come_from_the_local_functions_of_a_problem():
     assert (proof.mu, proof.L) == (1, 10)
     assert is_tight(proof, 0.9)
     flat = problems.Quadratic(h=np.arange(5.0)[:, None], b=np.ones((5, 1)))
-    assert "not strongly convex" in theory.certify(proof.algorithm, rho=0.5, problem=flat).reason
+    convex = theory.certify(proof.algorithm, rho=0.5, problem=flat)
+    assert (bool(convex), convex.rate, convex.mu, convex.L) == (False, math.inf, 0, 4)
 
 
 def test_a_notebook_shows_the_theorem_and_the_published_bounds():

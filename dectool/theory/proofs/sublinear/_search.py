@@ -152,7 +152,7 @@ def _solve(setting: Setting, *, quick: bool) -> tuple[Data, Data]:
         raise Infeasible(
             "no proof found",
             "no Lyapunov function of the searched form decreases; that is common with large step "
-            "sizes, also those of gossip or compression, and theory.tune finds the largest proved one",
+            "sizes, also of gossip or compression, and theory.tune finds the largest proved one",
         )
     better = [*islice(solutions, 0 if quick else 2 if seconds < _LONGEST_SOLVE / 20 else 1)]
     candidates = (variant for values in better[::-1] for variant in floats.list_variants(values))
