@@ -164,7 +164,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.shards
 	$(BIN)/python -m benchmarks.stacked
 	$(BIN)/python -m benchmarks.own_methods
-	$(BIN)/python -m benchmarks.solve_speed
+	$(BIN)/python -m benchmarks.paper_sizes
 	$(BIN)/python -m benchmarks.proofs
 	$(BIN)/python -m benchmarks.saved_proofs
 	$(BIN)/python -m benchmarks.networks

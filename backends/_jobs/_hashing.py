@@ -21,6 +21,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._utils._code import is_dectool, is_user_module, names_in
+from dectool._utils._pieces import Pieces
 from dectool.backends._jobs._source_text import describe_source
 
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
@@ -64,6 +65,8 @@ class Hasher:
             value = move_path(str(value), self._root, "<root>")
         if type(value) in _PLAIN:
             return hashlib.sha256(value if type(value) is bytes else ascii(value).encode()).digest()
+        if type(value) is Pieces:
+            return self._digest_pieces(value)
         if id(value) in self._open:
             return b"cycle"
         if id(value) not in self.known:
@@ -73,6 +76,14 @@ class Hasher:
             parts = sorted(parts) if isinstance(value, (set, frozenset)) else parts
             self.known[id(value)] = value, hashlib.sha256(b"".join(parts)).digest()
         return self.known[id(value)][1]
+
+    def _digest_pieces(self, array: Pieces) -> bytes:
+        """Return the hash that the whole array has; see :func:`list_contents`."""
+        content = hashlib.sha256()
+        for piece in array.produce():
+            content.update(piece.tobytes())
+        header = map(self.digest, ("ndarray", "float64", array.shape))
+        return hashlib.sha256(b"".join([*header, content.digest()])).digest()
 
 
 def list_parts(value: Any) -> Iterator[Any]:
@@ -284,6 +295,8 @@ def list_state(value: Any) -> Iterator[Any]:
         yield from (reduced, getattr(value, "__wrapped__", None))
         return
     _, args, state, items, pairs = (*reduced, None, None, None)[:5]
+    if is_dectool(type(value).__module__) and hasattr(type(value), "_describe_state"):
+        state = value._describe_state()  # its layout has changed, and its key must not
     if type(state) is dict:
         cached = (functools.cached_property,)
         state = {

@@ -28,6 +28,7 @@ import cloudpickle
 
 from dectool._display._tracebacks import chain
 from dectool._display._users_traceback import UsersTraceback
+from dectool._utils._advice import advise, adviser
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
 from dectool._utils._processes import build_command, exit_like_an_interpreter
@@ -165,7 +166,9 @@ class WorkerPool:
                 if not ready and len(running) > 1 and available_bytes() < reserve:
                     postpone([*running][-1])
                 for worker in [busy for busy in running if busy.connection in ready]:
-                    outcome = worker.receive(self._owner)
+                    if isinstance(outcome := worker.receive(self._owner), str):
+                        advise(outcome)
+                        continue
                     # A job that ran out of memory may fit when fewer run beside it.
                     if count > 1 and _lacks_memory(outcome.error):
                         postpone(worker)
@@ -244,15 +247,16 @@ class _WorkerHandle(abc.ABC):
         with suppress(OSError):  # receive() reports its death
             self.connection.send(submission)
 
-    def receive(self, owner: str) -> _JobResult:
-        """Block until the job has ended; if the worker has died, the result is an error."""
+    def receive(self, owner: str) -> _JobResult | str:
+        """Block until the job has advice or a result; if the worker has died, that is an error."""
         self._is_busy = False
         try:
             data = self.connection.recv_bytes()
         except (EOFError, OSError):
             text = f"a worker process of {owner} died with {self._describe_death()}"
             return _JobResult(error=BackendError(text))
-        outcome: _JobResult = unpickle_result(data, "parent or child")
+        outcome: _JobResult | str = unpickle_result(data, "parent or child")
+        self._is_busy = isinstance(outcome, str)
         return outcome
 
     @abc.abstractmethod
@@ -403,6 +407,7 @@ def _serve(caller: Connection) -> None:
     # handler is set. It wraps Python's default handler, because with that one itself, a run would
     # give its ranks time to stop.
     signal.signal(signal.SIGINT, lambda number, frame: signal.default_int_handler(number, frame))
+    adviser.set(caller.send)
     packed = b""
     jobs = list[Job]()
     with exit_like_an_interpreter(), suppress(EOFError, OSError, KeyboardInterrupt):

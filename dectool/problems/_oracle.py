@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._device_arrays._placement import as_array, is_device_array
+from dectool._device_arrays._placement import as_array, is_device_array, zeros_on
 from dectool._utils._checks import check_int
 from dectool._utils._origin import is_vectorized
 from dectool.communicator import Communicator, generator
@@ -20,6 +20,7 @@ from dectool.communicator._random import create_streams
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import IndexArray, split_layers
 from dectool.problems._calling import ProblemCall, enter
+from dectool.problems._memory import check_memory
 from dectool.problems._overrides import grads_of, hessians_of, overrides, values_of
 from dectool.problems._problem import Problem
 from dectool.problems._samplers import SAMPLERS, check_sampler
@@ -301,29 +302,54 @@ class Oracle:
                 All ranks then get the same shape, which lets "stacked" vectorize them.
 
         Raises:
-            ArgumentError: x is not one point, or the problem's samples have no positions.
+            ArgumentError: x is not one point, the problem's samples have no positions, or the
+                result does not fit into memory.
         """
-        call, dim = self._enter(x), self._dim
+        is_whole = batch is None or (isinstance(batch, Batch) and batch.indices is None)
+        longest = self._smooth._count_largest() if pad else int(self._sizes.max())
+        tables = self._problem.size if self._comm._clock.virtual else 1  # those of this process
+        call, G, counts = self._differentiate_each(x, batch, is_whole * pad * tables * longest)
+        k, b = len(counts), longest if is_whole else int(counts[0])
+        if len(G) < k * b:
+            G, unpadded = zeros_on(G, (k * b, self._dim)), G
+            G[np.flatnonzero(np.arange(b) < counts[:, None])] = unpadded
+        lead = (k,) * self._stacked
+        return call._replace(lead=lead).answer(G.reshape(k, b, self._dim), (b, self._dim))
+
+    def _differentiate_each(
+        self, x: Any, batch: Any, kept: int = 0
+    ) -> tuple[ProblemCall, Any, IndexArray]:
+        """Return the call, the gradients of the ranks' samples (total, d), and their numbers (k,).
+
+        ``kept`` is the number of further rows that memory must hold.
+        """
+        call = self._enter(x)
         if call.X.shape[1] != 1:
             raise ArgumentError(f"grad.per_sample: x has shape {np.shape(x)}; pass a single point")
         draw = self._draw(Batch(None, None, self.number) if batch is None else batch, each=True)
-        counts = self._sizes[:, None]
-        places = np.arange(self._smooth._count_largest() if pad else counts.max())
+        k = len(self._ranks)
+        counts = self._sizes if draw.indices is None else np.full(k, draw.indices.shape[1])
+        total = int(counts.sum())
+        check_memory(
+            (3 * total + kept) * self._dim * call.X.itemsize,  # with two temporary arrays
+            f"the gradients of {max(total, kept):,} samples, of {self._dim:,} variables each,",
+            "use fewer samples or variables, or a method without such a table, such as GTSARAH",
+        )
+        owners = np.repeat(np.arange(k), counts)
         chosen = draw.indices
         if chosen is None:
-            chosen = np.minimum(places, np.maximum(counts - 1, 0))
-        k, b = chosen.shape
-        X, rows = np.repeat(call.X, b, axis=0), np.repeat(self._ranks, b)
-        if not self._has_positions:
-            single = Draw(None, None, lambda j, purpose: draw.generator(j // b, purpose))
-        else:
-            single = self._given(chosen.reshape(-1, 1), lambda j, p: draw.generator(j // b, p))
+            chosen = np.arange(total) - (np.cumsum(counts) - counts)[owners]
+
+        def source(j: int, purpose: str) -> Any:
+            return draw.generator(int(owners[j]), purpose)
+
+        single = Draw(None, None, source)
+        if self._has_positions:
+            single = self._given(chosen.reshape(-1, 1), source)
         with self._seed_passes(batch):
-            G = self._smooth._estimates(X, rows, single).reshape(k, b, dim)
-        if draw.indices is None:
-            G = np.where((places < counts)[..., None], G, 0)
+            G = self._smooth._estimates(call.X[owners], np.repeat(self._ranks, counts), single)
         self._charge(call, draw.size)
-        return call._replace(lead=(k,) * self._stacked).answer(G, (b, dim))
+        return call, G.reshape(total, self._dim), counts
 
     def value(self, x: Any, batch: Any = None) -> Any:
         """Return f_i(x), without a nonsmooth regularizer; it takes the time of a gradient.

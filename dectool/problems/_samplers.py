@@ -35,7 +35,7 @@ class Sampler(ABC):
 
     def __init__(self, seed: int, first: int, counts: IndexArray) -> None:
         self._seed, self._first = seed, first
-        # A rank without samples draws its padding row, which has weight zero.
+        # A rank without samples draws its one row, which has weight zero.
         self._counts = np.maximum(counts, 1).astype(np.uint64)[:, None]
 
     @abstractmethod

@@ -131,7 +131,7 @@ def draw_indices(
         >>> draw_indices(np.random.default_rng(0), np.array([1]), 3, single=True)
         array([[0, 0, 0]])
     """
-    # A rank without samples draws its padding row, which is zero and has weight zero.
+    # A rank without samples draws its one row, which has weight zero.
     high = entry_for_each(np.maximum(counts, 1))
     chosen = np.asarray(rng.integers(0, int(high[0]) if single else high, size=batch_size))
     expected = (batch_size,) if single else (counts.size, batch_size)

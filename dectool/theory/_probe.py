@@ -23,6 +23,7 @@ from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.problems import Problem, Quadratic
+from dectool.problems._memory import check_memory
 from dectool.theory._arguments import Floats, check_algorithm, check_problem
 from dectool.theory._linearize import as_quadratic, check_deterministic
 from dectool.theory._period_map import WARM, ChangingError, PeriodMap, is_close
@@ -94,7 +95,7 @@ def probe_algorithm(
 
     Raises:
         NoRateError: The step is not affine, and has no limit or no Jacobian there.
-        ArgumentError: The algorithm is randomized or time-varying.
+        ArgumentError: The algorithm is randomized or time-varying, or the matrix is too large.
     """
     check_algorithm(algorithm)
     check_problem(problem)
@@ -145,6 +146,7 @@ def probe_algorithm(
             "finite numbers, or one for all"
         )
     start = np.broadcast_to(start.reshape(-1, problem.dim), shape).copy()
+    _check_size(start.size)
     quadratic, obstacle = _choose_model(problem)
     maps: list[ProbedMap] = []
 
@@ -162,6 +164,16 @@ def probe_algorithm(
     if obstacle is not None and maps[0].is_global:
         raise obstacle
     return maps[0], period
+
+
+def _check_size(unknowns: int) -> None:
+    """Check that memory holds the iteration matrix, and the three more that computing it takes."""
+    check_memory(
+        4 * 8 * unknowns**2,
+        f"the iteration matrix of at least {unknowns:,} state variables",
+        "use fewer ranks or variables, bound the rate with theory.certify or theory.bounds, or "
+        "measure it with dectool.solve",
+    )
 
 
 def _choose_model(problem: Problem) -> tuple[Quadratic, ArgumentError | None]:
@@ -203,7 +215,7 @@ def _read_units(
     # A queue of past iterates may not be full yet after the first periods.
     soon = first[WARM * period.period]
     early = period.pack(soon) if period.fits(soon) else warm
-    total = len(warm)
+    _check_size(total := len(warm))
     turn = choose_basis(period.fields, quadratic, period.schedule)
     try:
         constant = period.apply_affine(np.zeros((total, 1)))[:, 0]
@@ -259,12 +271,12 @@ def _read_at_rest(period: PeriodMap, x0: Floats, noise: bool) -> ProbedMap:
         first = period.warm_up(x0)
     except ChangingError:
         first = period.warm_up(x0, max(WARM, period.problem.size))
+    _check_size(len(warm := period.pack(first[-1])))
     rest = find_rest(period, first)
     M, h = rest.jacobian.matrix, rest.jacobian.spacing
     inputs = []
     if noise:
         inputs = _probe_noise(period, rest.state, lambda push: (push(h) - push(-h)) / (2.0 * h))
-    warm = period.pack(first[-1])
     return ProbedMap(
         matrix=M,
         constant=rest.state - M @ rest.state,

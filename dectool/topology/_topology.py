@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, Self, final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -106,6 +106,15 @@ class Topology:
                 "_rho_bound": rho_bound,
             }
         )
+
+    @classmethod
+    def _of_doubly_stochastic(cls, W: sparse.csr_array, name: str, weights: str) -> Self:
+        """Return the topology of a matrix that is known to be valid and in canonical form."""
+        topology = cls.__new__(cls)
+        given = {"W": W, "size": int(W.shape[0]), "name": name, "weights": weights}
+        sums = {"is_row_stochastic": True, "is_column_stochastic": True}
+        topology.__setstate__(given | sums | {"_labels": None, "_rho_bound": None})
+        return topology
 
     is_row_stochastic: bool
     """Every row sums to 1, so constant vectors are preserved. Negative weights are allowed."""

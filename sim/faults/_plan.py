@@ -31,6 +31,8 @@ from dectool.sim.faults._ranks import (
 )
 from dectool.sim.faults._triggers import Trigger, Triggers
 
+LOST_AT_RANDOM = "lost at random"
+
 
 class Gap(NamedTuple):
     """Period in which a rank is down, from ``start`` up to but excluding ``stop`` [s]."""
@@ -268,11 +270,17 @@ class FaultPlan:
                 f"because the link was down (sent at t = {start:.4g} s)",
                 is_reported=True,
             )
-        for key, probability in link.losses:
-            if uniform(*key, number) < probability:
-                reason = f"whose message was lost (sent at t = {start:.4g} s)"
-                return Loss("lost at random", reason, is_reported=True)
+        if self.loses((source, dest), number):
+            reason = f"whose message was lost (sent at t = {start:.4g} s)"
+            return Loss(LOST_AT_RANDOM, reason, is_reported=True)
         return None
+
+    def loses(self, ends: tuple[int, int], number: int) -> bool:
+        """Return whether a ``MessageLoss`` takes a message, by its link and its index there."""
+        for key, probability in self._link(*ends).losses:
+            if uniform(*key, number) < probability:
+                return True
+        return False
 
     def _link(self, source: int, dest: int) -> _Link:
         link = self._links.get((source, dest))

@@ -188,16 +188,7 @@ class ByRows(Operations):
     ) -> tuple[list[Buffer], Any]:
         self.check_rows(buffers, self.size, "ranks")
         times = self.clock.clocks.exchange(plan.edges, row_bytes(buffers))
-        mixed: list[Buffer] = []
-        for index, buffer in enumerate(buffers):
-            if isinstance(buffer, Phantom):
-                mixed.append(buffer)
-                continue
-            result = plan.average(buffer, layout.dtypes[index])
-            if plan.alone is not None:
-                result[plan.alone] = buffer[plan.alone]
-            mixed.append(result)
-        return mixed, times
+        return average_rows(buffers, layout, plan), times
 
     def start_gather(self, buffers: Sequence[Buffer], layout: Layout, plan: StackedPlan) -> Started:
         """Return an edge array: one row per edge, with the value of its source."""
@@ -380,6 +371,20 @@ class ByRows(Operations):
         """Average within each node, then between nodes."""
         self.check_rows(buffers, self.size, "ranks")
         return _hierarchy.average_nodes(self, buffers, layout, topology, coding)
+
+
+def average_rows(buffers: Sequence[Buffer], layout: Layout, plan: StackedPlan) -> list[Buffer]:
+    """Return W @ X for each buffer, in no time."""
+    mixed: list[Buffer] = []
+    for buffer, dtype in zip(buffers, layout.dtypes, strict=True):
+        if isinstance(buffer, Phantom):
+            mixed.append(buffer)
+            continue
+        result = plan.average(buffer, dtype)
+        if plan.alone is not None:
+            result[plan.alone] = buffer[plan.alone]
+        mixed.append(result)
+    return mixed
 
 
 def done(buffers: Sequence[Buffer], times: Any) -> Started:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from typing import Any, ClassVar, Self
+
+import numpy as np
 
 from dectool._utils._batched import RUNNING_RANK
 from dectool.communicator import Clock, Observation, Observer, StopRun, generator
@@ -25,6 +28,7 @@ class RowsClock(Clock):
     Attributes:
         told: Non-empty once the program has read ``comm.rank`` or called ``comm.per_rank``.
         shared: The shared generators.
+        ahead: The number of computations that single ranks have made besides the common ones.
     """
 
     virtual: ClassVar[bool] = True
@@ -36,6 +40,7 @@ class RowsClock(Clock):
         self.clocks = clocks
         self.told: set[str] = set()
         self.shared = SharedGenerators()
+        self.ahead: Counter[int] = Counter()
         self._size = len(clocks.time)
         self._computes = compute
         self._computations = 0
@@ -65,7 +70,17 @@ class RowsClock(Clock):
         """Return the duration [s] of each rank's next computation."""
         number = self._computations
         self._computations = number + 1
-        return self._computes.all_ranks(number, flops)
+        if not self.ahead:
+            return self._computes.all_ranks(number, flops)
+        draw = self._computes.one_rank
+        return np.array([draw(r, number + self.ahead[r], flops) for r in range(self._size)])
+
+    def draw_one(self, rank: int, flops: float | None) -> float:
+        """Return the duration [s] of a computation that only one rank makes."""
+        if self._computes.model is None:
+            return 0.0
+        self.ahead[rank] += 1
+        return self._computes.one_rank(rank, self._computations + self.ahead[rank] - 1, flops)
 
     def spend(self, what: str, nbytes: Any) -> None:
         """Advance the clocks by the time that the network model's codec takes for ``nbytes``."""

@@ -197,12 +197,13 @@ class Clocks:
         if times is not None:
             self.time = np.maximum(self.time, times)
 
-    def exchange(self, edges: MessageEdges, nbytes: Any) -> Times | None:
+    def exchange(self, edges: MessageEdges, nbytes: Any, delays: Any = None) -> Times | None:
         """Send messages at the current clocks; return when each rank has received all of its own.
 
         Args:
             edges: The messages.
             nbytes: Bytes of each message: a number, or shape (E,).
+            delays: Further time until the receiver knows of each message [s], shape (E,).
 
         Returns:
             Times [s], shape (n,), or ``None`` if no clock changes.
@@ -216,7 +217,7 @@ class Clocks:
             self.sent.by_rank[:] += np.bincount(edges.sources, each, len(self.time)).astype(
                 np.int64
             )
-        if not count or self._trivial:
+        if not count or (self._trivial and delays is None):
             return None
         self._refuse_contention()
         self._equal = False
@@ -224,6 +225,8 @@ class Clocks:
         for slot in edges.slots:
             size = nbytes[slot] if np.ndim(nbytes) else nbytes
             arrivals[slot] = self._send(edges.sources[slot], edges.targets[slot], size)
+        if delays is not None:
+            arrivals += delays
         order, starts, receivers = edges.by_target
         complete = np.full(len(self.time), -np.inf)
         complete[receivers] = np.maximum.reduceat(arrivals[order], starts)

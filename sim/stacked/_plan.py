@@ -43,7 +43,7 @@ class StackedPlan:
 
     @cached_property
     def _rows(self) -> _Array:
-        return np.repeat(np.arange(self.matrix.shape[0]), np.diff(self.matrix.indptr))
+        return np.arange(self.size).repeat(self.matrix.indptr[1:] - self.matrix.indptr[:-1])
 
     @cached_property
     def _off_diagonal(self) -> _Array:

@@ -61,12 +61,13 @@ class UsersChannel:
 
         alteration = Alteration(call_with_rng if self._takes_rng else function, self.name, step)
         if isinstance(ops, ByRows):
-            comm._operations = cast("Operations", AlteredRows(ops, alteration, _refuse))
+            comm._operations = cast("Operations", AlteredRows(ops, alteration, refuse))
         else:
             alter(comm, alteration)
 
 
-def _refuse(reason: str) -> NoReturn:
+def refuse(reason: str) -> NoReturn:
+    """End a run of all ranks at once, which then starts again on "sim"."""
     raise NotVectorized(reason, "")
 
 

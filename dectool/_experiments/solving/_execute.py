@@ -1,7 +1,8 @@
 """Runs the program of a solve on the fastest path that gives each rank its own result.
 
 On "stacked", the :data:`PATHS` that apply are tried from the top. One that cannot go on raises
-:class:`NotVectorized`, and the run starts over on the next. Other backends run "per rank".
+:class:`NotVectorized`, and the run starts over on the next. Other backends run "per rank";
+"sim" first tries all ranks at once if its only faults are lost messages.
 """
 
 from __future__ import annotations
@@ -79,10 +80,12 @@ def execute(
         channel = "" if program.channel is None else ", or in a channel from a parameter named rng"
         _warn_of_draws(f"{run.who} {unseeded}, and seed= has no effect on that; {USE_RNG}{channel}")
     try:
-        if backend != "stacked":
+        if program.losses is not None:
+            outcome = run.run_like_sim()
+        elif backend != "stacked":
             outcome = run.attempt("per rank")
         elif program.channel is not None:
-            outcome = run.run_with_channel(program.channel.function)
+            outcome = run.run_like_sim(program.channel.function)
         else:
             outcome = run.run_at_once()
     except NotVectorized as error:
@@ -139,7 +142,7 @@ class _Run:
             except NotVectorized as second:  # it has passed the index, unless that was no cause
                 raise (second if second.args[1] not in ("", first.args[1]) else first) from None
 
-    def run_with_channel(self, channel: Any) -> Conclusion:
+    def run_like_sim(self, channel: Any = None) -> Conclusion:
         """Run all ranks at once if no code can tell that from "sim", which also raises errors."""
         program, recorder = self._program, self._recorder
         code = (channel, *self._code, program.schedule, recorder.stop, *recorder.metrics.values())
@@ -190,8 +193,11 @@ class _Run:
         program, backend = self._program, self._backend
         self._recorder.about["execution"] = path
         if backend == "stacked":
-            backend = PATHS[path].runs_on
             self._recorder.about["backend"] = PATHS[path].reported
+        if backend == "stacked" or program.losses is not None:
+            backend = PATHS[path].runs_on
+        losses = program.losses if backend == "stacked" else None
+        start = self._start if losses is None else partial(self._start, faults=())
         if path == "indexed":
             program = replace(program, indexes_by_rank=True)
         elif path == "unchecked":
@@ -210,7 +216,7 @@ class _Run:
                 self._variables.watch(batched=batched) if is_watched else nullcontext(),
                 watch_attributes(algorithm) if is_own else nullcontext(),
             ):
-                outcome = self._start(ranks, backend=backend, observer=self._recorder)
+                outcome = start(ranks, backend=backend, observer=self._recorder)
         except NotVectorized:
             set_global_states(before)
             program.instances.reset()
@@ -227,7 +233,7 @@ class _Run:
         if not isinstance(conclusion, Conclusion):
             return Conclusion(None, [], [])
         if conclusion.history is not None:
-            conclusion.history.faults = outcome.faults
+            conclusion.history.faults = outcome.faults if losses is None else losses.report(outcome)
         return conclusion
 
 

@@ -25,12 +25,16 @@ from dectool.communicator import Communicator
 from dectool.communicator._generators import OwnGenerators
 from dectool.communicator.arrays._packing import own, pack, row_bytes, unpack
 from dectool.problems import Oracle
+from dectool.problems._oracle import Batch
 from dectool.sim._global_rng import RNGState
 from dectool.sim._process_state import ProcessState
 from dectool.sim.stacked import Clocks
 
-RETURN, GRADIENT, RECEIVE, WAIT, REFUSE = "return", "gradient", "receive", "wait", "refuse"
-"""Calls besides the communicator's operations, which go by their names."""
+RETURN, RECEIVE, WAIT, REFUSE = "return", "receive", "wait", "refuse"
+"""Calls besides those of the oracle and the communicator's operations, which go by their names."""
+
+FULL, ON_BATCH, SAMPLE, GRADIENT = _OF_ORACLE = "full", "on batch", "sample", "gradient"
+"""The calls of the oracle; the first two draw no minibatch."""
 
 BY_ITSELF: Any = object()
 """The answer to a rank that must evaluate its gradient with its own oracle."""
@@ -69,7 +73,7 @@ class Lockstep:
         comm, grad: The arguments.
         clocks: The times and counters of all ranks.
         rng_states: The global generators of each rank.
-        shares_oracle: Whether ``grad`` still serves all ranks. Once their calls differ, each has
+        shares_oracle: Whether ``grad`` still serves all ranks. Once their draws differ, each has
             its own.
     """
 
@@ -171,9 +175,13 @@ class Lockstep:
 
     def _answer_singly(self, calls: list[Call]) -> None:
         """Let the ranks go on that need no other rank's call; replace their calls."""
+        names = [request[0] for _, request in calls]
+        # After a call that draws nothing, a rank may join the next one of the others.
+        first = next((name for name in (FULL, ON_BATCH) if name in names), None)
         has_moved = False
         for rank, call in enumerate(calls):
-            if (answer := self._answer_one(rank, call)) is not _NOT_YET:
+            is_due = first in (None, names[rank])
+            if is_due and (answer := self._answer_one(rank, call)) is not _NOT_YET:
                 calls[rank], has_moved = self._resume(rank, answer), True
         if not has_moved:
             raise NotVectorized("makes different calls on different ranks", "")
@@ -182,8 +190,7 @@ class Lockstep:
         value, (name, _, _) = call
         if name == REFUSE:
             raise NotVectorized(f"uses {value}", "")
-        if name == GRADIENT:
-            self.shares_oracle = False
+        if name in _OF_ORACLE:
             return BY_ITSELF
         if name == RECEIVE and self._mail.get(value):
             message, sent_at = self._mail[value].popleft()
@@ -193,7 +200,7 @@ class Lockstep:
         return _NOT_YET
 
     def _answer_all(self, request: Request, values: Sequence[Any]) -> Sequence[Any]:
-        if request[0] == GRADIENT and not self.shares_oracle:
+        if request[0] in _OF_ORACLE and not self.shares_oracle:
             return [BY_ITSELF] * len(values)
         token = RANKS.set(len(values))
         try:
@@ -207,9 +214,8 @@ class Lockstep:
         n, (name, args, options) = len(values), request
         if name == WAIT:
             return args[0].wait()  # type: ignore[no-any-return]
-        if name == GRADIENT:
-            evaluate = self.grad.full if args[0] else self.grad
-            return list(np.require(evaluate(_merge(values)._rows), requirements=("C", "W")))
+        if name in _OF_ORACLE:
+            return self._call_oracle(name, values, *args)
         if name == "barrier":
             self.comm.barrier()
             return [None] * n
@@ -220,6 +226,19 @@ class Lockstep:
         if name.startswith("i"):
             return [Started(partial(_wait_and_split, result, n))] * n
         return _split(result, n)
+
+    def _call_oracle(self, name: str, values: Sequence[Any], *args: Any) -> Sequence[Any]:
+        if name == SAMPLE:
+            batch = self.grad.sample(*args)
+            rows = [None] * len(values) if batch.indices is None else batch.indices
+            return [Batch(row, batch.size, batch.number) for row in rows]
+        if name == ON_BATCH:
+            points, chosen = zip(*values, strict=True)
+            batch = Batch(None if chosen[0] is None else np.array(chosen), *args)
+            G = self.grad(_merge(points)._rows, batch)
+        else:
+            G = (self.grad.full if name == FULL else self.grad)(_merge(values)._rows)
+        return list(np.require(G, requirements=("C", "W")))
 
 
 def _wait_and_split(request: Any, n: int) -> list[Any]:

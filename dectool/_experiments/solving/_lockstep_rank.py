@@ -10,9 +10,12 @@ import numpy as np
 
 from dectool._experiments.solving._lockstep import (
     BY_ITSELF,
+    FULL,
     GRADIENT,
+    ON_BATCH,
     RECEIVE,
     REFUSE,
+    SAMPLE,
     WAIT,
     Lockstep,
     Started,
@@ -22,6 +25,7 @@ from dectool.communicator import Clock, Communicator
 from dectool.communicator._checks import check_elapsed
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.problems import Oracle
+from dectool.problems._oracle import Batch
 
 _SHARED = frozenset(SAME_ON_ALL_RANKS) - {"barrier", "computing"}
 
@@ -36,7 +40,7 @@ class RankClock(Clock):
         self._all: Any = lockstep.comm._clock
         super().__init__(self._all.seed, rank)
         self.work = self._all.work
-        self._clocks, self._computations = lockstep.clocks, 0
+        self._clocks = lockstep.clocks
 
     def now(self) -> float:
         return float(self._clocks.time[self._me])
@@ -48,10 +52,7 @@ class RankClock(Clock):
         self.elapse(self.draw(flops))
 
     def draw(self, flops: float | None) -> float:
-        # The clock of all ranks has counted the computations of the shared oracle.
-        number = self._all._computations + self._computations
-        self._computations += 1
-        return float(self._all._computes.one_rank(self._me, number, flops))
+        return float(self._all.draw_one(self._me, flops))
 
     def rng(self, purpose: str, number: int | None = None) -> Any:
         if number is not None:
@@ -192,7 +193,10 @@ class RankCommunicator:
 
 @final
 class RankOracle:
-    """Evaluates plain gradients together with the other ranks, and anything else by itself.
+    """Draws minibatches and evaluates gradients together with the other ranks.
+
+    It does anything else by itself. The ranks share their oracle for as long as all have drawn the
+    same number of minibatches.
 
     Args:
         lockstep: The ranks.
@@ -203,6 +207,7 @@ class RankOracle:
     def __init__(self, lockstep: Lockstep, create: Callable[[int], Oracle], rank: int) -> None:
         self._lockstep, self._create, self._rank = lockstep, create, rank
         self._own: Oracle | None = None
+        self._is_detached = False
         self.batch_size = lockstep.grad.batch_size
         self.layers = lockstep.grad.layers
 
@@ -217,28 +222,62 @@ class RankOracle:
 
     def detach(self) -> Oracle:
         """Return this rank's own oracle, which continues from the shared one."""
+        own = self._catch_up()
+        self._is_detached, self._lockstep.shares_oracle = True, False
+        return own
+
+    def _catch_up(self) -> Oracle:
+        """Return this rank's own oracle, with the shared one's counts unless it is detached."""
         shared = self._lockstep.grad
-        if self._own is None:
-            self._lockstep.shares_oracle = False
-            self._own = self._create(shared.number)
-            counts = np.broadcast_to(shared.evaluations, self._lockstep.comm.size)
-            self._own.evaluations = int(counts[self._rank])
-        self._own.step = shared.step
-        return self._own
+        own = self._own = self._own or self._create(0)
+        if not self._is_detached:
+            counts = shared.evaluations
+            own.number = shared.number
+            own.evaluations = int(counts[self._rank] if np.ndim(counts) else counts)
+        own.step = shared.step
+        return own
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.detach(), name)
+        if name in ("hessian", "per_sample", "value"):
+            return partial(self._call_alone, name)
+        return getattr(self._catch_up() if name == "samples" else self.detach(), name)
 
-    def _evaluate(self, x: Any, is_full: bool) -> Any:
-        if self._lockstep.shares_oracle and type(x) is np.ndarray and x.ndim == 1:
-            found = self._lockstep.call(x, (GRADIENT, (is_full,), {}))
-            if found is not BY_ITSELF:
-                return found
-        return self.detach().full(x) if is_full else self.detach()(x)
+    def _call_alone(self, name: str, *args: Any, **options: Any) -> Any:
+        """Call this rank's own oracle, and go on sharing if that draws no minibatch."""
+        lockstep, shared = self._lockstep, self._lockstep.grad
+        own = self._catch_up() if lockstep.shares_oracle else self.detach()
+        try:
+            return getattr(own, name)(*args, **options)
+        finally:
+            if lockstep.shares_oracle and own.number == shared.number:
+                shared.evaluations = shared.evaluations + np.zeros(lockstep.comm.size, np.int64)
+                shared.evaluations[self._rank] = own.evaluations
+            else:
+                self._is_detached, lockstep.shares_oracle = True, False
+
+    def _join(self, name: str, value: Any, *args: Any) -> Any:
+        """Return this rank's part of a call of all ranks, or ``BY_ITSELF``."""
+        lockstep = self._lockstep
+        return lockstep.call(value, (name, args, {})) if lockstep.shares_oracle else BY_ITSELF
+
+    def sample(self, size: int | None = None) -> Any:
+        """See :meth:`Oracle.sample`."""
+        found = self._join(SAMPLE, None, size)
+        return self._call_alone("sample", size) if found is BY_ITSELF else found
 
     def __call__(self, x: Any, batch: Any = None) -> Any:
-        return self._evaluate(x, False) if batch is None else self.detach()(x, batch)
+        found = BY_ITSELF
+        if _is_point(x) and batch is None:
+            found = self._join(GRADIENT, x)
+        elif _is_point(x) and type(batch) is Batch:
+            found = self._join(ON_BATCH, (x, batch.indices), batch.size, batch.number)
+        return self._call_alone("__call__", x, batch) if found is BY_ITSELF else found
 
     def full(self, x: Any) -> Any:
         """See :meth:`Oracle.full`."""
-        return self._evaluate(x, True)
+        found = self._join(FULL, x) if _is_point(x) else BY_ITSELF
+        return self._call_alone("full", x) if found is BY_ITSELF else found
+
+
+def _is_point(x: Any) -> bool:
+    return type(x) is np.ndarray and x.ndim == 1

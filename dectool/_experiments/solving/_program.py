@@ -41,6 +41,7 @@ from dectool.problems._oracle import _Counts
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
     from dectool._experiments.solving._channel import UsersChannel
+    from dectool._experiments.solving._losses import RandomLosses
     from dectool.communicator import Communicator
     from dectool.history import History
     from dectool.topology import Schedule
@@ -72,6 +73,7 @@ class Program:
         indexes_by_rank: Whether arrays of one item per rank are batched, for ``a[comm.rank]``.
         checked: Whether a user's code on "stacked" is guarded against mixing the ranks.
         channel: The function that alters messages, if any.
+        losses: The run's faults, if they can be injected for all ranks at once.
         device: The device of the problem, unless that is the CPU.
         measurement: What the ranks measure themselves, if they do.
         is_spread: Whether no process may evaluate the local function of another rank.
@@ -97,6 +99,7 @@ class Program:
     indexes_by_rank: bool = False
     checked: bool = True
     channel: UsersChannel | None = None
+    losses: RandomLosses | None = None
     device: SolveDevice | None = None
     measurement: Measurement | None = None
     is_spread: bool = False
@@ -148,6 +151,8 @@ class Program:
         grad = self.create_oracle(comm, start.draws)
         if self.channel is not None:
             self.channel.attach(comm, lambda: grad.step)
+        if self.losses is not None and stacked:
+            self.losses.attach(comm)
         seen: Any = (
             (VectorizedCommunicator(comm), VectorizedOracle(grad)) if batched else (comm, grad)
         )

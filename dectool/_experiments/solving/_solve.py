@@ -33,6 +33,7 @@ from dectool._experiments.solving._no_problem import stand_in
 from dectool._experiments.solving._oracle import check_oracle
 from dectool._experiments.solving._pace import check_duration, check_pace, count_period
 from dectool._experiments.solving._placement import Placement
+from dectool._experiments.solving._record_interval import advise_interval, usual_interval
 from dectool._experiments.solving._timer import RecordTimer
 from dectool._runtime._arguments import checked_faults, default_backend
 from dectool._runtime._pool import TIMEOUT, BaseCluster
@@ -65,9 +66,6 @@ if TYPE_CHECKING:
 
     from dectool.algorithms import Algorithm
     from dectool.sim import ComputeModel, Fault, NetworkModel
-
-_RECORDS = 50
-"""Default number of records for a problem on which they are expensive."""
 
 Stop = Mapping[str, float] | Callable[[dict[str, float]], bool]
 """Early stopping criterion: thresholds by metric (all must be met), or a function of a record."""
@@ -161,10 +159,10 @@ def solve(
             rank, of which the mean is recorded. Rows of crashed ranks are NaN. A function with a
             second required parameter, as in ``lambda X, state: ...``, also gets a copy of the whole
             state, in the form of ``history.state``, where a number that is equal on all ranks is
-            one scalar; so count with a mean over the ranks, not a sum. Recording is not part of the run's time, on
-            any backend. Metrics run in the process of rank 0 on "mpi", and in the caller's on
-            "elastic". A metric may replace a built-in column of progress or cost; see the note
-            below.
+            one scalar; so count with a mean over the ranks, not a sum. Recording is not part of the
+            run's time, on any backend. Metrics run in the process of rank 0 on "mpi", and in the
+            caller's on "elastic". A metric may replace a built-in column of progress or cost; see
+            the note below.
         among: The ranks by which the run is judged, such as the honest ones: their numbers, or a
             boolean mask; default: all. The built-in metrics, ``stop`` and divergence are those of
             these ranks, relative to their own optimum, and so is the mean of a metric per rank.
@@ -173,7 +171,8 @@ def solve(
         optimum: Whether to compute the minimizer, which "gap" and the distances need; they are NaN
             without it. Default: if ``problem.has_optimum``, or if ``stop`` names one of them.
         record_every: Logging interval in steps; the first and the last step are always recorded.
-            Default: 1, or 1/50 of the steps for a :class:`dectool.problems.Network`.
+            Default: 1, or 1/50 of the steps for a :class:`dectool.problems.Network`. A record reads
+            the whole dataset, so a long run with minibatches warns of the default.
         record_interval: Logging interval [s] when ``duration`` is used; default:
             ``duration / 100``. Each record reflects the states of all ranks at that time, and its
             "step" is their mean number of steps.
@@ -277,6 +276,7 @@ def solve(
     """
     from dectool._experiments.solving._channel import check_channel
     from dectool._experiments.solving._execute import execute
+    from dectool._experiments.solving._losses import find_losses
     from dectool._experiments.solving._program import Program
     from dectool._experiments.solving._recorder import HistoryRecorder
     from dectool._experiments.solving._shard_meter import Measurement
@@ -294,6 +294,7 @@ def solve(
     counted = {"record_every": record_every, "resume": resume, "checkpoint": checkpoint}
     limit = check_duration(algorithm, steps, duration, record_interval, counted)
     steps = steps if limit is None else limit.records
+    is_usual = record_every is None and limit is None
     record_every = usual_interval(problem, steps) if record_every is None else record_every
     schedule = _check_schedule(algorithm, problem, topology, steps, record_every, batch_size)
     assert steps is not None
@@ -320,6 +321,8 @@ def solve(
     find_target = partial(check_checkpoint, checkpoint, checkpoint_every, record_every)
     target = find_target() if tasks is None else tasks.call_on_first(find_target)
     check_pace(algorithm, backend, resume, checkpoint)
+    if is_usual and place.records_here:
+        advise_interval(measured, steps - first, batch_size, checkpoint_every)
     users_channel = check_channel(channel, history, check=check)
     if check:
         check_needs(algorithm.name, algorithm.needs, schedule)
@@ -370,13 +373,13 @@ def solve(
         about |= {"duration": duration, "record_interval": limit.interval}
     if isinstance(stop, Mapping):
         about["stop"] = _plain(dict(stop))
+    losses = None
     if faults:
         _check_faulty(resume, checkpoint)
-        about |= {
-            "faults": repr(list(checked_faults(faults, "sim"))),
-            "detection": detection,
-            "missing": missing,
-        }
+        injected = checked_faults(faults, "sim")
+        about |= {"faults": repr(list(injected)), "detection": detection, "missing": missing}
+        if backend == "sim" and channel is None and not algorithm.asynchronous:
+            losses = find_losses(injected, detection, missing, network)
     common = limit if algorithm.waits else None
     reports_state = any(map(_takes_state, metrics.values()))
     on_gpus = gpu is not None and gpu.runs_steps
@@ -418,6 +421,7 @@ def solve(
         saves=target is not None,
         reports_state=reports_state,
         channel=users_channel,
+        losses=losses,
         device=gpu,
         measurement=measurement if on_gpus or is_spread else None,
         is_spread=is_spread,
@@ -636,15 +640,6 @@ def _check_schedule(
         )
     check_numbers(problem, steps, record_every, batch_size)
     return schedule
-
-
-def usual_interval(problem: Any, steps: Any) -> int:
-    """Return the default logging interval in steps.
-
-    Evaluating a neural network takes a full pass over the data, which costs as much as many steps.
-    """
-    few = isinstance(problem, Problem) and problem._is_costly and isinstance(steps, int)
-    return max(1, -(-steps // _RECORDS)) if few else 1
 
 
 def check_numbers(problem: Problem, steps: Any, record_every: Any, batch_size: Any) -> None:

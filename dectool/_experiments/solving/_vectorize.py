@@ -167,6 +167,8 @@ class VectorizedCommunicator:
     def _communicate(self, name: str, x: Any, *args: Any, **options: Any) -> Any:
         from_edges, to_edges = OPERATIONS.get(name) or OPERATIONS[name[1:]]
         given = {key for key, value in options.items() if value is not None}
+        if isinstance(options.get("missing"), str):  # a policy, unlike rows, is that of all ranks
+            given.remove("missing")
         if len(args) > 1 or given - _OPTIONS or Batched in map(type, (*args, *options.values())):
             raise NotVectorized(
                 f"passes a rank's own weights or options to comm.{name}", "pass a topology"
@@ -263,12 +265,12 @@ class VectorizedOracle:
 
     def per_sample(self, x: Any, batch: Any = None, *, pad: bool = False) -> Any:
         """See :meth:`Oracle.per_sample`."""
-        G = self._evaluate(self._oracle.per_sample, x, check_vector(batch))
         counts = self._oracle.samples
         whole = batch is None or (isinstance(batch, Batch) and batch.indices is None)
         if pad or not whole or (counts == counts[0]).all():
-            return G
-        return Batched([rows[:count] for rows, count in zip(G._rows, counts, strict=True)])
+            return self._evaluate(self._oracle.per_sample, x, check_vector(batch))
+        call, G, _ = self._oracle._differentiate_each(stacked(x), batch)
+        return Batched(np.split(G.astype(call.dtype, copy=False), np.cumsum(counts)[:-1]))
 
     def prox_regularizer(self, v: Any, step: Any) -> Any:
         """See :meth:`Oracle.prox_regularizer`."""

@@ -20,13 +20,13 @@ from dectool._experiments.solving._channel import UsersChannel
 from dectool._experiments.solving._checkpoint import check_checkpoint
 from dectool._experiments.solving._device import MissingDeviceError, check_device
 from dectool._experiments.solving._no_problem import stand_in
+from dectool._experiments.solving._record_interval import advise_interval, usual_interval
 from dectool._experiments.solving._solve import (
     check_limits,
     check_numbers,
     find_optimum,
     solve,
     stop_rule,
-    usual_interval,
 )
 from dectool._experiments.solving._start import starting_points
 from dectool._experiments.studies._arguments import Sweep, combinations, format_swept, named
@@ -85,6 +85,10 @@ def compare_algorithms(
     derived = ["record_every"] if options["record_every"] is None else []
     limits = _check_options(first, tolerance, sweep, options)
     check_device(options.get("device"), first, backend)
+    if derived and "duration" not in options:
+        measured = _select_measured(first, options.get("metrics") or {})
+        lengths = options["steps"], options["batch_size"], options.get("checkpoint_every")
+        advise_interval(measured, *lengths)
     options["faults"] = checked_faults(options["faults"], backend)
     sampler = check_sampler(options.pop("sampler")) if "sampler" in options else None
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool._utils._advice import advise_once
 from dectool.backends._jobs._workers import record_runtime_warnings
 from dectool.comparison import Run
 from dectool.history import History
@@ -79,7 +80,7 @@ def run_solves(
             untimed.add((run.network, run.compute))
         return run
 
-    with warnings.catch_warnings() if may_have_threads else nullcontext():
+    with warnings.catch_warnings() if may_have_threads else nullcontext(), advise_once():
         runs = execution.run(trials, finish, parts, failed)
     show_warnings()
     about = {"replaced": sorted(replaced), "untimed": [*map(list, sorted(untimed))]}

@@ -96,11 +96,13 @@ class DataProblem(FiniteSum):
             f"{name}: the iterates of {len(parts)} ranks, of {self._features:,} features each,",
             "use fewer features or ranks; a single index that is too large may be a mistake",
         )
-        rows, targets = self._prepare(features, labels)
-        self._shards = Shards(rows, targets, parts, weighted=objective == "weighted")
+        # Each step replaces the matrix, so that at most two copies of it exist.
+        features = self._add_bias(features)
+        features, targets = self._encode(features, labels)
+        self._shards = Shards(features, targets, parts, weighted=objective == "weighted")
         self._shard_sizes = self._shards.counts
         self._partition = partition if isinstance(partition, str | Partitioner) else "given"
-        super().__init__(len(parts), rows.shape[2:] + targets.shape[1:], name)
+        super().__init__(len(parts), features.shape[2:] + targets.shape[1:], name)
 
     @classmethod
     def from_data(
@@ -155,7 +157,7 @@ class DataProblem(FiniteSum):
     @property
     def sparse(self) -> bool:
         """Whether the features are kept sparse."""
-        return isinstance(self._local.A, Sparse)
+        return isinstance(self._shards.rows, Sparse)
 
     def __repr__(self) -> str:
         return (
@@ -196,15 +198,15 @@ class DataProblem(FiniteSum):
             return f"{self.name} has sparse features; pass them as a dense array, A.toarray()"
         return super()._explain_cpu_only()
 
-    def _prepare(self, features: Any, labels: NDArray[Any]) -> tuple[Features, FloatArray]:
-        A = features_of(features)
-        return self._encode(A.with_ones() if self._bias else A, labels)
+    def _add_bias(self, matrix: Any) -> Features:
+        A = features_of(matrix)
+        return A.with_ones() if self._bias else A
 
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return self._regularized_loss(X, self._shards.take(rows, X))
+        return self._shards.evaluate(self._regularized_loss, rows, X)
 
     def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return self._regularized_grad(X, self._shards.take(rows, X))
+        return self._shards.evaluate(self._regularized_grad, rows, X)
 
     def _batch_values(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
         return self._regularized_loss(X, self._shards.draw(self._ranks[rows], chosen, X))
@@ -214,17 +216,17 @@ class DataProblem(FiniteSum):
 
     def _bind(self, rows: slice, size: int | None) -> Callable[..., FloatArray]:
         if size is None:
-            samples = self._shards.take(rows, np.empty(0))
-            return lambda x: self._regularized_grad(x[:, None], samples)[:, 0]
-        draw = self._shards.bind_draw(self._ranks[rows], size)
+            return lambda x: self._shards.evaluate(self._regularized_grad, rows, x[:, None])[:, 0]
+        draw = self._shards.bind_draw(self._ranks[rows], size, np.empty(0))
         return lambda x, chosen: self._regularized_grad(x[:, None], draw(chosen))[:, 0]
 
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return self._regularized_hessian(X, self._shards.take(rows, X))
+        self._check_hessians(X)
+        return self._shards.evaluate(self._regularized_hessian, rows, X)
 
     def _products(self, X: FloatArray, V: FloatArray, rows: Rows) -> FloatArray:
         """Return the local Hessians at X times V, all of shape (k, batch, dim)."""
-        return self._loss_product(X, V, self._shards.take(rows, X)) + self._l2 * V
+        return self._shards.evaluate(self._loss_product, rows, X, V) + self._l2 * V
 
     def _objective(self, X: FloatArray) -> FloatArray:
         return self._regularized_loss(X, self._shards.pool(X))
@@ -249,15 +251,16 @@ class DataProblem(FiniteSum):
 
     @property
     def _takes_tiles(self) -> bool:
-        A = self._local.A
-        n, m, d = A.shape
+        A = self._shards.rows
+        _, m, d = A.shape
         if type(self)._loss_of_scores is None or not isinstance(A, Dense):
             return False
-        return 0 < d <= _tiles.MOST_FEATURES and _tiles.rounds_rows_equally(n * m, d)
+        return 0 < d <= _tiles.MOST_FEATURES and _tiles.rounds_rows_equally(m, d)
 
     @property
-    def _local(self) -> Samples:
-        return self._shards.take(slice(None), np.empty(0))
+    def _local(self) -> list[Samples]:
+        """The samples of all ranks, grouped by the size of the shard."""
+        return [samples for _, samples in self._shards.group(slice(None), np.empty(0))]
 
     def _pool(self, dtype: DTypeLike) -> Samples:
         return self._shards.pool(np.empty(0, dtype))
@@ -274,23 +277,25 @@ class DataProblem(FiniteSum):
             result += self._l2 * X
         return result
 
-    def _regularized_hessian(self, X: FloatArray, s: Samples) -> FloatArray:
+    def _check_hessians(self, X: FloatArray) -> None:
         # Memory for the result, its blocks and the L2 term.
         check_memory(
             4 * X.shape[0] * X.shape[1] * self.dim**2 * X.itemsize,
             f"the Hessian of {self!r}",
             "request fewer ranks at a time, or use a gradient-based algorithm",
         )
+
+    def _regularized_hessian(self, X: FloatArray, s: Samples) -> FloatArray:
         result = self._loss_hessian(X, s)
         if self._l2:
             result += self._l2 * np.eye(self.dim, dtype=X.dtype)
         return result
 
     def _curvature(self) -> Curvature:
-        local, pooled = (s.A.largest(s.w) for s in (self._local, self._pool(np.float64)))
+        pooled, *local = (s.A.largest(s.w).max() for s in (self._pool(np.float64), *self._local))
         return Curvature(
-            L=self._bend() * float(pooled.max()) + self._l2,
-            L_max=self._bend() * float(local.max()) + self._l2,
+            L=self._bend() * float(pooled) + self._l2,
+            L_max=self._bend() * float(max(local)) + self._l2,
             mu=self._l2,
             mu_min=self._l2,
         )
@@ -302,12 +307,16 @@ class DataProblem(FiniteSum):
             flat = self._loss_product(x.reshape(1, 1, -1), v.reshape(1, 1, -1), pool).reshape(-1)
             return np.asarray(flat + self._l2 * v)
 
+        def hessian(x: NDArray[np.float64]) -> Any:
+            self._check_hessians(x.reshape(1, 1, -1))
+            return self._regularized_hessian(x.reshape(1, 1, -1), pool)[0, 0]
+
         # Forming a small Hessian takes one pass over the data, and each product with it two.
         explicit = self.dim <= _SMALL and len(self.shape) == 1 and not self.sparse
         f = Smooth(
             value=lambda x: float(self._regularized_loss(x.reshape(1, 1, -1), pool)[0, 0]),
             grad=lambda x: self._regularized_grad(x.reshape(1, 1, -1), pool).reshape(-1),
             product=None if explicit else product,
-            hessian=lambda x: self._regularized_hessian(x.reshape(1, 1, -1), pool)[0, 0],
+            hessian=hessian,
         )
         return minimize(f, self.dim, self.L, repr(self))

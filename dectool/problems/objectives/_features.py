@@ -16,8 +16,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 from scipy import sparse
 
-from dectool._device_arrays._placement import rows_on
-from dectool.problems._arrays import FloatArray, IndexArray, Rows
+from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems._optimum import TOLERANCE
 from dectool.topology.spectra._lanczos import lanczos
 
@@ -88,27 +87,12 @@ class Features(ABC):
         """Return the rows with a column of ones appended."""
 
     @abstractmethod
-    def spread(self, order: IndexArray, place: IndexArray, n: int, m: int) -> Self:
-        """Distribute rows of one rank over n ranks with m rows each.
-
-        Args:
-            order: Indices of the rows to take.
-            place: Position of each among the n m rows, ascending; the others are zero.
-            n: Number of ranks.
-            m: Rows per rank.
-        """
+    def view(self, start: int, k: int, m: int) -> Self:
+        """Return k m consecutive rows as those of k ranks, without a copy."""
 
     @abstractmethod
-    def of_ranks(self, rows: Rows, like: FloatArray | None = None) -> Self:
-        """Return the rows of some ranks, on the device of ``like``; a view for a slice."""
-
-    @abstractmethod
-    def pooled(self) -> Self:
-        """Return all rows as those of a single rank, a view."""
-
-    @abstractmethod
-    def take_samples(self, rows: IndexArray, chosen: IndexArray) -> Self:
-        """Return the chosen rows (k, b) of some ranks (k,)."""
+    def take(self, places: IndexArray) -> Self:
+        """Return a copy of some rows of one rank as those of k ranks; ``places`` is (k, m)."""
 
     @abstractmethod
     def astype(self, dtype: DTypeLike) -> Self:
@@ -176,9 +160,11 @@ class Dense(Features):
 
     def least_squares(self, t: Floats, w: Floats, l2: float) -> tuple[Floats, float]:
         """See `Features.least_squares`."""
-        d, root = self.shape[2], np.sqrt(w[w > 0])
-        rows = np.concatenate([self._rows[0][w > 0] * root[:, None], np.sqrt(l2) * np.eye(d)])
-        right = np.concatenate([t[w > 0] * root, np.zeros(d)])
+        _, m, d = self.shape
+        root = np.sqrt(w)
+        rows = np.concatenate([self._rows[0], np.sqrt(l2) * np.eye(d)])
+        rows[:m] *= root[:, None]
+        right = np.concatenate([t * root, np.zeros(d)])
         x: Floats = np.linalg.lstsq(rows, right)[0]
         return x, float(np.linalg.norm(rows.T @ right))
 
@@ -190,24 +176,14 @@ class Dense(Features):
         """See `Features.with_ones`."""
         return Dense(np.concatenate([self._rows, np.ones((*self._rows.shape[:2], 1))], axis=-1))
 
-    def spread(self, order: IndexArray, place: IndexArray, n: int, m: int) -> Dense:
-        """See `Features.spread`."""
+    def view(self, start: int, k: int, m: int) -> Dense:
+        """See `Features.view`."""
         d = self.shape[2]
-        rows = np.zeros((n * m, d))
-        rows[place] = self._rows[0, order]
-        return Dense(rows.reshape(n, m, d))
+        return Dense(self._rows.reshape(-1, d)[start : start + k * m].reshape(k, m, d))
 
-    def of_ranks(self, rows: Rows, like: FloatArray | None = None) -> Dense:
-        """See `Features.of_ranks`."""
-        return Dense(rows_on(like, self._rows, rows))
-
-    def pooled(self) -> Dense:
-        """See `Features.pooled`."""
-        return Dense(self._rows.reshape(1, -1, self.shape[2]))
-
-    def take_samples(self, rows: IndexArray, chosen: IndexArray) -> Dense:
-        """See `Features.take_samples`."""
-        return Dense(self._rows[rows[:, None], chosen])
+    def take(self, places: IndexArray) -> Dense:
+        """See `Features.take`."""
+        return Dense(self._rows[0].take(places, 0))
 
     def astype(self, dtype: DTypeLike) -> Dense:
         """See `Features.astype`."""
@@ -226,7 +202,6 @@ class Sparse(Features):
     def __init__(self, rows: Any, k: int) -> None:
         self._rows = rows
         self.shape = (k, rows.shape[0] // k, rows.shape[1])
-        self._views: dict[int, Sparse] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Sparse, (self._rows, self.shape[0])
@@ -265,10 +240,10 @@ class Sparse(Features):
 
     def gram(self, W: FloatArray) -> FloatArray:
         """See `Features.gram`."""
-        k, _, d = self.shape
+        k, m, d = self.shape
         result = np.empty((k, W.shape[1], d, d, *W.shape[3:]), dtype=W.dtype)
         for j in range(k):
-            A = self._of_rank(j)._rows
+            A = self.view(j * m, 1, m)._rows
             for place in np.ndindex(W.shape[1], *W.shape[3:]):
                 b, c = place[0], place[1:]
                 result[(j, b, slice(None), slice(None), *c)] = (
@@ -289,8 +264,9 @@ class Sparse(Features):
         return clear_roundoff(spectra[:, 0], spectra[:, -1], d)
 
     def _weighted(self, w: FloatArray) -> Iterator[Any]:
+        m = self.shape[1]
         for j, weights in enumerate(np.sqrt(w, dtype=np.float64)):
-            yield _scale_rows(self._of_rank(j)._rows, weights)
+            yield _scale_rows(self.view(j * m, 1, m)._rows, weights)
 
     @property
     def wide(self) -> bool:
@@ -330,45 +306,28 @@ class Sparse(Features):
         ones = sparse.csr_array(np.ones((self._rows.shape[0], 1)))
         return Sparse(sparse.hstack([self._rows, ones], format="csr"), self.shape[0])
 
-    def spread(self, order: IndexArray, place: IndexArray, n: int, m: int) -> Sparse:
-        """See `Features.spread`."""
-        rows = self._rows[order]
-        counts = np.zeros(n * m + 1, dtype=rows.indptr.dtype)
-        counts[place + 1] = np.diff(rows.indptr)
-        indptr = np.cumsum(counts, dtype=counts.dtype)
-        return Sparse(_csr(rows.data, rows.indices, indptr, (n * m, self.shape[2])), n)
+    def view(self, start: int, k: int, m: int) -> Sparse:
+        """See `Features.view`."""
+        rows = self._rows
+        indptr = rows.indptr[start : start + k * m + 1]
+        own = slice(indptr[0], indptr[-1])
+        # SciPy would copy a small view of a large array.
+        data, indices = (np.asarray(memoryview(a[own])) for a in (rows.data, rows.indices))
+        return Sparse(_csr(data, indices, indptr - indptr[0], (k * m, self.shape[2])), k)
 
-    def of_ranks(self, rows: Rows, like: FloatArray | None = None) -> Sparse:
-        """See `Features.of_ranks`."""
-        k, m, _ = self.shape
-        if isinstance(rows, slice):
-            rows = np.arange(k)[rows]
-            if len(rows) == k:
-                return self
-            if len(rows) == 1:
-                return self._of_rank(int(rows[0]))
-        return self.take_samples(rows, np.broadcast_to(np.arange(m), (len(rows), m)))
+    def take(self, places: IndexArray) -> Sparse:
+        """See `Features.take`."""
+        return Sparse(self._rows[places.ravel()], len(places))
 
-    def _of_rank(self, rank: int) -> Sparse:
-        k, m, d = self.shape
-        if k == 1:
-            return self
-        found = self._views.get(rank)
-        if found is None:
-            rows = self._rows
-            indptr = rows.indptr[rank * m : (rank + 1) * m + 1]
-            own = slice(indptr[0], indptr[-1])
-            view = _csr(rows.data[own], rows.indices[own], indptr - indptr[0], (m, d))
-            found = self._views[rank] = Sparse(view, 1)
-        return found
-
-    def pooled(self) -> Sparse:
-        """See `Features.pooled`."""
-        return Sparse(self._rows, 1)
-
-    def take_samples(self, rows: IndexArray, chosen: IndexArray) -> Sparse:
-        """See `Features.take_samples`."""
-        return Sparse(self._rows[(rows[:, None] * self.shape[1] + chosen).ravel()], len(rows))
+    def pad(self, shards: list[slice], m: int) -> Sparse:
+        """Return some ranges of rows as ranks with m rows each, filled up with zeros."""
+        parts = [self._rows[own] for own in shards]
+        for part in parts:
+            part.resize((m, self.shape[2]))
+        rows = sparse.vstack(parts, format="csr")
+        dtype = self._rows.indptr.dtype
+        indices, indptr = rows.indices.astype(dtype), rows.indptr.astype(dtype)
+        return Sparse(_csr(rows.data, indices, indptr, rows.shape), len(shards))
 
     def astype(self, dtype: DTypeLike) -> Sparse:
         """See `Features.astype`."""

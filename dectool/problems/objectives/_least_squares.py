@@ -74,12 +74,12 @@ class LeastSquares(DataProblem):
         return 1.0
 
     def _curvature(self) -> Curvature:
-        pool, local = self._pool(np.float64), self._local
+        pool = self._pool(np.float64)
         lowest = 0.0
         if not pool.A.wide:
             eigenvalues = np.linalg.eigvalsh(pool.A.gram(pool.w[:, None])[0, 0])
             lowest = float(clear_roundoff(eigenvalues[0], eigenvalues[-1], self.dim))
-        least = float(local.A.smallest(local.w).min())
+        least = min(float(s.A.smallest(s.w).min()) for s in self._local)
         return super()._curvature()._replace(mu=lowest + self.l2, mu_min=least + self.l2)
 
     def _inverses(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import ARRAYS, Floats, Ints, check_memory, list_pairs
+from dectool.topology._edges import ARRAYS, Floats, check_memory, list_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import draw_geometric
@@ -212,6 +213,11 @@ class _Geographic:
         return int(near[away.argmin()])
 
 
+_IN_USE: WeakValueDictionary[tuple[int, int, int, str], Topology] = WeakValueDictionary()
+"""A pair that is drawn again gets the same object, for which a communicator still has its plan."""
+
+
 def _pair(n: int, first: int, second: int, name: str) -> Topology:
-    ends: Ints = np.array([first])
-    return mix_half(partners(n, ends, np.array([second])), name)
+    if (found := _IN_USE.get(key := (n, first, second, name))) is None:
+        found = _IN_USE[key] = mix_half(partners(n, np.array([first]), np.array([second])), name)
+    return found

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 from scipy import sparse
 
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
-from dectool.topology._edges import Floats, Ints
+from dectool.topology._edges import Ints
 from dectool.topology._topology import Topology
 
 
@@ -65,13 +67,26 @@ def mix_half(sources: Ints, name: str) -> Topology:
 
 
 def mix_with(sources: Ints, weight: float, name: str, rule: str) -> Topology:
-    """Return W = (1 - w) I + w Π: rank i gives the weight w to the value of ``sources[i]``."""
+    """Return W = (1 - w) I + w Π: rank i gives the weight w to the value of ``sources[i]``.
+
+    Π must be a permutation, and 0 < w < 1. W is then doubly stochastic, and needs no validation.
+    """
     n = sources.size
     ranks = np.arange(n)
-    weights: Floats = np.repeat([1.0 - weight, weight], n)
-    rows, columns = np.concatenate([ranks, ranks]), np.concatenate([ranks, sources])
-    W = sparse.coo_array((weights, (rows, columns)), shape=(n, n))
-    return Topology(W, name=name, weights=rule, require_connected=False)
+    ends = np.arange(n + 1)
+    ends[1:] += (sources != ranks).cumsum()
+    own, other = ends[:-1] + (sources < ranks), ends[:-1] + (sources > ranks)
+    W: Any = copy.copy(_create_empty(n))  # the constructor's checks take longer than a step
+    W.indptr, W.indices, W.data = ends, np.empty(ends[-1], np.int64), np.zeros(ends[-1])
+    W.indices[own], W.indices[other] = ranks, sources
+    W.data[own] = 1.0 - weight
+    W.data[other] += weight
+    return Topology._of_doubly_stochastic(W, name, rule)
+
+
+@lru_cache(8)
+def _create_empty(n: int) -> sparse.csr_array:
+    return sparse.csr_array((n, n))
 
 
 def partners(n: int, first: Ints, second: Ints) -> Ints:

@@ -1,0 +1,138 @@
+"""The operations of the stacked backend, with messages that are lost at random.
+
+Invariant: values, times and the fault report are bitwise those of "sim" with ``missing="self"``.
+That is possible because such a loss depends on the link and the message's number, not on time.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
+
+import numpy as np
+
+from dectool.communicator.altered._operations import UNCHANGED
+from dectool.communicator.arrays._packing import Buffer, Layout, row_bytes
+from dectool.communicator.operations import Started
+from dectool.sim.faults._account import Account
+from dectool.sim.faults._plan import LOST_AT_RANDOM, FaultPlan
+from dectool.sim.stacked._by_rows import ByRows, average_rows, done
+from dectool.sim.stacked._plan import StackedPlan
+
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+# Under this policy, collectives are sent again until they arrive.
+_UNCHANGED = (UNCHANGED - {"pair_plan"}) | {
+    "allgather", "allreduce", "broadcast", "complete", "pack_collective", "pack_resident", "site",
+    "survivors", "training", "wait",
+}  # fmt: skip
+
+
+class _Tolerant(NamedTuple):
+    """A plan, and buffers with the row to use for each edge whose message is lost."""
+
+    plan: StackedPlan
+    substitutes: Sequence[Any]
+
+
+@final
+class LossyRows:
+    """Stands for :class:`ByRows`; see there for the methods.
+
+    Args:
+        rows: The backend's operations.
+        faults: A plan that has only ``MessageLoss``.
+        detection: Time after which a receiver knows that a message is lost [s].
+        refuse: Ends the run, given the reason: any other operation or policy.
+
+    Attributes:
+        account: The lost messages.
+    """
+
+    def __init__(
+        self, rows: ByRows, faults: FaultPlan, detection: float, refuse: Callable[[str], NoReturn]
+    ) -> None:
+        self.account = Account()
+        self._rows = rows
+        self._faults = faults
+        self._detection = detection
+        self._refuse = refuse
+        self._sent: Counter[tuple[int, int]] = Counter()
+
+    def __getattr__(self, name: str) -> Any:
+        if name in _UNCHANGED:
+            return getattr(self._rows, name)
+        if name.startswith("_"):
+            raise AttributeError(name)
+        self._refuse(f"uses {name} while messages are lost")
+
+    @property
+    def missing(self) -> str:
+        """The policy for lost messages."""
+        return "self"
+
+    @missing.setter
+    def missing(self, policy: str) -> None:
+        self.tolerating(None, policy)
+
+    def tolerating(self, plan: Any, missing: Any) -> Any:
+        """Return the plan, with the rows for lost messages if the call has them."""
+        if not isinstance(missing, str):
+            self._rows.check_rows(missing, len(plan.edges), "edges")
+            return _Tolerant(plan, missing)
+        if missing != "self":
+            self._refuse("has another policy for lost messages")
+        return plan
+
+    def average_value(self, x: Any, plan: StackedPlan) -> None:
+        """Decline the shortcut, which loses nothing."""
+        del x, plan
+
+    def average(
+        self, buffers: Sequence[Buffer], layout: Layout, plan: StackedPlan, out: Any = None
+    ) -> Sequence[Buffer]:
+        """Return W @ X, in which a rank's own value takes the place of each lost one."""
+        del out
+        return self._rows.complete(self.start_average(buffers, layout, plan))
+
+    def start_average(
+        self, buffers: Sequence[Buffer], layout: Layout, plan: StackedPlan
+    ) -> Started:
+        """Start an :meth:`average`."""
+        if plan.factors is not None:
+            self._refuse("uses dst_weights while messages are lost")
+        lost, times = self._exchange(buffers, plan)
+        matrix = copy.copy(plan.matrix)
+        matrix.indices = matrix.indices.copy()
+        matrix.indices[np.flatnonzero(plan._off_diagonal)[lost]] = plan.edges.targets[lost]
+        return done(average_rows(buffers, layout, StackedPlan(matrix)), times)
+
+    def start_gather(
+        self, buffers: Sequence[Any], layout: Layout, plan: StackedPlan | _Tolerant
+    ) -> Started:
+        """Return one row per edge: the value of its source, or a substitute if that is lost."""
+        del layout
+        if not isinstance(plan, _Tolerant):
+            plan = _Tolerant(plan, [buffer[plan.edges.targets] for buffer in buffers])
+        lost, times = self._exchange(buffers, plan.plan)
+        received = [buffer[plan.plan.edges.sources] for buffer in buffers]
+        for rows, substitutes in zip(received, plan.substitutes, strict=True):
+            rows[lost] = substitutes[lost]
+        return done(received, times)
+
+    def _exchange(
+        self, buffers: Sequence[Buffer], plan: StackedPlan
+    ) -> tuple[NDArray[np.bool_], Any]:
+        """Send the rows; return which messages are lost, and when each rank knows of all."""
+        self._rows.check_rows(buffers, self._rows.size, "ranks")
+        edges, nbytes = plan.edges, row_bytes(buffers)
+        links = list(zip(edges.sources.tolist(), edges.targets.tolist(), strict=True))
+        lost = np.array([self._faults.loses(link, self._sent[link]) for link in links], bool)
+        self._sent.update(links)
+        for index in np.flatnonzero(lost):
+            self.account.lose(*links[index], LOST_AT_RANDOM, nbytes)
+        delays = lost * self._detection if lost.any() else None
+        return lost, self._rows.clock.clocks.exchange(edges, nbytes, delays)
