@@ -89,7 +89,7 @@ def _measure_spread(
         columns |= dict.fromkeys(("distance", "worst_distance"), np.full(count, math.nan))
         columns["worst_rank"] = _farthest(X, mean)
     else:
-        apart = _distances(X, np.reshape(optimum, -1))
+        apart = _distances(X, np.reshape(optimum, -1), moves)
         columns["distance"] = _norms(apart)
         columns["worst_distance"] = apart.max(axis=1)
         columns["worst_rank"] = apart.argmax(axis=1)
@@ -119,9 +119,9 @@ def _norms(batch: _Array) -> _Array:
     return np.asarray(np.sqrt(np.vecdot(flat, flat)))
 
 
-def _distances(X: _Array, center: _Array) -> _Array:
+def _distances(X: _Array, center: _Array, scratch: _Array | None = None) -> _Array:
     """Return the distance of each rank from a point, (batch, n), with one temporary array."""
-    away = X - center
+    away = np.subtract(X, center, out=scratch)
     away *= away
     return np.asarray(np.sqrt(away.sum(axis=2)))
 

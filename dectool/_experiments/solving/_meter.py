@@ -24,8 +24,8 @@ from dectool.problems.objectives._tiles import TILE
 _Array = np.ndarray[Any, Any]
 Columns = dict[str, _Array]
 
-_ELEMENTS = 16_000
-"""Elements of the largest array of a block; below 128 KiB, a new array causes no page faults."""
+_ELEMENTS = 1 << 15
+"""Elements of the largest array of a block, which then stays in the processor's cache."""
 _RECORDS = 256
 """Records in a block, beyond which there is nothing to gain."""
 _OF_MEANS = ("objective", "gap", "grad_norm", "accuracy")

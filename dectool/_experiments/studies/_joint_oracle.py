@@ -48,7 +48,8 @@ class JointOracle(Oracle):
         self._by_seed: list[tuple[_SeedOracle, slice]] = []
         self._by_member: list[tuple[_SeedOracle, slice]] = []
         for seed, members in itertools.groupby(range(len(seeds)), seeds.__getitem__):
-            ranks: Any = SimpleNamespace(rank=problem.ranks, _clock=SimpleNamespace(seed=seed))
+            clock = SimpleNamespace(seed=seed, virtual=True)
+            ranks: Any = SimpleNamespace(rank=problem.ranks, _clock=clock)
             oracle = _SeedOracle(ranks, problem, batch_size, sampler=sampler)
             rows = [slice(member * n, (member + 1) * n) for member in members]
             self._by_member += [(oracle, own) for own in rows]
@@ -93,6 +94,17 @@ class JointOracle(Oracle):
 
     def per_sample(self, x: Any, batch: Any = None, *, pad: bool = False) -> Any:
         return self._evaluate_by_member("per_sample", x, batch)  # "stacked" always pads
+
+    def _differentiate_each(
+        self, x: Any, batch: Any, kept: int = 0
+    ) -> tuple[ProblemCall, Any, Any]:
+        results = []
+        for oracle, rows in self._by_member:
+            oracle.number = self.number
+            results.append(oracle._differentiate_each(x[rows], batch, kept))
+        self._charge_like(oracle, 1)
+        calls, gradients, counts = zip(*results, strict=True)
+        return calls[0], np.concatenate(gradients), np.concatenate(counts)
 
     def prox(self, v: Any, weight: Any) -> Any:
         return self._evaluate_by_member("prox", v, weight)

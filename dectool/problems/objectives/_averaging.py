@@ -49,7 +49,8 @@ class Averaging(Problem):
 
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         gap = self._grads(X, rows)
-        total: FloatArray = 0.5 * (gap * gap).sum(axis=-1)
+        gap *= gap
+        total: FloatArray = 0.5 * gap.sum(axis=-1)
         return total
 
     def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:

@@ -101,15 +101,15 @@ class Shards:
         sizes = self._sizes[ranks]
         order = np.argsort(sizes, kind="stable")
         for places in np.split(order, np.flatnonzero(np.diff(sizes[order])) + 1):
-            k, m, first = len(places), int(sizes[places[0]]), starts[places]
-            if (np.diff(first) == m).all():
+            k, m, first = len(places), int(sizes[places].max(initial=1)), starts[places]
+            if k and (np.diff(first) == m).all():
                 own = slice(int(first[0]), int(first[0]) + k * m)
                 targets = t[own].reshape(k, m, *t.shape[1:])
                 samples = Samples(A.view(own.start, k, m), targets, w[own].reshape(k, m))
             else:
                 chosen = first[:, None] + np.arange(m)
                 samples = Samples(A.take(chosen), t[chosen], w[chosen])
-            is_range = places[-1] - places[0] == k - 1
+            is_range = k and places[-1] - places[0] == k - 1
             yield slice(int(places[0]), int(places[-1]) + 1) if is_range else places, samples
 
     def pool(self, like: FloatArray) -> Samples:
