@@ -57,6 +57,8 @@ def test_costly_records_warn_before_the_first_step():
     with pytest.raises(RuntimeWarning, match=r"5 samples.*all 200.*record_every=2,"):
         descend(algorithms.ATC, 0, 0.1, metrics={"seen": seen.append})
     assert not seen
+    with pytest.raises(RuntimeWarning, match="record_every=2,"):
+        descend(algorithms.GTSAGA, 0, 0.1, batch_size=None)
     with pytest.warns(RuntimeWarning, match="record_every=2,") as caught:
         dectool.compare(
             [algorithms.ATC(0.1)], MANY, topologies=[RING], seeds=[0, 1], processes=1, **LONG
@@ -106,6 +108,15 @@ def test_a_rank_has_the_same_bits_alone_and_among_unequal_shards(kind, convert):
     one = kind(A[PARTS[1]], Y[PARTS[1]], n=1, l2=0.1, bias=True)
     np.testing.assert_allclose(problem.grad(X[1], 1), one.grad(X[1], 0), rtol=1e-13)
     np.testing.assert_array_equal(problem.grad(X[2], 2), 0.1 * X[2])
+
+
+def test_a_table_of_gradients_may_be_empty():
+    problem = problems.LeastSquares(sparse.csr_array(A), Y, partition=PARTS, allow_empty=True)
+    found, expected = (
+        dectool.solve(algorithms.GTSAGA(0.1), problem, steps=2, optimum=False, backend=backend)
+        for backend in ("sim", "stacked")
+    )
+    assert_same_run(found, expected)
 
 
 def test_unequal_shards_are_stored_once():

@@ -28,13 +28,13 @@ import cloudpickle
 
 from dectool._display._tracebacks import chain
 from dectool._display._users_traceback import UsersTraceback
-from dectool._utils._advice import advise, adviser
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
 from dectool._utils._processes import build_command, exit_like_an_interpreter
 from dectool._utils._script_patches import RECORDED_WARNINGS
 from dectool._utils._system import IS_WINDOWS, MOST_CONNECTIONS, adopt_connection, share_connection
 from dectool._utils._unpickling import unpickle, unpickle_result
+from dectool._utils._warnings import advise, adviser
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
 from dectool.backends._jobs._pack import pack_code, unpack_code

@@ -1,22 +1,39 @@
-"""Warnings that must reach the user before a long run starts, also from inside a study."""
+"""Warnings at the user's line, and those that must reach the user before a long run starts."""
 
 from __future__ import annotations
 
+import sys
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from dectool._utils._code import is_dectool
+
 adviser: ContextVar[Callable[[str], None] | None] = ContextVar("adviser", default=None)
 """Takes the advice of runs whose other warnings are collected until they end."""
 
 
-def advise(text: str, stacklevel: int = 1) -> None:
-    """Show a ``RuntimeWarning`` now; ``stacklevel`` is the one that the caller would use."""
-    if (show := adviser.get()) is not None:
-        show(text)
-    else:
-        warnings.warn(text, RuntimeWarning, stacklevel=stacklevel + 1)
+def warn(text: str, *, always: bool = False) -> None:
+    """Issue a ``RuntimeWarning`` at the innermost line outside dectool that has led here.
+
+    Python shows a text once for each line; with ``always``, it is shown at every call.
+    """
+    frame = sys._getframe()
+    while frame.f_back is not None:
+        module = frame.f_globals.get("__name__", "")
+        if not (is_dectool(module) or module in ("contextlib", "functools")):
+            break
+        frame = frame.f_back
+    names = frame.f_globals
+    registry = None if always else names.setdefault("__warningregistry__", {})
+    place = frame.f_code.co_filename, frame.f_lineno, names.get("__name__", "<string>")
+    warnings.warn_explicit(text, RuntimeWarning, *place, registry)
+
+
+def advise(text: str) -> None:
+    """Warn now, also in a run whose other warnings are collected."""
+    (adviser.get() or warn)(text)
 
 
 @contextmanager
@@ -34,7 +51,7 @@ def advise_once() -> Iterator[None]:
         else:
             with warnings.catch_warnings():
                 warnings.filters, warnings.showwarning = filters, handler
-                warnings.warn(text, RuntimeWarning, stacklevel=2)
+                warn(text)
 
     token = adviser.set(show)
     try:

@@ -181,7 +181,8 @@ class Oracle:
     def evaluations(self) -> Any:
         """Number of per-sample gradients that this rank has evaluated.
 
-        A proximal point and a Hessian each count as a gradient on the whole shard.
+        A proximal point and a Hessian each count as a gradient on the whole shard. The count starts
+        at 0 again when a run resumes, so keep a count that your step depends on in the state.
         """
         return self._counts.evaluations
 
@@ -307,7 +308,8 @@ class Oracle:
         """
         is_whole = batch is None or (isinstance(batch, Batch) and batch.indices is None)
         longest = self._smooth._count_largest() if pad else int(self._sizes.max())
-        tables = self._problem.size if self._comm._clock.virtual else 1  # those of this process
+        # Simulated ranks share one process, and the first checks the memory for all of them.
+        tables = self._problem.size if self._comm._clock.virtual and 0 in self._ranks else 1
         call, G, counts = self._differentiate_each(x, batch, is_whole * pad * tables * longest)
         k, b = len(counts), longest if is_whole else int(counts[0])
         if len(G) < k * b:
@@ -330,9 +332,11 @@ class Oracle:
         k = len(self._ranks)
         counts = self._sizes if draw.indices is None else np.full(k, draw.indices.shape[1])
         total = int(counts.sum())
+        padding = " with shards padded to the largest," * bool(kept)
         check_memory(
             (3 * total + kept) * self._dim * call.X.itemsize,  # with two temporary arrays
-            f"the gradients of {max(total, kept):,} samples, of {self._dim:,} variables each,",
+            f"the gradients of {max(total, kept):,} samples, of {self._dim:,} variables each,"
+            + padding,
             "use fewer samples or variables, or a method without such a table, such as GTSARAH",
         )
         owners = np.repeat(np.arange(k), counts)
@@ -346,8 +350,10 @@ class Oracle:
         single = Draw(None, None, source)
         if self._has_positions:
             single = self._given(chosen.reshape(-1, 1), source)
+        G = X = call.X[owners]
         with self._seed_passes(batch):
-            G = self._smooth._estimates(call.X[owners], np.repeat(self._ranks, counts), single)
+            if total:  # the shard may be empty
+                G = self._smooth._estimates(X, np.repeat(self._ranks, counts), single)
         self._charge(call, draw.size)
         return call, G.reshape(total, self._dim), counts
 

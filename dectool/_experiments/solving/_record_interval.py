@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
-from dectool._utils._advice import advise
+from dectool._utils._warnings import advise
 from dectool.problems import Problem
 
 _COSTLY_RECORDS = 50
@@ -27,9 +28,15 @@ def usual_interval(problem: Any, steps: Any) -> int:
 
 
 def advise_interval(
-    problem: Problem, steps: int, batch_size: int | None, checkpoint_every: int | None
+    algorithms: Iterable[Any],
+    problem: Problem,
+    steps: int,
+    batch_size: int | None,
+    checkpoint_every: int | None,
 ) -> None:
     """Warn if the default of one record per step would take most of a long run with minibatches."""
+    if any(getattr(algorithm, "oracle", "") == "samples" for algorithm in algorithms):
+        batch_size = batch_size or 1  # as in GTSAGA
     shards = problem.smooth._shard_sizes
     if batch_size is None or shards is None or usual_interval(problem, steps) > 1:
         return
@@ -37,11 +44,11 @@ def advise_interval(
     if samples < _LEAST_RATIO * per_step or samples * steps < _LEAST_SAMPLES:
         return
     most = min(samples // per_step, steps // _ENOUGH_RECORDS)  # at least one record per epoch
-    every = next((k for k in range(most, 1, -1) if (checkpoint_every or k) % k == 0), None)
-    if every is not None:
+    every = next((k for k in range(most, 1, -1) if (checkpoint_every or k) % k == 0), most)
+    if every > 1:
+        multiple = " and a multiple as checkpoint_every" * bool((checkpoint_every or 0) % every)
         advise(
             f"each of the {steps:,} steps reads {per_step:,} samples, and its record reads all "
-            f"{samples:,}, so recording will take most of the time. Pass record_every={every}, or "
-            "record_every=1 to keep a record of each step",
-            stacklevel=3,
+            f"{samples:,}, so recording will take most of the time. Pass record_every={every}"
+            f"{multiple}, or record_every=1 to keep a record of each step"
         )

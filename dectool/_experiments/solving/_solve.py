@@ -322,7 +322,7 @@ def solve(
     target = find_target() if tasks is None else tasks.call_on_first(find_target)
     check_pace(algorithm, backend, resume, checkpoint)
     if is_usual and place.records_here:
-        advise_interval(measured, steps - first, batch_size, checkpoint_every)
+        advise_interval([algorithm], measured, steps - first, batch_size, checkpoint_every)
     users_channel = check_channel(channel, history, check=check)
     if check:
         check_needs(algorithm.name, algorithm.needs, schedule)

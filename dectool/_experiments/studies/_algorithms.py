@@ -85,10 +85,6 @@ def compare_algorithms(
     derived = ["record_every"] if options["record_every"] is None else []
     limits = _check_options(first, tolerance, sweep, options)
     check_device(options.get("device"), first, backend)
-    if derived and "duration" not in options:
-        measured = _select_measured(first, options.get("metrics") or {})
-        lengths = options["steps"], options["batch_size"], options.get("checkpoint_every")
-        advise_interval(measured, *lengths)
     options["faults"] = checked_faults(options["faults"], backend)
     sampler = check_sampler(options.pop("sampler")) if "sampler" in options else None
 
@@ -106,6 +102,10 @@ def compare_algorithms(
     elif tolerance is None and given(sizes[0], seeds[0]).get("optimum", first.has_optimum):
         limits = dict(TOLERANCE)
     algorithms = named("algorithms", algorithms, lambda a: a.name)
+    if derived and "duration" not in options:
+        measured = _select_measured(first, options.get("metrics") or {})
+        lengths = options["steps"], options["batch_size"], options.get("checkpoint_every")
+        advise_interval(algorithms.values(), measured, *lengths)
     planned = []
     methods = _swept(algorithms, sweep, is_size=sizes != [None])
     grid = itertools.product(methods, *(choices.items() for choices in places.values()))

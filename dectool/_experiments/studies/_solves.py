@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
-from dectool._utils._advice import advise_once
+from dectool._utils._warnings import advise_once
 from dectool.backends._jobs._workers import record_runtime_warnings
 from dectool.comparison import Run
 from dectool.history import History

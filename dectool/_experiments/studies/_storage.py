@@ -25,7 +25,7 @@ from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._hashing import move_path
 from dectool.backends._jobs._manifest import find_used
 from dectool.backends._jobs._mpi_runs import watch_runs
-from dectool.comparison._run import Run, StoredIterates, from_json, label, to_json
+from dectool.comparison._run import Run, StoredIterates, check_stored, from_json, label, to_json
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
@@ -254,6 +254,7 @@ class Reader:
                     if not exists(x.path):
                         return "the file of the final iterates is missing"
                     outcome = {**outcome, "x": x}
+                check_stored(outcome)
                 return {**outcome, "inputs": inputs} if inputs else outcome
         return "the result is unreadable, or of a newer version"
 
