@@ -438,6 +438,17 @@ def test_foreign_file(tmp_path, text):
         Comparison.load(path)
 
 
+@pytest.mark.parametrize("damage", [None, "text"])
+@pytest.mark.parametrize("field", ["rate", "seed", "records", "stop"])
+def test_damaged_number(tmp_path, field, damage):
+    numbers = {"records": {"step": [0, damage]}, "stop": {"gap": damage}}
+    run = vars(dectool.comparison.Run("A", "ring", "", "", 0, "completed"))
+    run = run | {"rate": 0.5, field: numbers.get(field, damage)}
+    (path := tmp_path / "c.json").write_text(json.dumps({"format": 3, "about": {}, "runs": [run]}))
+    with pytest.raises(DataError, match=f"it is damaged: .*'{field}'"):
+        Comparison.load(path)
+
+
 def test_binary_file(tmp_path):
     path = tmp_path / "other.json"
     path.write_bytes(b"\xff\xfe\x00")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib
+import logging
 import math
 import sys
 from collections.abc import Iterator, Sequence
@@ -28,6 +30,7 @@ from dectool.errors import ArgumentError, BackendError
 
 if TYPE_CHECKING:
     from dectool.backends.devices._module import KernelModule
+    from dectool.compression import Compressor
 
 # Values of cudaError_t.
 _NO_MEMORY = 2
@@ -120,13 +123,30 @@ class CudaDevice(Device):
                 runtime.setDevice(index)
 
     @cached_property
-    def _module(self) -> KernelModule:
-        """The compiled kernels."""
+    def _module(self) -> KernelModule | None:
+        """The compiled kernels; ``None`` if NVRTC fails, and PyTorch's operators can stand in."""
         from dectool.backends.devices._module import load_module  # lazy: imports the compressors
 
         cuda = self._cupy.cuda
-        major, _ = cuda.nvrtc.getVersion()  # also loads the library
-        return load_module(self._gpu, major, int(cuda.Device(self._gpu).compute_capability))
+        try:
+            major, _ = cuda.nvrtc.getVersion()  # also loads the library
+            return load_module(self._gpu, major, int(cuda.Device(self._gpu).compute_capability))
+        except (BackendError, ImportError, OSError, RuntimeError) as error:
+            if "torch" not in sys.modules:
+                raise
+            logging.getLogger("dectool").warning("%s. Compression will be slower", error)
+            return None
+
+    @cached_property
+    def _operators(self) -> Any:
+        return importlib.import_module("dectool.backends.devices._torch_kernels")
+
+    def can_compress(self, compressor: Compressor) -> bool:
+        """Return whether the kernels are available, or a compressor has operators."""
+        # Before the first array, the GPU is not known. Compression asks again once it has one.
+        if self._number is None or self._module is not None:
+            return True
+        return bool(self._operators.can_compress(compressor))
 
     # -- memory ------------------------------------------------------------------------------------
 
@@ -302,7 +322,14 @@ class CudaDevice(Device):
         self, kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion], stream: Any
     ) -> None:
         """Enqueue a kernel on a stream."""
-        self._module.launch(kernel, out, inputs, stream.ptr)
+        if self._module is not None:
+            self._module.launch(kernel, out, inputs, stream.ptr)
+            return
+        torch = sys.modules["torch"]
+        with use_torch_stream(torch.cuda.ExternalStream(stream.ptr, self._gpu)):
+            views = (self.view(memory, np.dtype(np.uint8), memory) for memory in (out, *inputs))
+            tensors = (torch.as_tensor(view, device=f"cuda:{self._gpu}") for view in views)
+            self._operators.run(kernel, *tensors)
 
     # -- other ranks -------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import hashlib
+import re
 from pathlib import Path
 from typing import Any
 
@@ -51,9 +52,16 @@ def compile_kernels(cuda: int, capability: int) -> bytes:
 
 def _load(cuda: int) -> Any:
     try:
-        return ctypes.CDLL(f"libnvrtc.so.{cuda}")
+        nvrtc = ctypes.CDLL(f"libnvrtc.so.{cuda}")
     except OSError as error:
         raise BackendError(f"cannot load NVRTC ({error}); add it to LD_LIBRARY_PATH") from error
+    # NVRTC opens its builtins by name, which in a wheel are on no search path.
+    with contextlib.suppress(OSError):
+        loaded = re.findall(r"/.*/libnvrtc\.so.*", Path("/proc/self/maps").read_text())
+        for folder in {Path(library).parent for library in loaded}:
+            for builtins in folder.glob(f"libnvrtc-builtins.so.{cuda}*"):
+                ctypes.CDLL(str(builtins))
+    return nvrtc
 
 
 def _compile(nvrtc: Any, capability: int) -> bytes:

@@ -232,6 +232,8 @@ class Algorithm(abc.ABC):
             operations along the last axis, as all built-in algorithms do. Only ``comm.rng`` then
             draws the same random numbers on every backend, and a ``channel`` requires code that
             also works on one rank.
+        on_host: Whether it computes on the CPU when it trains a model on GPUs. Set it if the ranks
+            start their non-blocking operations in different orders, which NCCL cannot match.
         is_gossip: Whether every step communicates by the same uncompressed neighbor averages.
             Plans and studies of training then group it with the gossip strategies.
         shards, needs_whole: Whether it can train a model that FSDP shards, or why not; see
@@ -249,6 +251,7 @@ class Algorithm(abc.ABC):
     resumable: ClassVar[bool] = True
     may_rest: ClassVar[bool] = False
     vectorized: ClassVar[bool] = False
+    on_host: ClassVar[bool] = False
     is_gossip: ClassVar[bool] = False
     shards: ClassVar[Literal["elements", "blocks"] | None] = None
     needs_whole: ClassVar[str] = ""

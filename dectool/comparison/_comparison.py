@@ -389,6 +389,11 @@ class Comparison:
         rule in words. For :func:`dectool.compare`, the columns are the topologies, networks and
         compute models. The arguments are those of :meth:`best`.
 
+        The result is a plain DataFrame, so pandas decides what is escaped. Its ``to_latex`` leaves
+        ``<``, ``>`` and ``|`` as they are, and LaTeX reads a name such as ``[7] DSGT`` at the start
+        of a row as a length. Its ``to_csv`` keeps a name such as ``=1+2``, which a spreadsheet
+        evaluates; :meth:`to_csv` does not.
+
         Raises:
             ArgumentError: The metric or the cost is unknown.
             MissingDependencyError: pandas is not installed.
@@ -648,7 +653,7 @@ class Comparison:
         """Load a file written by :meth:`save`.
 
         Raises:
-            DataError: The file is not a comparison, or has a newer format version.
+            DataError: The file is not a comparison, is damaged, or has a newer format version.
         """
         path = expand_home(path)
         try:
@@ -658,12 +663,15 @@ class Comparison:
                     f"{os.fspath(path)} has format {content['format']}, but this version reads up "
                     f"to {_FORMAT}; upgrade dectool"
                 )
-            names = {field.name for field in fields(Run)}
             runs, others = (
-                tuple(Run(**{k: from_json(run[k]) for k in names & run.keys()}) for run in stored)
+                tuple(map(_load_run, stored))
                 for stored in (content["runs"], content.get("other_lengths", ()))
             )
-            comparison = cls(runs, content["about"])
+            about = content["about"]
+            _run.check_stored({"stop": {**about.get("tolerance", {})}})
+            if not isinstance(about.get("assumptions", []), list):
+                raise TypeError("its assumptions are no list")
+            comparison = cls(runs, about)
             comparison._other_lengths = others
             comparison._bandwidths = Bandwidths.from_json(content.get("bandwidths", {}))
             return comparison
@@ -672,8 +680,14 @@ class Comparison:
                 raise
             raise DataError(
                 f"{os.fspath(path)} is not a comparison file; pass a file written by "
-                "Comparison.save"
+                f"Comparison.save. If it is one, it is damaged: {error}"
             ) from error
+
+
+def _load_run(stored: Mapping[str, Any]) -> Run:
+    names = {field.name for field in fields(Run)} & stored.keys()
+    _run.check_stored(values := {name: from_json(stored[name]) for name in names})
+    return Run(**values)
 
 
 def _legend(runs: Sequence[Run], axis: str = "") -> list[tuple[str, str]]:

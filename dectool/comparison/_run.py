@@ -293,6 +293,28 @@ def _encode_iterates(x: np.ndarray[Any, Any]) -> dict[str, Any]:
     return {"dtype": x.dtype.str, "shape": list(x.shape), "base64": data}
 
 
+_STORED_TYPES: dict[str, Any] = {
+    **dict.fromkeys((*KEYS, "status", "error", "output", "directory"), str),
+    **dict.fromkeys(("settings", "across"), Mapping),
+    **dict.fromkeys(("reached", "records", "stop"), Mapping | None),
+    "seed": int,
+    "rate": int | float,
+    "length": int | None,
+    "x": np.ndarray | StoredIterates | None,
+}
+
+
+def check_stored(stored: Mapping[str, Any]) -> None:
+    """Raise a ``TypeError`` that names the first field of a loaded run that is damaged."""
+    for name, kind in _STORED_TYPES.items():
+        if name in stored and not isinstance(stored[name], kind):
+            raise TypeError(f"a run's {name!r} is {stored[name]!r:.40}")
+    for name, ndim in (("records", 1), ("reached", 0), ("stop", 0)):
+        for column, values in (stored.get(name) or {}).items():
+            if np.ndim(values) != ndim or np.asarray(values).dtype.kind not in "biuf":
+                raise TypeError(f"{column!r} in a run's {name!r} has other values than numbers")
+
+
 def from_json(value: Any) -> Any:
     """Return what :func:`to_json` was given."""
     if isinstance(value, dict):

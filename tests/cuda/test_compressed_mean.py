@@ -116,7 +116,10 @@ def test_the_ddp_hook(gpus, check, tmp_path):
     gpus.run(checked, args=(run_check, check, str(tmp_path)), n=4, timeout=120)
 
 
-def test_a_rank_without_nvrtc_uses_operators_and_the_host(gpus):
+@pytest.mark.parametrize("cluster", ["gpus", "cupy_gpus"])
+def test_a_rank_without_nvrtc_uses_operators_and_the_host(cluster, request):
+    gpus = request.getfixturevalue(cluster)
+
     def program(comm, where):
         x = torch.linspace(-1, 1 + comm.rank, 100).to(where)
         results = [comm.allreduce(x, compressor=compression.get(C)) for C in ("sign", "minmax8")]

@@ -5,6 +5,9 @@ That is CuPy's kernels and transports, NCCL's blocking, and CUDA graphs.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from functools import partial
+
 import numpy as np
 import pytest
 import torch
@@ -180,3 +183,25 @@ def test_a_graph_repeats_a_step(devices, strategy):
 def test_a_graph_that_would_leave_something_out_is_refused(devices, strategy, words):
     with pytest.raises(UnsupportedOperation, match=words):
         devices.run(replayed, n=2, args=(strategy,))
+
+
+@dataclass(frozen=True)
+class InOwnOrder(algorithms.Algorithm):
+    lr: float
+
+    def init(self, comm, x, grad):
+        return algorithms.State(x=x)
+
+    def step(self, comm, s, grad):
+        calls = [partial(comm.ineighbor_allreduce, s.x), partial(comm.iallreduce, grad(s.x))]
+        order = -1 if comm.rank % 2 else 1
+        mixed, mean = [call() for call in calls[::order]][::order]
+        return algorithms.State(x=mixed.wait() - self.lr * mean.wait())
+
+
+class OnHost(InOwnOrder):
+    on_host = True
+
+
+def test_an_algorithm_on_the_host_may_start_operations_in_its_own_order(devices):
+    check_bits(devices, train, OnHost(1.0), n=2, topology=topology.ring(2))

@@ -139,7 +139,7 @@ def test_different_arrays_and_overflows_raise_in_the_program(elastic):
 def test_an_overflow_that_one_rank_catches_leaves_the_others_their_result(elastic):
     def program(comm):
         results = []
-        for size in (40_000, SIZE):  # with segments that are too small to stream, and large enough
+        for size in (1000, 40_000, SIZE):  # in messages, with small segments, and streamed
             x = np.resize([1e308, 2.0], size)
             try:
                 with np.errstate(over="ignore" if comm.rank else "raise"):
@@ -149,5 +149,5 @@ def test_an_overflow_that_one_rank_catches_leaves_the_others_their_result(elasti
         return results
 
     values = dectool.run(program, 3, backend=elastic()).values
-    assert values[0] == ["overflow"] * 2
-    assert values[1] == values[2] == [[2.0, np.inf]] * 2
+    assert values[0] == ["overflow"] * 3
+    assert values[1] == values[2] == [[2.0, np.inf]] * 3

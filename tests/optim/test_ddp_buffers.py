@@ -162,6 +162,35 @@ def test_rank_0_may_end_with_a_pass_of_its_own(backend, cluster):
     assert result.values == [5.0] * 3
 
 
+def test_rank_0_may_train_in_eval_mode_and_communicate_between_the_passes():
+    def program(comm, forgets):
+        model, optimizer = wrap(comm, "shift")
+        model.train(not (forgets and comm.rank == 0))
+        for k in range(3):
+            model.module.shift += k * (comm.rank == 0)
+            loss = model(torch.ones(3, 2) + comm.rank).square().mean()
+            comm.allreduce(loss.item())
+            loss.backward()
+            optimizer.step()
+        return read_state(model)
+
+    found, expected = (dectool.run(program, n=3, args=(f,)).values for f in (True, False))
+    assert found == expected
+
+
+def test_a_change_after_an_evaluation_with_gradients_warns():
+    def program(comm):
+        model, optimizer = wrap(comm, "shift")
+        step(model, optimizer, comm.rank)
+        if comm.rank == 0:
+            model.eval()(torch.ones(3, 2))
+        model.train().module.shift += 1
+        step(model, optimizer, comm.rank)
+
+    with pytest.warns(RuntimeWarning, match=r"'shift' has changed.*no_grad"):
+        dectool.run(program, n=2)
+
+
 def test_a_deadlock_in_the_broadcast_names_the_remedy():
     def program(comm):
         model, optimizer = wrap(comm, "shift")

@@ -118,7 +118,9 @@ def test_columns_are_chosen_by_name_or_number(tmp_path):
 
 
 def test_a_word_alone_is_the_label_where_there_are_no_names(tmp_path):
-    data = load(tmp_path, "T,2,8\nI,5,12\nT,4,11\n")
+    with pytest.warns(RuntimeWarning, match=r"column 1 is taken as the label.*label_column=0"):
+        data = load(tmp_path, "T,2,8\nI,5,12\nT,4,11\n")
+    assert load(tmp_path, "2,8,T\n5,12,I\n4,11,T\n").X.tolist() == data.X.tolist()
     assert (data.classes, data.X.tolist()) == (("I", "T"), [[2, 8], [5, 12], [4, 11]])
     assert data.reading.notes == ("the label is column 1, the only non-numeric one",)
 

@@ -274,7 +274,8 @@ def _check(entry: _LedgerEntry, received: Any) -> None:
     raise ContractError(
         f"rank {me} has started {what} on GPU arrays while rank {peer} has started a different "
         "operation, now or earlier, and NCCL matches transfers only by order; start the same "
-        "operations in the same order on all ranks, on all communicators together"
+        "operations in the same order on all ranks, on all communicators together. In an "
+        "Algorithm that trains a model, you can set on_host = True instead"
     )
 
 

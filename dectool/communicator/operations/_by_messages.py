@@ -227,7 +227,11 @@ class ByMessages(GroupMember):
         layout: Layout | None,
         cuts: Sequence[Any] | None,
     ) -> Sequence[Buffer]:
-        """Run a collective in place, on a channel that ends with its name and its number."""
+        """Run a collective in place, on a channel that ends with its name and its number.
+
+        If NumPy raises for an overflow, the rounds end first, since other ranks need their result.
+        """
+        overflow = None
         for steps in _collectives.steps(rounds, self.rank, self.size, data, cuts):
             source = int(steps[0].source)
             for message in self.round(data, steps, layout, channel):
@@ -235,7 +239,12 @@ class ByMessages(GroupMember):
                     who = f"rank {self.rank} and rank {source} in {channel[-2]}"
                     same_layout(layout, message.layout, who)
                 for d, step, got, dtype in zip(data, steps, message.buffers, dtypes, strict=True):
-                    _collectives.place(d, step, got, dtype, op, source < self.rank)
+                    try:
+                        _collectives.place(d, step, got, dtype, op, source < self.rank)
+                    except (FloatingPointError, RuntimeWarning) as error:
+                        overflow = error  # NumPy has written the result before it raises
+        if overflow is not None:
+            raise overflow
         return data
 
     def round(

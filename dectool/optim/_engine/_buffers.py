@@ -10,6 +10,7 @@ Invariant: between two averages, all ranks issue the same collectives, whatever 
 
 from __future__ import annotations
 
+import warnings
 import weakref
 from collections.abc import Mapping
 from functools import cached_property
@@ -68,6 +69,7 @@ class BufferSync:
         self._averages = 0  # of those at which the model had other buffers than statistics
         self._needs_both = False  # whether a probe has found a difference
         self._has_fetched = False  # since the last average
+        self._sent_in_eval_mode: dict[str, torch.Tensor] = {}
         # Whether the broadcast waits for the end of the backward pass, and so its buckets must too.
         self.is_late = False
 
@@ -77,8 +79,35 @@ class BufferSync:
         ``evaluated`` has the buffers at the start of a preceding evaluation. DDP broadcasts there
         instead of here, so a buffer that has changed since keeps its value.
         """
-        if (self._module.training or self._trains_in_eval_mode) and graph_task_id() == -1:
+        if graph_task_id() != -1:
+            return
+        if self._module.training or self._trains_in_eval_mode:
+            self._check_sent()
             self._fetch(evaluated)
+        elif self._stepper.r.comm.rank == 0 and self._may_send_in_vain:
+            self._send_in_eval_mode()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _send_in_eval_mode(self) -> None:
+        """Send the buffers, for which the others wait if this pass only lacks a ``train()``."""
+        if self._find_due():
+            self._fetch({})
+            self._sent_in_eval_mode = copy_inputs(self._module)
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _check_sent(self) -> None:
+        """Warn if buffers have changed since rank 0 has sent them in an evaluation."""
+        sent, self._sent_in_eval_mode = self._sent_in_eval_mode, {}
+        now = self._find_inputs() if sent else {}
+        changed = [name for name in now if name in sent and not torch.equal(sent[name], now[name])]
+        if changed:
+            warnings.warn(
+                f"the buffer {changed[0]!r} has changed since rank 0 has broadcast it in an "
+                "evaluation that recorded gradients, so other ranks may train this step with the "
+                "earlier value; evaluate under torch.no_grad()",
+                RuntimeWarning,
+                stacklevel=1,
+            )
 
     def on_pass_start(self) -> None:
         """Catch up after this backward pass, if its forward pass was taken for an evaluation."""
@@ -95,6 +124,7 @@ class BufferSync:
             self._stepper.model.share_buffers(integers=True)
         self._averages += has_inputs
         self._has_fetched = False
+        self._sent_in_eval_mode = {}
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _fetch(self, evaluated: Mapping[str, torch.Tensor]) -> None:
@@ -115,14 +145,17 @@ class BufferSync:
             for (name, buffer), values in zip(buffers.items(), fetched, strict=True):
                 _overwrite_unless_changed(buffer, values, evaluated.get(name))
 
+    @property
+    def _may_send_in_vain(self) -> bool:
+        """Neither NCCL nor the agreement of survivors can leave a collective open."""
+        r = self._stepper.r
+        return not (r.on_device or r.comm._operations.survives)
+
     @cached_property
     def _comm(self) -> Communicator:
         """A communicator on which rank 0 may end with a broadcast that nobody receives."""
         r = self._stepper.r
-        # Neither NCCL nor the agreement of survivors can leave a collective open.
-        if r.on_device or r.comm._operations.survives:
-            return r.comm
-        return r.comm._dup("buffers", r.number)._dup(EARLY, 0)
+        return r.comm._dup("buffers", r.number)._dup(EARLY, 0) if self._may_send_in_vain else r.comm
 
     def _find_due(self) -> dict[str, torch.Tensor]:
         """Return the buffers that must be broadcast before the next average."""

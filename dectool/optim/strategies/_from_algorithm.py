@@ -118,7 +118,7 @@ class OfAlgorithm(Strategy[State]):
 
     def init(self, r: Replica) -> State:
         """Start the algorithm, and run it until it first asks for a gradient."""
-        use_arrays(r)
+        use_arrays(r, on_host=self.algorithm.on_host)
         return AlgorithmCoroutine(self.algorithm, r).start()
 
     def step(self, r: Replica, s: State) -> State:
@@ -148,7 +148,7 @@ class OfAlgorithm(Strategy[State]):
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Run the algorithm from the stored state to where it waited for a gradient."""
-        use_arrays(r)
+        use_arrays(r, on_host=self.algorithm.on_host)
         saved = from_stored(r, saved)
         state = saved["state"]
         past = ReplayState(**{**saved, "state": None if state is None else State(**state)})

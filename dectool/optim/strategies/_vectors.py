@@ -18,11 +18,11 @@ from dectool.optim._replica import Replica
 from dectool.problems._arrays import split_layers
 
 
-def use_arrays(r: Replica) -> None:
+def use_arrays(r: Replica, *, on_host: bool) -> None:
     """Let :func:`_point` return one array, which is a device array if the model is on a GPU."""
     r.in_buckets = False
     r.array_device = None
-    if r.on_device and not r.trained[0].is_cpu and _is_one_vector(r):
+    if r.on_device and not (on_host or r.trained[0].is_cpu) and _is_one_vector(r):
         warn = (lambda message: None) if r.comm.rank else _warn
         r.array_device = ArrayDevice(r.trained[0].device, warn)
 

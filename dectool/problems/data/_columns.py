@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from dectool._io._source import Source
 from dectool._utils._text import nearest
+from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, DataError
 from dectool.problems.data._reading import Column
 from dectool.tables import Shape
@@ -79,6 +80,12 @@ def find_label(source: Source, shape: Shape, wanted: int | str | None, notes: li
         label, why = called[0], "by its name"
     else:
         label, why = words[0], "the only non-numeric one"
+        if label != data[-1]:
+            warn(
+                f"{source.name} has no header, and {shape.column(label)} is taken as the label "
+                f"because it is {why}; pass label_column={label} to confirm that, or "
+                "label_column='last' (--label)"
+            )
     notes.append(f"the label is {shape.column(label)}, {why}")
     return label
 

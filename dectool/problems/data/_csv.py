@@ -50,7 +50,8 @@ def load_csv(
         label_column: Index of the label column, negative from the end; or its name in the header,
             "first", "last", or its 1-based number as a string. ``None`` selects a column with a
             common label name ("label", "target", "class", "y" and the like), and otherwise the last
-            column.
+            column. In a file without a header and with one column of text, it selects that column,
+            and warns unless it is the last.
         header: Whether the first line contains column names; ``None`` to detect it.
         delimiter: The character between values; " " for any number of spaces and tabs.
         decimal: The decimal mark, "." or ",".

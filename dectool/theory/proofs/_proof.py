@@ -6,6 +6,7 @@ import copy
 import math
 import os
 import re
+import textwrap
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import ROUND_CEILING, Context
@@ -349,26 +350,27 @@ class Proof:
     @display
     def _repr_markdown_(self) -> str:
         """Return the notebook view: the theorem, and the published bounds."""
+        name = _quote(repr(self.algorithm))
         if self._theorem is not None:
             parts = [
-                f"**Theorem.** For every K, `{self.algorithm!r}` has",
+                f"**Theorem.** For every K, {name} has",
                 self._theorem.write_formula(),
                 _list_items(self._theorem.list_assumptions()),
             ]
         elif not self:
             parts = [
-                f"**No {self._missing}** for `{self.algorithm!r}`.",
-                f"```text\n{self.reason}\n```",
+                f"**No {self._missing}** for {name}.",
+                textwrap.indent(self.reason, "    "),
             ]
         else:
             parts = [
-                f"**Theorem.** {self._claim(f'`{self.algorithm!r}`')}, with",
+                f"**Theorem.** {self._claim(name)}, with",
                 self._formula(),
-                "\n".join(f"- {line}" for line in self._assumptions()),
+                _list_items(self._assumptions()),
                 " ".join(self._remarks()),
             ]
         if floor := self._state_floor():
-            parts.append("\n".join([floor[0], "", *floor[1:]]))
+            parts.append("\n".join(map(_escape, [floor[0], "", *floor[1:]])))
         if self.bounds:
             rows = [
                 f"| {bound.kind} | {_describe_value(bound)} | {bound.source} |"
@@ -394,9 +396,20 @@ class Proof:
         return rf"$${claim}, \qquad {decrease}, \qquad r = {_round_up(self.rate)}$$"
 
 
+def _escape(text: str) -> str:
+    """Return a line of Markdown in which names and formulas stay text."""
+    return re.sub(r"([\\`*_$<>|~&]|\](?=[(\[]))", r"\\\1", " ".join(text.splitlines()))
+
+
 def _list_items(lines: list[str]) -> str:
-    """Return a Markdown list in which names and formulas stay text."""
-    return "\n".join("- " + re.sub(r"([\\`*_$<>|~&]|\](?=[(\[]))", r"\\\1", line) for line in lines)
+    return "\n".join(f"- {_escape(line)}" for line in lines)
+
+
+def _quote(code: str) -> str:
+    """Return a Markdown code span, also of text with backticks."""
+    fence = "`" * (1 + max(map(len, re.findall("`+", code)), default=0))
+    padding = " " * (len(fence) > 1)
+    return f"{fence}{padding}{' '.join(code.splitlines())}{padding}{fence}"
 
 
 def _describe_start(is_common: bool) -> str:

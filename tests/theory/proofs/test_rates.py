@@ -1,10 +1,12 @@
 """Proved rates against closed forms and published values, and what a proof says of its limit."""
 
 import dataclasses
+import html
 import math
 
 import numpy as np
 import pytest
+from markdown_it import MarkdownIt
 
 import dectool
 from dectool import algorithms, problems, theory, topology
@@ -189,6 +191,14 @@ def test_a_notebook_shows_the_theorem_and_the_published_bounds():
     assert "converges to the optimum" in shown
     assert "r = 0.90001" in shown or "r = 0.90002" in shown
     assert "| step size | 0.0793989 | W. Shi" in shown
+
+
+@pytest.mark.parametrize("mu", [0, 1])
+def test_names_stay_text_in_a_notebook(mu):
+    name = "torus 2*2*1 <b>new</b> [a](b) `c`"
+    graph = topology.from_matrix(RING.to_dense(), name=name)
+    proof = theory.certify(algorithms.NIDS(lr=0.1), topology=graph, mu=mu, L=2)
+    assert html.escape(name) in MarkdownIt().render(proof._repr_markdown_())
 
 
 def test_the_plot_has_both_rates_of_each_algorithm():
