@@ -71,6 +71,19 @@ def measure(
     return {name: column.item() for name, column in columns.items()}
 
 
+def _list_origins(mean: Any, previous: Any, optimum: Any) -> dict[str, Any]:
+    """Return the metrics that are the Frobenius norm of X - origin, each with its origin.
+
+    An origin is ``None`` if it is not known. Simulated ranks, real ones and GPUs all measure these.
+    """
+    return {"change": previous, "consensus_error": mean, "distance": optimum}
+
+
+def _find_worst(distances: _Array) -> dict[str, _Array]:
+    """Return the metrics of the rank that is farthest from the optimum, given (batch, n)."""
+    return {"worst_distance": distances.max(axis=-1), "worst_rank": distances.argmax(axis=-1)}
+
+
 def _measure_spread(
     X: _Array, previous: _Array | None, optimum: _Array | None
 ) -> tuple[_Array, dict[str, _Array]]:
@@ -80,19 +93,21 @@ def _measure_spread(
     """
     count, n, _ = X.shape
     mean = np.add.reduce(X, axis=1) / n
-    moves = np.empty_like(X, np.float64)
-    np.subtract(X[0], math.nan if previous is None else previous, out=moves[0])
-    np.subtract(X[1:], X[:-1], out=moves[1:])
-    columns = {"change": _norms(moves), "alive": np.array([n] * count)}
-    columns["consensus_error"] = _norms(np.subtract(X, mean[:, None], out=moves))
-    if optimum is None:
-        columns |= dict.fromkeys(("distance", "worst_distance"), np.full(count, math.nan))
-        columns["worst_rank"] = _farthest(X, mean)
-    else:
-        apart = _distances(X, np.reshape(optimum, -1), moves)
-        columns["distance"] = _norms(apart)
-        columns["worst_distance"] = apart.max(axis=1)
-        columns["worst_rank"] = apart.argmax(axis=1)
+    scratch = np.empty_like(X, np.float64)  # the first origin, and then each difference
+    scratch[0] = math.nan if previous is None else previous
+    scratch[1:] = X[:-1]
+    center = None if optimum is None else np.reshape(optimum, -1)
+    columns = {"alive": np.array([n] * count)}
+    for name, origin in _list_origins(mean[:, None], scratch, center).items():
+        if origin is None:
+            columns[name] = np.full(count, math.nan)
+        elif origin is center:
+            apart = _distances(X, center, scratch)
+            columns |= {name: _norms(apart), **_find_worst(apart)}
+        else:
+            columns[name] = _norms(np.subtract(X, origin, out=scratch))
+    if center is None:
+        columns |= {"worst_distance": np.full(count, math.nan), "worst_rank": _farthest(X, mean)}
     return mean, columns
 
 

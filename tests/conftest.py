@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import gc
 import json
+import logging
 import os
 import re
 import sys
 import tempfile
 from collections.abc import Iterator
+from logging.handlers import BufferingHandler
 from pathlib import Path
 
 import pytest
@@ -143,6 +145,19 @@ def cluster() -> Iterator[dectool.Cluster]:
     """Eight MPI processes for all tests, so that start-up and imports happen once."""
     with shared_cluster() as cluster:
         yield cluster
+
+
+@pytest.fixture(autouse=True)
+def _no_hidden_faults() -> Iterator[None]:
+    """Fail a test in which a fallback has hidden an error of dectool's own code."""
+    log, handler = logging.getLogger("dectool.fallbacks"), BufferingHandler(100)
+    log.setLevel(logging.DEBUG)
+    log.propagate = False
+    log.addHandler(handler)
+    yield
+    log.removeHandler(handler)
+    for record in handler.buffer:
+        raise AssertionError(record.getMessage()) from record.args[0]
 
 
 @pytest.fixture(autouse=True)

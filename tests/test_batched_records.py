@@ -9,7 +9,7 @@ from scipy import sparse
 
 import dectool
 from dectool import algorithms, problems, sim
-from dectool._experiments.solving import _meter
+from dectool._experiments.solving.records import _meter
 from dectool.metrics import measure
 from tests.solving import same_records
 

@@ -103,23 +103,34 @@ def test_compare_resumes_each_run_from_its_own_checkpoint(tmp_path):
     options = {"x0": [1.0], "sweep": {"lr": [0.02, 0.05]}}
     files = {"checkpoint": tmp_path / "runs", "checkpoint_every": 4, "resume": tmp_path / "runs"}
     compare(methods=METHODS[:1], steps=8, **options, **files)
-    for file in files["resume"].iterdir():
-        marked = dectool.History.load(file)
-        marked.records["gap"][:] = np.nan
-        marked.save(file)
-    resumed = compare(**options, **files)
-    assert [int(np.isnan(run.records["gap"]).sum()) for run in resumed] == [9, 9, 0, 0]
-    # A further metric needs the first steps too.
-    extended = compare(metrics=METRICS, **options, **files)
-    assert not any(np.isnan(run.records["first"]).any() for run in extended)
+    resumed = compare(metrics=METRICS, **options, **files)
+    assert [int(np.isnan(run.records["first"]).sum()) for run in resumed] == [9, 9, 0, 0]
     for run, whole in zip(resumed, compare(**options), strict=True):
         np.testing.assert_array_equal(run.records["distance"], whole.records["distance"])
+
+
+@pytest.mark.parametrize("separate", [False, True])
+def test_compare_continues_after_a_change_of_what_it_records(tmp_path, separate):
+    def run(steps, **options):
+        files = {"checkpoint": tmp_path / (str(steps) * separate), "checkpoint_every": 4}
+        resume = {"resume": tmp_path / ("8" * separate)} if steps > 8 else {}
+        (found,) = compare(methods=METHODS[:1], steps=steps, **files, **resume, **options)
+        return found.records
+
+    run(8, metrics={"kept": np.sum, "edited": lambda X: 1.0}, stop={"gap": 1e-30})
+    metrics = {"kept": np.sum, "edited": lambda X: 2.0}
+    records = run(12, metrics=metrics, stop={"distance": 0.0}, record_every=2)
+    assert records["step"].tolist() == [*range(9), 10, 12]
+    assert np.isfinite(records["kept"]).all()
+    np.testing.assert_array_equal(records["edited"], [np.nan] * 9 + [2.0] * 2)
+    assert len([*tmp_path.rglob("*.npz")]) == 1 + separate
 
 
 def test_compare_does_not_resume_another_problem(tmp_path):
     files = {"checkpoint": tmp_path, "checkpoint_every": 10, "resume": tmp_path}
     compare(sized(8, 0), **files)
-    (found, _), (expected, _) = compare(sized(8, 1), **files), compare(sized(8, 1))
+    with pytest.warns(RuntimeWarning, match=r"2 runs start at step 0.*because problem changed"):
+        (found, _), (expected, _) = compare(sized(8, 1), **files), compare(sized(8, 1))
     assert found.row()["objective"] == expected.row()["objective"]
 
 

@@ -12,7 +12,8 @@ from scipy import sparse
 
 import dectool
 from dectool import algorithms, problems, sim, theory, topology
-from dectool._experiments.solving import _losses, _record_interval
+from dectool._experiments.solving import _run
+from dectool._experiments.solving.arguments import _record_interval
 from dectool.algorithms import Algorithm, State
 from dectool.backends._jobs._hashing import Hasher, list_parts
 from dectool.errors import ArgumentError
@@ -187,7 +188,7 @@ def run_both(algorithm, **options):
     options = {"topology": RING, "steps": 6, "backend": "sim", "missing": "self", **options}
     found = dectool.solve(algorithm, PROBLEM, **options)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(_losses, "find_losses", lambda *args: None)
+        patch.setattr(_run, "find_losses", lambda *args: None)
         expected = dectool.solve(algorithm, PROBLEM, **options)
     assert expected.about["execution"] == "per rank"
     return found, expected

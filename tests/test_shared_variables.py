@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool._experiments.solving import _attributes
+from dectool._experiments.solving.execution import _attributes
 
 NOTEBOOK = """
 import collections, functools, logging, types

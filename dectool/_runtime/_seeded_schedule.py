@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import final
 
+from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_builtin
-from dectool.communicator._generators import OwnGenerators, seed_globals
-from dectool.communicator._reach import find_reachable, list_names
+from dectool.communicator._generators import seed_globals
 from dectool.errors import TopologyError
 from dectool.topology import Schedule, Topology
 from dectool.topology._schedule import _CACHED

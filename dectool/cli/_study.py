@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import operator
 import re
 import shlex
@@ -15,7 +16,9 @@ from typing import Any, final
 import typer
 
 import dectool
+from dectool._experiments._compare_training import compare_training
 from dectool._experiments.studies._arguments import filled
+from dectool._experiments.studies._compare_arguments import CompareArguments
 from dectool._utils._text import listing
 from dectool.cli import _probe, _specs as specs, _survey
 from dectool.cli._errors import describe
@@ -79,18 +82,23 @@ class StudyRequest:
         model = specs.parse_compute(self.compute)
         return specs.apply_gpu_option(self.gpu, model, self._network, "sim")
 
-    def _compare(self, strategies: Sequence[str], backend: str, **changes: Any) -> Comparison:
+    def _collect_arguments(self, backend: str) -> dict[str, Any]:
         name = ", ".join(filter(None, (self.gpu, self.compute))) or "none"
         own = {**self.simulated, "computes": {name: self._create_compute_model()}}
-        arguments = self.common | (self.real if backend == "mpi" else own) | changes
-        return dectool.compare(strategies, self.subject, backend=backend, **arguments)
+        return self.common | (self.real if backend == "mpi" else own) | {"backend": backend}
+
+    def _compare(self, strategies: Sequence[str], backend: str, **changes: Any) -> Comparison:
+        arguments = self._collect_arguments(backend) | changes
+        return dectool.compare(strategies, self.subject, **arguments)
 
     def _needs_gpu(self, error: Exception) -> bool:
         return self._may_assume_gpu and "--cuda-is-cpu" in describe(error)
 
     def _run_probe(self, strategies: Sequence[str], limits: Trial | None = None) -> Comparison:
         execute = functools.partial(_probe.run_probe, limits or _probe.QUICK)
-        return self._compare(strategies, "sim", _execute=execute)
+        call = inspect.signature(dectool.compare).bind(strategies, **self._collect_arguments("sim"))
+        call.apply_defaults()
+        return compare_training(strategies, self.subject, CompareArguments(call.arguments), execute)
 
     def _try_probe(self, run: Callable[[], Comparison]) -> Comparison | None:
         """Run a probe, and print how long DDP waits; a failure is left for the study to report."""

@@ -10,7 +10,7 @@ import typer
 
 import dectool
 from dectool import algorithms
-from dectool._experiments.solving._pilot import build_converging
+from dectool._experiments.solving.pilot._pilot import build_converging
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._run import DETECTION
 from dectool._utils._text import nearest

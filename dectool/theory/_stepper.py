@@ -13,12 +13,12 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._rank_axis import (
+from dectool._experiments.solving._streams import save_streams
+from dectool._experiments.solving.execution._rank_axis import (
     may_lack_rank_axis,
     warn_of_rank_axis,
 )
-from dectool._experiments.solving._streams import save_streams
-from dectool._experiments.solving._vectorize import (
+from dectool._experiments.solving.execution._vectorize import (
     VectorizedCommunicator,
     VectorizedOracle,
     batch_state,
@@ -27,13 +27,14 @@ from dectool._experiments.solving._vectorize import (
     run_vectorized,
 )
 from dectool._runtime._run import run
+from dectool._user_code._generators import OwnGenerators
 from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._algorithm import _state
 from dectool.algorithms._states import ByRank, gather, map_leaves, select, snapshot
 from dectool.communicator import Communicator
-from dectool.communicator._generators import OwnGenerators, changed_since, global_states
+from dectool.communicator._generators import changed_since, global_states
 from dectool.errors import ArgumentError
 from dectool.problems import Oracle
 from dectool.topology import Schedule

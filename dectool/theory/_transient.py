@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._experiments.solving._start import starting_points
+from dectool._experiments.solving.arguments._start import starting_points
 from dectool._utils._checks import check_count, check_float
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm, AllReduceGD

@@ -4,7 +4,7 @@ import time
 
 import numpy as np
 
-from dectool._experiments.solving import _pace, _program
+from dectool._experiments.solving.execution import _pace, _program
 
 COSTS = ("launches", "waits", "host bytes", "host ms")
 WARMUP = 4

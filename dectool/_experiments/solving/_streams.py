@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, final
 
 import numpy as np
 
+from dectool._user_code._generators import OwnGenerators
 from dectool.communicator import Clock, Communicator, seeded_process
 from dectool.communicator._generators import (
     LIBRARIES,
-    OwnGenerators,
     changed_since,
     global_states,
     set_global_states,

@@ -7,7 +7,6 @@ import dataclasses
 import inspect
 import itertools
 import os
-import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
@@ -15,31 +14,40 @@ from typing import Any
 
 import numpy as np
 
-from dectool._experiments.solving._among import check_among, judged_by
-from dectool._experiments.solving._channel import UsersChannel
-from dectool._experiments.solving._checkpoint import check_checkpoint
-from dectool._experiments.solving._device import MissingDeviceError, check_device
-from dectool._experiments.solving._no_problem import stand_in
-from dectool._experiments.solving._record_interval import advise_interval, usual_interval
-from dectool._experiments.solving._solve import (
-    check_limits,
-    check_numbers,
-    find_optimum,
-    solve,
-    stop_rule,
+from dectool._display._users_traceback import UsersTraceback
+from dectool._experiments.solving._options import Options
+from dectool._experiments.solving._request import check_numbers
+from dectool._experiments.solving._solve import solve
+from dectool._experiments.solving.arguments._among import check_among, judged_by
+from dectool._experiments.solving.arguments._channel import UsersChannel
+from dectool._experiments.solving.arguments._checkpoint import check_checkpoint
+from dectool._experiments.solving.arguments._device import MissingDeviceError, check_device
+from dectool._experiments.solving.arguments._no_problem import stand_in
+from dectool._experiments.solving.arguments._optimum import find_optimum
+from dectool._experiments.solving.arguments._record_interval import advise_interval, usual_interval
+from dectool._experiments.solving.arguments._start import starting_points
+from dectool._experiments.solving.arguments._stop import check_limits, stop_rule
+from dectool._experiments.studies._arguments import (
+    Sweep,
+    check_seeds,
+    check_sweep,
+    combinations,
+    format_swept,
+    named,
 )
-from dectool._experiments.solving._start import starting_points
-from dectool._experiments.studies._arguments import Sweep, combinations, format_swept, named
-from dectool._experiments.studies._checkpoints import find_files, with_files
+from dectool._experiments.studies._checkpoints import CheckpointFinder, with_files
+from dectool._experiments.studies._compare_arguments import CompareArguments, refuse
 from dectool._experiments.studies._execution import Execution, Group, Outcome, Trial
 from dectool._experiments.studies._groups import name_group, solve_group
 from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
 from dectool._io._lookup import UnreadableError, create_directory, is_directory
+from dectool._runtime._arguments import default_backend
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import checked_faults
 from dectool._utils._checks import check_int, check_seconds
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
+from dectool._utils._warnings import warn
 from dectool.backends import backend_of
 from dectool.backends._table import check_system
 from dectool.comparison import Comparison, Run
@@ -57,7 +65,36 @@ _OF_SIZE = (
 )
 
 
-def compare_algorithms(
+def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -> Comparison:
+    """Solve with every combination; see :func:`dectool.compare`."""
+    refuse("training", {**given.judging, "control": given["control"] or None, **given.large})
+    given.check_settings([field.name for field in dataclasses.fields(Options)])
+    places, settings, execution = given.places, dict(given.settings), given.execution
+    if given["steps"] is given["duration"] is None or None in places["topologies"].values():
+        raise ArgumentTypeError(
+            "a comparison on a problem needs steps= and topologies=; a training function needs two "
+            "arguments, as in train(comm, strategy)"
+        )
+    seeds = (0,) if given["seeds"] is None else given["seeds"]
+    if "seed" in settings and seeds != (0,):
+        raise ArgumentError("seed= and seeds= are mutually exclusive; omit one of them")
+    seeds = [settings.pop("seed")] if "seed" in settings else seeds
+    backend = given["backend"]
+    # A cluster's ranks belong to this process, and more processes would only share the same GPUs.
+    is_local = isinstance(backend, BaseCluster) or given["device"] not in (None, "cpu")
+    if is_local and execution.processes is execution.executor is None:
+        execution = dataclasses.replace(execution, processes=1)
+    backend = default_backend(*places["networks"].values()) if backend is None else backend
+    options = {**given.of_solves, **given.common, "backend": backend, "check": given["check"]}
+    options |= settings
+    # The options are part of the key of a stored run, so those that are not given are left out.
+    options |= {name: value for name, value in given.if_given.items() if value is not None}
+    grid = places, check_seeds(seeds), check_sweep(given["sweep"])
+    with UsersTraceback():
+        return _solve_all(algorithms, problem, *grid, given["tolerance"], options, execution)
+
+
+def _solve_all(
     algorithms: Any,
     problem: Any,
     places: Mapping[str, Mapping[str, Any]],
@@ -67,7 +104,7 @@ def compare_algorithms(
     options: dict[str, Any],
     execution: Execution,
 ) -> Comparison:
-    """Solve with every combination; see :func:`dectool.compare` for the arguments.
+    """Plan the runs, make them, and return their comparison.
 
     ``places`` has the "topologies", "networks" and "computes" by name, and ``options`` the other
     arguments of :func:`dectool.solve`.
@@ -273,12 +310,10 @@ def _swept(
         known.update(used := fields + ["n"] * is_size)
         for field in sweep.keys() & fields:
             if callable(getattr(own, field)) and not any(map(callable, sweep[field])):
-                warnings.warn(
+                warn(
                     f"sweep replaces the schedule that algorithms[{name!r}] has as {field} with "
                     "constants; to tune a schedule, sweep functions, or create it in the "
-                    "experiment of dectool.study",
-                    RuntimeWarning,
-                    stacklevel=4,
+                    "experiment of dectool.study"
                 )
         for values in combinations(sweep, used):
             changes = {key: value for key, value in values.items() if key in fields}
@@ -335,22 +370,28 @@ def _find_checkpoints(
     derived: Collection[str],
 ) -> tuple[str, list[dict[str, Path]]]:
     """Return the sampler of a study, and the files of each run's checkpoints."""
-    sampler = sampler or _resumed_sampler(planned, derived)
-    return sampler, [
-        find_files(run, solved, _with_sampler(solved, options, sampler), derived)
+    finder = CheckpointFinder(derived)
+    sampler = sampler or _resumed_sampler(planned, finder)
+    finder.reasons.clear()
+    files = [
+        finder.find_files(run, solved, _with_sampler(solved, options, sampler))
         for run, solved, options in planned
     ]
+    for reason, count in finder.reasons.items():
+        runs = "1 run starts" if count == 1 else f"{count} runs start"
+        warn(f"{runs} at step 0 although resume= has a checkpoint of that name, because {reason}")
+    return sampler, files
 
 
 def _resumed_sampler(
-    planned: Sequence[tuple[Run, Any, Mapping[str, Any]]], derived: Collection[str]
+    planned: Sequence[tuple[Run, Any, Mapping[str, Any]]], finder: CheckpointFinder
 ) -> str:
     """Return the sampler of a study's checkpoints, which its remaining runs must use too."""
     for sampler in SAMPLERS:
         for run, solved, options in planned:
             own = _with_sampler(solved, options, sampler)
             may_resume = {"sampler", "resume"} <= own.keys()
-            if may_resume and "resume" in find_files(run, solved, own, derived):
+            if may_resume and "resume" in finder.find_files(run, solved, own):
                 return sampler
     return PHILOX
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import sys
 import threading
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from typing import Any, final
 
 from dectool._experiments.studies._executor import on_executor, reraise
+from dectool._utils._warnings import warn
 from dectool.backends._jobs._fingerprint import Variable
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._modules import prepare_to_send
@@ -74,12 +74,10 @@ class Dispatcher:
                     remaining.remove(numbers[index])
                     yield numbers[index], answer
             if differences and not self._add_changes(differences):
-                warnings.warn(
+                warn(
                     f"{name_variables(differences)} differs from what its file defines, and cannot "
                     "be sent to other processes, so the study runs in this one. After an edit, "
-                    "reload the module; or pass processes=1",
-                    RuntimeWarning,
-                    stacklevel=2,
+                    "reload the module; or pass processes=1"
                 )
                 yield from ((number, self._jobs[number]) for number in remaining)
                 return

@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from dectool._experiments.solving._attributes import _differs
-from dectool._experiments.solving._variables import take_snapshot
 from dectool._experiments.studies._joint_run import Member
+from dectool._user_code._changes import list_changes, take_snapshot
+from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_builtin
 from dectool._utils._seed_use import watch_seeds
-from dectool.communicator._generators import OwnGenerators, changed_since, global_states
-from dectool.communicator._reach import find_reachable, list_names
+from dectool.communicator._generators import changed_since, global_states
 from dectool.problems import Problem
 
 _CODE = ("metrics", "stop", "channel", "topology", "network", "compute")
@@ -49,12 +49,8 @@ def watch_effects(members: Sequence[Member]) -> Iterator[Effects]:
     effects = Effects()
     with watch_seeds() as use:
         yield effects
-    has_changed = any(
-        _differs(variables[identity].contents.get(key), now.contents.get(key))
-        for identity, now in take_snapshot(roots).items()
-        if identity in variables
-        for key in (now.contents.keys() - cached) | variables[identity].contents.keys()
-    )
+    changes = list_changes(variables, take_snapshot(roots))
+    has_changed = any(key in before.contents or key not in cached for before, key, _ in changes)
     own = OwnGenerators(code, 0, setup=getattr(problem.initial, "__func__", None))
     effects.is_pure = not (has_changed or own or own.unseeded or changed_since(states))
     is_random = options["batch_size"] or options["faults"] or problem.smooth._variance

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
@@ -33,6 +32,7 @@ from dectool._experiments.studies._storage import (
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._runtime._pool import TIMEOUT
 from dectool._utils._cores import simulation_cores
+from dectool._utils._warnings import warn
 from dectool.backends._jobs._workers import Job, Results, WorkerPool
 from dectool.comparison._run import Run
 from dectool.errors import ArgumentError
@@ -260,7 +260,7 @@ class Execution:
                     else:
                         if DOUBT in outcome and not is_doubted:
                             is_doubted = True  # later runs may have had the same process
-                            warnings.warn(outcome[DOUBT], RuntimeWarning, stacklevel=2)
+                            warn(outcome[DOUBT])
                         if source is None:
                             place = None if is_doubted else places[number]
                             outcome = families.label(number, outcome, is_stored=bool(place))

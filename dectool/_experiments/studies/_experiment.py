@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from dectool._display._progress import hide_progress
-from dectool._experiments.solving._device import MissingDeviceError
+from dectool._experiments.solving.arguments._device import MissingDeviceError
 from dectool._experiments.studies._dispatch import DOUBT
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._grids import Method, Setting

@@ -11,19 +11,19 @@ import dataclasses
 import hashlib
 import json
 import math
-import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._shards import loads_shards
+from dectool._experiments.solving.arguments._shards import loads_shards
 from dectool._experiments.studies._effects import watch_effects
 from dectool._experiments.studies._execution import Outcome
 from dectool._experiments.studies._joint_run import JointRun, Member
 from dectool._experiments.studies._solves import record_warnings, summarize
 from dectool._utils._batched import NotVectorized
+from dectool._utils._fallbacks import note_hidden
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms._states import WIDENED
 from dectool.metrics import _list_replaced, _takes_state
@@ -76,7 +76,6 @@ class _Group:
         self._left = {number: Member(number, *job.args[1:]) for number, job in jobs.items()}
         self._first = next(iter(self._left.values()))
         self._reference: Outcome = {}
-        self._pace = 0.0
         self._shares_seeds = False
         self._is_checked = False
         self._can_join = _can_join(self._first)
@@ -84,9 +83,7 @@ class _Group:
     def solve(self) -> _Outcomes:
         first = self._first
         with watch_effects([first]) as effects:
-            started = time.thread_time()
             self._reference = self._jobs[first.number](None)
-            seconds = time.thread_time() - started
         yield from self._finish(first, self._reference)
         records = self._reference.get("records")
         twins = self._list_twins(first)
@@ -97,7 +94,6 @@ class _Group:
         # The members of a joint run have one dtype, so a warning about that holds for all.
         warned = json.loads(self._reference.get("warned", "[]"))
         if records and effects.is_pure and all(WIDENED in text for text in warned):
-            self._pace = seconds / max(1, records["step"][-1])
             if self._shares_seeds:
                 yield from self._join([same[0] for same in _split(self._left.values(), _name_twin)])
             else:
@@ -160,7 +156,7 @@ class _Group:
             if len(joined) < _FEWEST:
                 return
             # In the last rows, the reference also reveals values that leak from the first member.
-            run = JointRun(joined[::-1], self._pace)
+            run = JointRun(joined[::-1])
             quiet = np.errstate(over="ignore", invalid="ignore")
             with watch_effects(joined) as effects, record_warnings() as warned, quiet:
                 try:
@@ -170,9 +166,9 @@ class _Group:
                     ended = [
                         (own.member, own.create_history()) for own in run.records if own.status
                     ]
-                except Exception:  # a separate run raises it again, if it is the user's
+                except Exception as error:  # a separate run raises it again, if it is the user's
+                    note_hidden(error)
                     return
-            self._can_join &= not run.is_slow
             if warned or not effects.is_pure or not self._is_checked:
                 return
             for member, history in reversed(ended):

@@ -11,6 +11,7 @@ from typing import Any, NoReturn, final
 
 import numpy as np
 
+from dectool._experiments.solving.execution._vectorize import VectorizedOracle
 from dectool._experiments.studies._swept import list_by_member
 from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool.communicator import Communicator
@@ -156,6 +157,15 @@ class JointOracle(Oracle):
         call, size, counted = oracle.cost
         self.number = oracle.number
         self._charge(call._replace(X=call.X[:, ::members]), size, counted=counted)
+
+
+@final
+class JointView(VectorizedOracle):
+    """The oracle of a joint run, as a single rank would see it."""
+
+    def prox_regularizer(self, v: Any, step: Any) -> Any:
+        """Return the proximal point, for a step size that may differ between the members."""
+        return self._oracle.prox_regularizer(v, step)
 
 
 def _select(argument: Any, rows: slice) -> Any:

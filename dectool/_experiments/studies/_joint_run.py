@@ -4,25 +4,23 @@ from __future__ import annotations
 
 import math
 import operator
-import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._experiments.solving._among import Judged, judged_by
-from dectool._experiments.solving._divergence import find_far_away, find_growth
-from dectool._experiments.solving._meter import Columns, Meter, join_columns
-from dectool._experiments.solving._oracle import check_oracle
-from dectool._experiments.solving._start import starting_points
-from dectool._experiments.solving._vectorize import (
+from dectool._experiments.solving.arguments._among import Judged, judged_by
+from dectool._experiments.solving.arguments._oracle import check_oracle
+from dectool._experiments.solving.arguments._start import starting_points
+from dectool._experiments.solving.execution._vectorize import (
     VectorizedCommunicator,
-    VectorizedOracle,
     check_batchable,
     run_vectorized,
 )
+from dectool._experiments.solving.records._divergence import find_far_away, find_growth
+from dectool._experiments.solving.records._meter import Columns, Meter, join_columns
 from dectool._experiments.studies._joint_backend import create_communicator
-from dectool._experiments.studies._joint_oracle import JointOracle
+from dectool._experiments.studies._joint_oracle import JointOracle, JointView
 from dectool._experiments.studies._swept import merge
 from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._utils._batched import Batched, NotVectorized, stacked
@@ -40,8 +38,6 @@ _BLOCK = 1 << 20
 """Elements of the iterates that wait to be measured."""
 _RECORDS = 128
 """Largest number of records in a block."""
-_GRACE = 0.2
-"""CPU time [s] that a joint run may lose against separate runs."""
 _HUGE = 1e15
 """Norm of the iterates from which a member may be the cause of an error."""
 
@@ -152,17 +148,13 @@ class JointRun:
 
     Args:
         members: The solves, with equal seeds next to each other.
-        pace: CPU time [s] per step of a separate run.
 
     Attributes:
         records: Those of each member.
-        is_slow: Whether it has ended because separate runs are faster.
     """
 
-    def __init__(self, members: Sequence[Member], pace: float) -> None:
+    def __init__(self, members: Sequence[Member]) -> None:
         self._members = members
-        self._pace = pace
-        self.is_slow = False
         self._problem = members[0].problem
         self._options = members[0].options
         judged = judged_by(self._problem, self._options.get("among"))
@@ -206,12 +198,10 @@ class JointRun:
         comm = create_communicator(schedule, seeds, options)
         grad = JointOracle(comm, problem, seeds, options["batch_size"], options.get("sampler"))
         seen_comm = VectorizedCommunicator(comm)
-        seen_grad = VectorizedOracle(grad)
-        vars(seen_grad)["prox_regularizer"] = grad.prox_regularizer
+        seen_grad = JointView(grad)
         graphs = UsedGraphs()
         current: list[Algorithm] = []
         state: Any = Batched(np.array([own.start for own in self.records]).reshape(rows, -1))
-        started = time.thread_time()
         measured = 0
         for done in range(options["steps"] + 1):
             k = max(done - 1, 0)
@@ -225,9 +215,6 @@ class JointRun:
                 comm._exchanges.begin_step(graphs)
             method = merged.step if done else merged.init
             state = run_vectorized(method, rows, seen_comm, state, seen_grad)
-            if time.thread_time() - started > _GRACE + self._pace * len(seeds) * done:
-                self.is_slow = True
-                raise NotVectorized("is faster in separate runs", "")
             is_last = done == options["steps"]
             if done % options["record_every"] and not is_last:
                 continue

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
-from dectool._utils._warnings import advise_once
+from dectool._utils._warnings import advise_once, warn
 from dectool.backends._jobs._workers import record_runtime_warnings
 from dectool.comparison import Run
 from dectool.history import History
@@ -63,7 +63,7 @@ def run_solves(
     def show_warnings() -> None:
         for text in [text for text in is_shown if not is_shown[text]]:
             is_shown[text] = True
-            warnings.warn(text, RuntimeWarning, stacklevel=2)
+            warn(text)
 
     def finish(run: Run, outcome: Outcome) -> Run:
         for text in json.loads(outcome.get("warned", "[]")):

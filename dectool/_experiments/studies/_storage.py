@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import sys
-import warnings
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
@@ -21,6 +20,7 @@ import numpy as np
 from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
 from dectool._utils._system import avoid_device_name, try_lock
+from dectool._utils._warnings import warn
 from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._hashing import move_path
 from dectool.backends._jobs._manifest import find_used
@@ -159,11 +159,7 @@ def save(place: Path, outcome: Outcome) -> Outcome:
         with written_whole(place / "result.json") as temporary:
             temporary.write_text(json.dumps(content), encoding="utf-8")
     except OSError as error:
-        warnings.warn(
-            f"a run is not stored, so a later study will repeat it: {error}",
-            RuntimeWarning,
-            stacklevel=2,
-        )
+        warn(f"a run is not stored, so a later study will repeat it: {error}")
         return outcome
     return {**outcome, "x": x} if x else outcome
 

@@ -8,13 +8,9 @@ from typing import Any, TypeVar, final
 
 import torch
 
-from dectool.communicator._generators import (
-    OwnGenerators,
-    changed_since,
-    global_states,
-    seed_globals,
-)
-from dectool.communicator._reach import find_reachable
+from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._walk import find_reachable
+from dectool.communicator._generators import changed_since, global_states, seed_globals
 
 _T = TypeVar("_T")
 

@@ -30,8 +30,8 @@ from typing import Any, cast
 
 import numpy as np
 
+from dectool._user_code._walk import list_referents
 from dectool._utils._code import globals_in, is_dectool, is_user_module, names_in
-from dectool.communicator._reach import _referents
 from dectool.theory.proofs._symbols import Counter, Refusal
 
 _SKIPPED = (
@@ -126,14 +126,14 @@ def _list_parts(value: Any) -> list[Any]:
     if isinstance(value, _CONTAINERS):
         parts = [*value, *(value.values() if isinstance(value, dict | MappingProxyType) else ())]
     else:
-        parts = [*_referents(value)]
+        parts = list_referents(value)
     if is_user_module(kind.__module__):
         parts += [kind, object.__getstate__(value)]  # the attributes, with those in __slots__
     return parts
 
 
 def _list_function_parts(function: FunctionType) -> list[Any]:
-    parts = [*_referents(function)]
+    parts = list_referents(function)
     if not is_user_module(function.__module__):
         return parts
     for name in sorted(_INDIRECT.intersection(globals_in(function.__code__))):

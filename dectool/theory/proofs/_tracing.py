@@ -18,10 +18,11 @@ from typing import Any, final
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._user_code._generators import OwnGenerators
 from dectool._utils._code import is_user_module
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _like, _parts
-from dectool.communicator._generators import OwnGenerators, global_states, set_global_states
+from dectool.communicator._generators import global_states, set_global_states
 from dectool.problems import L1, Composite, Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._draws import check_outcomes, find_strides

@@ -1,0 +1,196 @@
+"""The arguments of a solve after their checks, with the values that follow from them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, final
+
+from dectool._experiments.solving._options import Options
+from dectool._experiments.solving.arguments._among import check_among, judged_by
+from dectool._experiments.solving.arguments._channel import check_channel
+from dectool._experiments.solving.arguments._checkpoint import (
+    blank_redefined,
+    check_checkpoint,
+    check_nodes,
+    check_resume,
+    find_continuation,
+    get_keys,
+    has_stopped,
+)
+from dectool._experiments.solving.arguments._device import check_device
+from dectool._experiments.solving.arguments._duration import check_duration, check_pace
+from dectool._experiments.solving.arguments._no_problem import stand_in
+from dectool._experiments.solving.arguments._optimum import find_optimum
+from dectool._experiments.solving.arguments._oracle import check_oracle
+from dectool._experiments.solving.arguments._record_interval import advise_interval, usual_interval
+from dectool._experiments.solving.arguments._shards import is_local, load_shards
+from dectool._experiments.solving.arguments._stop import stop_rule
+from dectool._experiments.solving.execution._placement import Placement
+from dectool._experiments.solving.execution._tasks import join_tasks
+from dectool._runtime._arguments import checked_faults, default_backend
+from dectool._runtime._pool import BaseCluster
+from dectool._runtime._seeded_schedule import seed_schedule
+from dectool._utils._checks import check_int
+from dectool.algorithms import Algorithm, check_needs
+from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
+from dectool.metrics import _list_replaced, _select_measured, check_metrics
+from dectool.problems import Problem
+from dectool.problems._oracle import check_batch_size
+from dectool.problems._samplers import check_sampler
+from dectool.topology import Schedule, as_schedule, ring
+from dectool.topology.io._argument import convert_topology
+
+
+@final
+class Request:
+    """A solve whose arguments are valid; the constructor raises for any that is not.
+
+    In a job of ``mpiexec``, the constructor is collective.
+
+    Attributes:
+        algorithm, options: As given.
+        problem: The problem, or its stand-in.
+        schedule: The topology of each step.
+        steps: Number of the last step, or of the last record of a run with a ``duration``.
+        record_every, duration: The interval of records, and the times of a timed run.
+        metrics, stop, limits: The user's metrics, the stop rule, and its thresholds if it has any.
+        measured, among, judged: What the built-in metrics refer to, its ranks, and both together.
+        optimum: Whether they are measured against the minimizer.
+        backend, place: The backend or cluster, and what it means for the records.
+        resume, first: The history to continue, and the first step.
+        is_over: Whether that history has met the thresholds already.
+        sampler, checkpoint, channel, device, faults: Those options in their internal forms.
+        start: The starting points.
+        is_spread: Whether no process may evaluate the local function of another rank.
+    """
+
+    def __init__(self, algorithm: Algorithm, problem: Problem | None, options: Options) -> None:
+        self.algorithm = algorithm
+        self.options = options
+        self._given = find_continuation(options.resume, options.checkpoint, options.x0)
+        self._check_task(problem)
+        self._check_measures()
+        self._check_backend()
+        self._check_resume()
+        self._check_assumptions()
+        self._prepare_data()
+
+    def _check_task(self, problem: Problem | None) -> None:
+        """Check the algorithm, the problem, the topology and the length."""
+        options, given = self.options, self._given
+        topology = None if options.topology is None else convert_topology(options.topology)
+        if problem is None:
+            problem = stand_in(given.x0, topology, given.resume, options.batch_size)
+        self.problem = problem
+        counted = options.pick("record_every", "resume", "checkpoint")
+        self.duration = check_duration(
+            self.algorithm, options.steps, options.duration, options.record_interval, counted
+        )
+        steps: Any = options.steps if self.duration is None else self.duration.records
+        every = options.record_every
+        self.steps: int = steps
+        self.record_every = usual_interval(problem, steps) if every is None else every
+        schedule = _check_schedule(self.algorithm, problem, topology)
+        check_numbers(problem, steps, self.record_every, options.batch_size)
+        self.schedule = seed_schedule(schedule, check_int("seed", options.seed, 0))
+
+    def _check_measures(self) -> None:
+        """Check what is recorded, of which ranks, and when the run stops."""
+        options = self.options
+        self.metrics = check_metrics(options.metrics)
+        self.among = check_among(options.among, self.problem.size)
+        self.measured = _select_measured(self.problem, self.metrics)
+        self.judged = judged_by(self.measured, self.among)
+        self.stop = stop_rule(options.stop, self.measured, self.metrics)
+        self.limits = options.stop if isinstance(options.stop, Mapping) else {}
+
+    def _check_backend(self) -> None:
+        """Choose the backend, and meet the other tasks of a job."""
+        options = self.options
+        backend = default_backend(options.network) if options.backend is None else options.backend
+        self.backend = backend
+        tasks = None
+        if backend == "mpi" and not options.hosts:
+            tasks = join_tasks(self.problem.size, options.timeout, options.env)
+        name = backend.backend if isinstance(backend, BaseCluster) else backend
+        self.place = Placement(name, self.algorithm, options.missing, tasks)
+
+    def _check_resume(self) -> None:
+        """Read the history to continue, and check the checkpoint."""
+        options, given, tasks = self.options, self._given, self.place.tasks
+        if tasks is not None:
+            tasks.check_resume(given.resume)
+        run = self.algorithm, self.problem, self.steps, given.x0
+        history = check_resume(given.resume, *run, with_values=self.place.records_here)
+        if history is not None:
+            replaced = _list_replaced(self.metrics)
+            history = blank_redefined(history, replaced, get_keys(options.resume))
+        self.resume = history
+        self.first = 0 if history is None else history.step
+        self.is_over = given.is_own and has_stopped(history, options.stop)
+        self.steps = self.first if self.is_over else self.steps
+        check_nodes(history, self.schedule)
+        self.sampler = check_sampler(options.sampler, None if history is None else history.about)
+        files = options.checkpoint, options.checkpoint_every
+        check = partial(check_checkpoint, *files, self.record_every)
+        self.checkpoint = check() if tasks is None else tasks.call_on_first(check)
+
+    def _check_assumptions(self) -> None:
+        """Check that the algorithm, the problem and the options fit together."""
+        algorithm, options = self.algorithm, self.options
+        check_pace(algorithm, self.backend, options.resume, options.checkpoint)
+        if options.record_every is None and self.duration is None and self.place.records_here:
+            lengths = self.steps - self.first, options.batch_size, options.checkpoint_every
+            advise_interval([algorithm], self.measured, *lengths)
+        self.channel = check_channel(options.channel, self.resume, check=options.check)
+        if options.check:
+            check_needs(algorithm.name, algorithm.needs, self.schedule)
+        check_oracle(algorithm, self.problem, options.batch_size, options.check)
+        for name, value in options.pick("resume", "checkpoint").items():
+            if options.faults and value is not None:
+                raise UnsupportedOperation(
+                    f"{name}= is not supported with faults=: checkpoints do not store which ranks "
+                    f"are alive or when they fail; omit {name}"
+                )
+        self.faults = checked_faults(options.faults, "sim") if options.faults else ()
+
+    def _prepare_data(self) -> None:
+        """Load the shards that this process needs, and find the start and the optimum."""
+        problem, options, on_ranks = self.problem, self.options, self.place.can_measure_on_ranks
+        if not on_ranks:
+            load_shards(problem)
+        self.device = check_device(options.device, problem, self.place.backend, options.batch_size)
+        self.start = self.place.find_start(problem, self._given.x0, self.resume)
+        needed = [name for name in self.limits if name not in self.metrics]
+        self.optimum = find_optimum(self.judged.problem, options.optimum, needed, on_ranks=on_ranks)
+        self.is_spread = on_ranks and is_local(problem, optimum=self.optimum)
+
+
+def _check_schedule(algorithm: Any, problem: Any, topology: Any) -> Schedule:
+    if not isinstance(algorithm, Algorithm):
+        hint = "pass an instance, such as algorithms.EXTRA(lr=0.1)"
+        raise ArgumentTypeError(f"algorithm is {algorithm!r}; {hint}")
+    if not isinstance(problem, Problem):
+        raise ArgumentTypeError(
+            f"problem is a {type(problem).__name__}; expected a problem from dectool.problems, or "
+            "a subclass of problems.Problem"
+        )
+    schedule = as_schedule(ring(problem.size) if topology is None else topology)
+    if schedule.size != problem.size:
+        raise ArgumentError(
+            f"topology is a {schedule.name} with {schedule.size} ranks, but the problem has "
+            f"{problem.size}; build both for the same number of ranks"
+        )
+    return schedule
+
+
+def check_numbers(problem: Problem, steps: Any, record_every: Any, batch_size: Any) -> None:
+    """Check the number of steps, of steps between records, and of samples.
+
+    Raises:
+        ArgumentError: One of the values is invalid.
+    """
+    check_int("steps", steps, 0, type_error=ArgumentError)
+    check_int("record_every", record_every, 1, type_error=ArgumentError)
+    check_batch_size(problem, batch_size)

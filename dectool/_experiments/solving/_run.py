@@ -1,0 +1,249 @@
+"""The run of a solve: its program for the ranks, its recorder, and its history."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
+
+from dectool._display._users_traceback import UsersTraceback
+from dectool._experiments.solving.arguments._checkpoint import (
+    get_keys,
+    nodes_of,
+    warn_of_changes,
+    warn_of_restart,
+    warn_of_unused_parameters,
+)
+from dectool._experiments.solving.arguments._duration import count_period
+from dectool._experiments.solving.arguments._losses import find_losses
+from dectool._experiments.solving.execution._execute import execute
+from dectool._experiments.solving.execution._program import Program
+from dectool._experiments.solving.records._interrupt import KeepRecords
+from dectool._experiments.solving.records._recorder import Conclusion, HistoryRecorder
+from dectool._experiments.solving.records._shard_meter import Measurement
+from dectool._experiments.solving.records._timer import RecordTimer
+from dectool._runtime._run import start
+from dectool._user_code._effects import is_stateless
+from dectool._utils._warnings import warn
+from dectool.errors import BackendError
+from dectool.metrics import _list_replaced, _select_measured, _takes_state
+from dectool.problems.objectives._on_device import evaluate_on
+
+if TYPE_CHECKING:
+    from dectool._experiments.solving._request import Request
+    from dectool.history import History
+
+_OF_BACKENDS = (
+    "network", "compute", "faults", "detection", "missing", "seed", "ranks_per_node",
+    "timeout", "env", "hosts", "launcher",
+)  # fmt: skip
+"""The options that go to the backend as they are, as those of :func:`dectool.run` do."""
+
+
+@final
+class Run:
+    """A solve that is ready to start; in a job of ``mpiexec``, the constructor is collective."""
+
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._about = _describe(request)
+        self._problem, self._measured = request.problem, request.measured
+        self._judged = request.judged
+        if (device := request.device) is not None:
+            self._problem = evaluate_on(device.open, request.problem)
+            self._measured = _select_measured(self._problem, request.metrics)
+            self._judged = self._judged._replace(
+                problem=evaluate_on(device.open, self._judged.problem)
+            )
+        self._on_gpus = device is not None and device.runs_steps
+        self._program = self._build_program(expected=self._compare_with_past())
+        self._start = self._compare_tasks()
+        self._recorders: list[HistoryRecorder] = []
+
+    def execute(self, advance: Callable[[int], None]) -> Conclusion:
+        """Take the steps; ``advance`` gets the number of each recorded one."""
+        request = self._request
+        settings = request.options.pick(*_OF_BACKENDS)
+        begin = partial(start, n=request.problem.size, topology=request.schedule, **settings)
+        quiet = np.errstate(over="ignore", invalid="ignore")  # an overflow is a divergence
+        frees_gpu = nullcontext() if request.device is None else closing(request.device)
+        with frees_gpu, UsersTraceback(), KeepRecords(self._recorders), quiet:
+            new_recorder = partial(self._create_recorder, advance)
+            return execute(self._program, request.backend, begin, new_recorder)
+
+    def finish(self, conclusion: Conclusion) -> History:
+        """Issue the warnings of the run, and return its history."""
+        request = self._request
+        if conclusion.history is None:
+            raise BackendError(
+                f"backend {request.place.backend!r} has returned no records; its Clock.observe "
+                "must pass them to settings.observer, and its start function return that as "
+                "Outcome.observer"
+            )
+        # The steps before a resume may have had graphs or collectives that a shorter part lacks.
+        least = max(count_period(request.algorithm), request.first)
+        split = request.options.check and conclusion.describe_split(request.schedule, least)
+        for message in [split, *conclusion.warnings] if split else conclusion.warnings:
+            warn(message)
+        if request.is_over:
+            conclusion.history.status = "stopped"
+        return conclusion.history
+
+    def _compare_with_past(self) -> float | None:
+        """Warn if the run differs from its history; return an objective that the ranks check."""
+        request = self._request
+        history, is_here, expected = request.resume, request.place.records_here, None
+        if history is not None and request.options.check:
+            has_objective = "objective" not in request.metrics
+            checks_here = has_objective and is_here and not request.is_spread
+            warn_of_changes(history, request.judged if checks_here else None, self._about)
+            if has_objective and request.is_spread and history.about.get("among") == request.among:
+                expected = history.last["objective"]
+        if history is not None and request.first == request.steps > 0:
+            if request.options.check:
+                warn_of_unused_parameters(history, request.algorithm.parameters())
+            self._about["parameters"] = history.about.get("parameters", self._about["parameters"])
+        if request.checkpoint is not None and is_here:
+            warn_of_restart(request.checkpoint, request.first)
+        return expected
+
+    def _build_program(self, expected: float | None) -> Program:
+        request, options = self._request, self._request.options
+        algorithm, checkpoint = request.algorithm, request.checkpoint
+        common = request.duration if algorithm.waits else None
+        losses = None
+        if request.backend == "sim" and request.channel is None and not algorithm.asynchronous:
+            losses = find_losses(
+                request.faults, options.detection, options.missing, options.network
+            )
+        measurement = Measurement(
+            self._measured, self._judged, request.optimum, bool(request.metrics), expected
+        )
+        return Program(
+            algorithm,
+            self._problem,
+            request.schedule,
+            *request.place.select_for_ranks(request.start, request.resume),
+            options.batch_size,
+            request.sampler,
+            request.steps,
+            request.record_every,
+            keep_every=(request.steps or 1) if checkpoint is None else checkpoint.every,
+            duration=None if algorithm.waits else request.duration,
+            common_duration=common,
+            seed=options.seed,
+            may_stop=request.stop is not None or common is not None,
+            saves=checkpoint is not None,
+            reports_state=any(map(_takes_state, request.metrics.values())),
+            channel=request.channel,
+            losses=losses,
+            device=request.device,
+            measurement=measurement if self._on_gpus or request.is_spread else None,
+            is_spread=request.is_spread,
+            mentions_gpus=options.device is None and request.place.backend == "mpi",
+        )
+
+    def _compare_tasks(self) -> Any:
+        """Warn if the tasks of a job have built different runs; return the recorder's start."""
+        request = self._request
+        if (tasks := request.place.tasks) is None:
+            return request.start
+        settings = {name: self._about[name] for name in ("seed", "batch_size", "sampler")}
+        settings["algorithm"] = request.algorithm.name, self._about["parameters"]
+        found = tasks.list_differences(settings, self._program, request.start, request.problem)
+        for message in found if request.options.check else ():
+            warn(message)
+        if not request.place.records_here:  # only rank 0 keeps the points of all ranks
+            request.start = request.start[:0].copy()
+        return request.start
+
+    def _create_recorder(self, advance: Callable[[int], None]) -> HistoryRecorder:
+        request, program, place = self._request, self._program, self._request.place
+        algorithm, options = request.algorithm, request.options
+        # These may edit the shards.
+        code = [
+            algorithm,
+            request.schedule,
+            options.channel,
+            request.stop,
+            *request.metrics.values(),
+        ]
+        common = program.common_duration
+        recorder = HistoryRecorder(
+            self._measured,
+            program.steps,
+            self._start,
+            self._about,
+            among=self._judged,
+            metrics=request.metrics,
+            optimum=request.optimum,
+            stop=request.stop,
+            limits=request.limits,
+            resume=request.resume,
+            checkpoint=request.checkpoint,
+            duration=request.duration,
+            timer=None if common is None else RecordTimer(common),
+            live=place.is_live(
+                is_timed=request.duration is not None,
+                needs_each=request.stop is not None or program.reports_state,
+                needs_some=program.saves or request.is_spread,
+                on_gpus=self._on_gpus,
+            ),
+            asynchronous=place.is_asynchronous(on_gpus=self._on_gpus),
+            waits=algorithm.waits,
+            expects_compute=options.compute is not None and algorithm.uses_gradient,
+            device=request.device,
+            defers=not self._problem._has_own_code or all(map(is_stateless, code)),
+        )
+        recorder.advance = advance
+        self._recorders.append(recorder)
+        return recorder
+
+
+def _describe(request: Request) -> dict[str, Any]:
+    """Return ``history.about``."""
+    algorithm, problem, options = request.algorithm, request.problem, request.options
+    about = {
+        "algorithm": algorithm.name,
+        "parameters": _plain(algorithm.parameters()),
+        "problem": problem.name,
+        "topology": request.schedule.name,
+        "weights": request.schedule.at(0).weights,
+        "size": problem.size,
+        "backend": request.place.backend,
+        "device": "cpu" if request.device is None else request.device.name,
+        "network": repr(options.network),
+        "compute": repr(options.compute),
+        "seed": _plain(options.seed),
+        "batch_size": _plain(options.batch_size),
+        "sampler": request.sampler,
+        **problem._source._describe_data(),
+    }
+    optional = {
+        "among": request.among,
+        "replaced": _list_replaced(request.metrics),
+        "channel": request.channel and request.channel.name,
+        "nodes": nodes_of(request.schedule),
+        "stop": _plain(dict(request.limits)),
+        "keys": get_keys(options.checkpoint),
+    }
+    about |= {name: value for name, value in optional.items() if value}
+    if request.duration is not None:
+        about |= {"duration": options.duration, "record_interval": request.duration.interval}
+    if options.faults:
+        about |= {"faults": repr([*request.faults]), **options.pick("detection", "missing")}
+    return about
+
+
+def _plain(value: Any) -> Any:
+    """Return a value that JSON can store: numbers, strings, their containers, or else a repr."""
+    if isinstance(value, np.generic):
+        value = value.item()
+    if isinstance(value, dict) and all(isinstance(key, str) for key in value):
+        return {key: _plain(item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(map(_plain, value))
+    return value if value is None or isinstance(value, (str, int, float)) else repr(value)

@@ -1,0 +1,70 @@
+"""The check that a problem has the oracle that an algorithm calls."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from dectool._utils._warnings import warn
+from dectool.errors import ArgumentError
+from dectool.problems import Problem
+from dectool.problems._overrides import changes, overrides
+
+if TYPE_CHECKING:
+    from dectool.algorithms import Algorithm
+
+
+def check_oracle(
+    algorithm: Algorithm, problem: Problem, batch_size: int | None, check: bool = True
+) -> None:
+    """Check that a problem has what an algorithm calls of the local functions.
+
+    Args:
+        algorithm: The algorithm; its ``oracle`` says what it calls.
+        problem: The problem.
+        batch_size: Number of samples per gradient; must be ``None`` unless only gradients are
+            called.
+        check: Whether to check the curvature that the theory needs, too.
+
+    Raises:
+        ArgumentError: It has not; the message has the algorithm, the problem, and a remedy.
+    """
+    if problem.regularizer is not None and not algorithm.composite:
+        raise ArgumentError(
+            f"{algorithm.name} does not support the common term of {problem!r}, and would "
+            "minimize only f; use PGEXTRA or NIDS, or solve problem.smooth"
+        )
+    if check:
+        _check_overrides(problem)
+    if algorithm.oracle in ("gradient", "samples"):
+        return
+    known = problem._has_curvature or problem._is_costly  # the latter raises, and says why
+    name, least = algorithm.name, problem.mu_min if check and known else np.inf
+    asked, needed = {
+        "prox": ("the proximal operator of each local function", "convex"),
+        "conjugate": ("the gradient of each local function's conjugate", "strongly convex"),
+    }[algorithm.oracle]
+    if batch_size is not None:
+        raise ArgumentError(
+            f"batch_size={batch_size}, but {name} requires {asked}, which cannot be computed from "
+            "a minibatch; omit batch_size, or use a gradient-based algorithm such as EXTRA"
+        )
+    if least < 0.0 or (least == 0.0 and needed == "strongly convex"):
+        raise ArgumentError(
+            f"{name} requires {asked}, so all must be {needed}, but the smallest local strong "
+            f"convexity of {problem!r} is {least:g}; add curvature (l2 > 0, or h > 0), or use a "
+            "gradient-based algorithm such as EXTRA. Pass check=False to skip this check"
+        )
+
+
+def _check_overrides(problem: Problem) -> None:
+    """Warn if an override changes only one of the value and the gradient."""
+    for own, other in (("grad", "value"), ("value", "grad")):
+        if not overrides(problem, other) and changes(problem, own):
+            effect = "the objective and the optimum" if own == "grad" else "the algorithm's steps"
+            warn(
+                f"{type(problem).__name__} overrides {own} but not {other}, so {effect} are those "
+                f"of its base class; override {other} too, use with_penalty or with_noise, or pass "
+                "check=False"
+            )

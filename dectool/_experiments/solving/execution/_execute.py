@@ -1,0 +1,252 @@
+"""Runs the program of a solve on the fastest path that gives each rank its own result.
+
+On "stacked", the :data:`PATHS` that apply are tried from the top. One that cannot go on raises
+:class:`NotVectorized`, and the run starts over on the next. Other backends run "per rank";
+"sim" first tries all ranks at once if its only faults are lost messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, final
+from weakref import WeakKeyDictionary
+
+from dectool._experiments.solving._streams import name_saved
+from dectool._experiments.solving.execution._attributes import SharedVariables, watch_attributes
+from dectool._experiments.solving.execution._by_rank import ArraysByRank
+from dectool._experiments.solving.execution._rank_axis import (
+    may_lack_rank_axis,
+    note_rank_axis,
+    warn_of_rank_axis,
+)
+from dectool._experiments.solving.execution._vectorize import (
+    check_batchable,
+    explain,
+    is_mixing_product,
+)
+from dectool._experiments.solving.records._recorder import Conclusion, HistoryRecorder
+from dectool._user_code._effects import is_stateless, protect_arrays
+from dectool._user_code._generators import USE_RNG
+from dectool._user_code._undo import can_undo, prepare_undo
+from dectool._user_code._walk import find_reachable
+from dectool._utils._batched import PER_RANK, NotVectorized
+from dectool._utils._fallbacks import note_hidden
+from dectool._utils._origin import is_builtin, is_vectorized
+from dectool._utils._warnings import warn
+from dectool.communicator._generators import global_states, set_global_states
+
+if TYPE_CHECKING:
+    from dectool._experiments.solving.execution._program import Program
+    from dectool.algorithms import Algorithm
+    from dectool.communicator import Outcome
+
+
+class _Path(NamedTuple):
+    """The backend that runs the program, and the one that the history names."""
+
+    runs_on: str
+    reported: str
+
+
+PATHS = {
+    "vectorized": _Path("stacked", "stacked"),  # the step is written for one row per rank
+    "batched": _Path("stacked", "stacked"),  # it gets Batched values
+    "indexed": _Path("stacked", "stacked"),  # and so are the arrays that it indexes by rank
+    "lockstep": _Path("stacked", "sim"),  # a greenlet per rank, and one operation for all
+    "per rank": _Path("sim", "sim"),  # each rank runs the program by itself
+    "unchecked": _Path("stacked", "stacked"),  # as "vectorized", if it needs the rank axis
+}
+"""The ways to run a step, by their names in ``about["execution"]``."""
+
+_EXPLAINED: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
+
+
+def execute(
+    program: Program,
+    backend: Any,
+    start: Callable[..., Outcome],
+    new_recorder: Callable[[], HistoryRecorder],
+) -> Conclusion:
+    """Run the program.
+
+    Args:
+        program: The program.
+        backend: The backend that was asked for.
+        start: Function of a program and the keywords ``backend`` and ``observer`` that runs it.
+        new_recorder: Creates a recorder.
+    """
+    run = _Run(program, backend, start, new_recorder)
+    if unseeded := program.generators.unseeded:
+        channel = "" if program.channel is None else ", or in a channel from a parameter named rng"
+        warn(f"{run.who} {unseeded}, and seed= has no effect on that; {USE_RNG}{channel}")
+    try:
+        if program.losses is not None:
+            outcome = run.run_like_sim()
+        elif backend != "stacked":
+            outcome = run.attempt("per rank")
+        elif program.channel is not None:
+            outcome = run.run_like_sim(program.channel.function)
+        else:
+            outcome = run.run_at_once()
+    except NotVectorized as error:
+        stop = error
+    else:
+        history = outcome.history
+        if program.has_rank_axis and history is not None and name_saved(history._streams):
+            warn(
+                f"{run.who} has vectorized = True and draws from a generator other than comm.rng, "
+                f"so 'stacked' and the other backends draw different numbers; {USE_RNG}"
+            )
+        return outcome
+    return run.fall_back(stop)
+
+
+@final
+class _Run:
+    """The attempts at one solve; see :func:`execute` for the arguments."""
+
+    def __init__(
+        self,
+        program: Program,
+        backend: Any,
+        start: Callable[..., Outcome],
+        new_recorder: Callable[[], HistoryRecorder],
+    ) -> None:
+        self.who = f"{program.algorithm.name} on {program.problem.name}"
+        self._program = program
+        self._code = program.algorithm, (program.problem if program.problem._has_own_code else None)
+        self._backend = backend
+        self._start = start
+        self._new_recorder = new_recorder
+        self._reset_records()
+
+    def _reset_records(self) -> None:
+        # A recorder skips the steps that it has, so metrics and stop rules see each record once.
+        self._recorder = self._new_recorder()
+        self._variables = SharedVariables(self._program.algorithm, self._recorder)
+
+    def run_at_once(self) -> Conclusion:
+        """Call each step once for all ranks, or raise :class:`NotVectorized`."""
+        algorithm = self._program.algorithm
+        if is_vectorized(algorithm):
+            return self.attempt("vectorized")
+        check_batchable(algorithm)
+        try:
+            return self.attempt("batched")
+        except NotVectorized as first:
+            may_index = first.args[1].endswith(PER_RANK)
+            if not (may_index and ArraysByRank(algorithm, self._program.problem.size)):
+                raise
+            try:
+                return self.attempt("indexed")
+            except NotVectorized as second:  # it has passed the index, unless that was no cause
+                raise (second if second.args[1] not in ("", first.args[1]) else first) from None
+
+    def run_like_sim(self, channel: Any = None) -> Conclusion:
+        """Run all ranks at once if no code can tell that from "sim", which also raises errors."""
+        program, recorder = self._program, self._recorder
+        code = (channel, *self._code, program.schedule, recorder.stop, *recorder.metrics.values())
+        if not (program.has_rank_axis or program.duration) and all(map(is_stateless, code)):
+            before = global_states()
+            try:
+                with protect_arrays(channel):
+                    return self.run_at_once()
+            except (NotVectorized, Exception) as error:
+                note_hidden(error)
+            set_global_states(before)
+            self._reset_records()
+        return self.attempt("per rank")
+
+    def fall_back(self, stop: NotVectorized) -> Conclusion:
+        """Call each step for each rank, and warn of the reason."""
+        program, algorithm = self._program, self._program.algorithm
+        reason, fix = explain(self.who, stop), stop.args[1]
+        is_product = is_mixing_product(stop, program.problem.size)
+        if fix == USE_RNG and program.generators.unseeded:
+            reason = ""
+        elif fix and not is_product:  # otherwise it may be a mistake, which the ranks will raise
+            _warn_once(algorithm, reason)
+        reached = find_reachable(self._code)
+        undo = prepare_undo(reached) if can_undo(reached) and not program.duration else None
+        outcome = None
+        try:
+            if undo is not None:
+                try:
+                    outcome = self.attempt("lockstep")
+                except NotVectorized:
+                    undo()  # the ranks may keep their values in a list or a dict of their own
+            if outcome is None:
+                outcome = self.attempt("per rank")
+        except Exception as error:
+            if not may_lack_rank_axis(error, algorithm):
+                raise
+            program.instances.reset()
+            self._reset_records()
+            try:
+                outcome = self.attempt("unchecked")
+            except Exception:
+                raise error from error.__cause__
+            warn_of_rank_axis(error, algorithm, program.problem.shape)
+            return outcome
+        if reason:
+            _warn_once(algorithm, reason)
+        return outcome
+
+    def attempt(self, path: str) -> Conclusion:
+        """Run the program on one path; if that cannot go on, undo what it has changed."""
+        program, backend = self._program, self._backend
+        self._recorder.about["execution"] = path
+        if backend == "stacked":
+            self._recorder.about["backend"] = PATHS[path].reported
+        if backend == "stacked" or program.losses is not None:
+            backend = PATHS[path].runs_on
+        losses = program.losses if backend == "stacked" else None
+        start = self._start if losses is None else partial(self._start, faults=())
+        if path == "indexed":
+            program = replace(program, indexes_by_rank=True)
+        elif path == "unchecked":
+            program = replace(program, checked=False)
+        ranks: Any = program
+        if path == "lockstep":
+            from dectool._experiments.solving.execution._lockstep_program import run_in_lockstep
+
+            ranks = partial(run_in_lockstep, program)
+        algorithm, before = program.algorithm, global_states()
+        is_own = not is_builtin(type(algorithm)) and program.checked
+        is_watched = is_own and backend in ("stacked", "sim")
+        batched = path in ("batched", "indexed")
+        try:
+            with (
+                self._variables.watch(batched=batched) if is_watched else nullcontext(),
+                watch_attributes(algorithm) if is_own else nullcontext(),
+            ):
+                outcome = start(ranks, backend=backend, observer=self._recorder)
+        except NotVectorized:
+            set_global_states(before)
+            program.instances.reset()
+            raise
+        except Exception as error:
+            if not is_vectorized(algorithm):
+                note_rank_axis(error, algorithm, program.problem.shape)
+            raise
+        finally:
+            program.generators.forget()
+        # On MPI the recorder was in the process of rank 0, which sends only its conclusion.
+        returned = outcome.observer
+        conclusion = returned.conclude() if isinstance(returned, HistoryRecorder) else returned
+        if not isinstance(conclusion, Conclusion):
+            return Conclusion(None, [], [])
+        if conclusion.history is not None:
+            conclusion.history.faults = outcome.faults if losses is None else losses.report(outcome)
+        return conclusion
+
+
+def _warn_once(algorithm: Algorithm, message: str) -> None:
+    # Python's own record of warnings is cleared whenever a filter changes.
+    explained = _EXPLAINED.setdefault(type(algorithm), set())
+    if message not in explained:
+        warn(message)
+        explained.add(message)

@@ -1,0 +1,172 @@
+"""How a real process reports its states: with its clock stopped, and measuring its own shard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast, final
+
+from dectool._device_arrays._placement import map_arrays, to_host
+from dectool._experiments.solving.arguments._checkpoint import describe_other_objective
+from dectool._experiments.solving.execution._reporter import Reporter, name_windows
+from dectool._experiments.solving.execution._signals import SaveOnSignal
+from dectool._experiments.solving.records._report import Report
+from dectool._experiments.solving.records._shard_meter import ShardMeter
+from dectool.algorithms._states import snapshot
+from dectool.communicator import StopRun
+
+if TYPE_CHECKING:
+    from dectool._device_arrays._device import ArrayDevice
+    from dectool._experiments.solving.arguments._start import RankStart
+    from dectool.algorithms import State
+    from dectool.backends._jobs._records import WallClock
+    from dectool.backends.mpi.messages._records import StepRecorder
+
+
+@final
+class ProcessReporter:
+    """Reports the states of a rank on "mpi" or "elastic"; creating it is collective.
+
+    If the ranks measure their records themselves, they do so in blocks on MPI, and otherwise at
+    once: on "elastic", and for synchronous steps on a device, whose iterates then stay there.
+
+    Args:
+        reporter: The rank's reporter.
+        device: The device of its steps, unless that is the CPU.
+        start: What the rank starts from.
+    """
+
+    def __init__(self, reporter: Reporter, device: ArrayDevice | None, start: RankStart) -> None:
+        program, comm = reporter.program, reporter.comm
+        self._reporter = reporter
+        self._program = program
+        self._device = device
+        self._clock = cast("WallClock", comm._clock)
+        self._records: StepRecorder | None = getattr(comm._clock, "records", None)
+        self._is_asynchronous = self._records is not None and self._records.is_asynchronous
+        reporter.omits_waits = not self._is_asynchronous
+        self._signals: SaveOnSignal | None = None
+        if program.saves and not comm._operations.survives:
+            self._signals = SaveOnSignal(comm, gives_up=program.algorithm.asynchronous)
+        self._meter: ShardMeter | None = None
+        self._is_deferred = False
+        if (measurement := program.measurement) is None:
+            return
+        is_synchronous = program.algorithm.waits and not program.algorithm.asynchronous
+        self._is_deferred = self._records is not None and not (device and is_synchronous)
+        self._meter = meter = ShardMeter(
+            comm,
+            None if self._is_deferred else device,
+            measurement,
+            start.previous,
+            interrupts=self._is_asynchronous,
+        )
+        if self._records is not None and self._is_deferred:
+            self._records.measure = self._measure_deferred
+        if measurement.expected is not None:
+            measure = partial(meter.measure, start.state["x"], is_extra=True)
+            other = describe_other_objective(
+                measurement.expected, lambda: measure().columns["objective"]
+            )
+            reporter.notes += filter(None, [other])
+
+    @property
+    def poll(self) -> Callable[[], None] | None:
+        """What to call before each step, if anything."""
+        return self._records.poll if self._records and self._is_asynchronous else None
+
+    @property
+    def sees_every_step(self) -> bool:
+        """Whether :meth:`report` must get the steps between two records too."""
+        return self._signals is not None
+
+    @contextmanager
+    def record(self) -> Iterator[None]:
+        """Return a context for the steps, at whose end all records have been passed on or kept."""
+        with nullcontext() if self._signals is None else self._signals.watch():
+            if self._records is not None:
+                self._records.begin()
+            yield
+            if self._records is not None:
+                self._records.finish()
+
+    def report(self, step: int, state: State) -> None:
+        """Report the state after a number of steps, if that is recorded or a signal has come."""
+        program, signals = self._program, self._signals
+        if signals is None or step in (0, program.steps):
+            self._report(step, state)
+            return
+        is_regular = step % program.record_every == 0
+        if signals.is_due(step):
+            self._report(step, state, is_saved=True, is_extra=not is_regular)
+            if signals.ends_run and self._records is not None:
+                self._records.finish()
+            signals.end_save()
+        elif is_regular:
+            self._report(step, state)
+
+    def _report(
+        self, step: int, state: State, *, is_saved: bool = False, is_extra: bool = False
+    ) -> None:
+        program, clock = self._program, self._clock
+        is_written = program.saves and (
+            is_saved or step % program.keep_every == 0 or step == program.steps
+        )
+        if self._device is not None:
+            self._device.synchronize()  # the time of the record includes the GPU's work
+        with clock.paused():
+            marks = {"is_saved": is_saved, "is_extra": is_extra}
+            if self._device is None and (self._meter is None or self._is_deferred):
+                self._reporter.report(step, state, **marks)
+            else:
+                self._report_selected(step, state, marks, keep=is_written or step == program.steps)
+            if is_written and self._records is not None:
+                self._records.flush()
+        if program.common_duration is not None:  # its timer charges the wait for the slowest rank
+            return
+        if self._device is not None:  # later, the wait would hide the GPU's work
+            clock.await_turn()
+        elif clock.delay:  # local steps need not wait, however many of them are recorded
+            self._reporter.comm._exchanges.before_next = clock.await_turn
+
+    def _report_selected(
+        self, step: int, state: State, marks: dict[str, bool], *, keep: bool
+    ) -> None:
+        """Report only what the recorder needs, since the state is on a device or is measured."""
+        program, reporter = self._program, self._reporter
+        assert self._meter is not None
+        assert program.measurement is not None
+        x = reporter.copy_iterate(state)
+        summary = None if self._is_deferred else self._meter.measure(x, is_extra=marks["is_extra"])
+        may_follow = summary is not None and self._records and program.common_duration is None
+        keep |= program.may_stop and not may_follow
+        keep |= summary is not None and summary.nonfinite is not None
+        needs_x = self._is_deferred or program.measurement.needs_iterates
+
+        def observe(*, keep: bool) -> None:
+            values: dict[str, Any] = {}
+            windows: list[str] = []
+            if keep or program.reports_state:
+                values, windows = name_windows({**state, "x": x})
+                values = snapshot(map_arrays(to_host, values))
+            elif needs_x:
+                values["x"] = to_host(x)
+            report = reporter.describe(state, values, windows, keep, **marks)
+            self._clock.observe(step, report._replace(summary=summary))
+
+        try:
+            observe(keep=keep)
+        except StopRun:
+            if may_follow and not keep:  # the history ends here, so it needs the state after all
+                observe(keep=True)
+            raise
+
+    def _measure_deferred(self, report: Report) -> Report:
+        """Return a report with its summary, and without values that are then of no use."""
+        assert self._meter is not None
+        assert self._program.measurement is not None
+        summary = self._meter.measure(report.state["x"], is_extra=report.is_extra)
+        is_needed = report.is_whole or self._program.measurement.needs_iterates
+        state = report.state if is_needed or summary.nonfinite is not None else {}
+        return report._replace(summary=summary, state=state)

@@ -1,0 +1,311 @@
+"""The program that the ranks of a solve run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
+
+from dectool._experiments.solving._streams import Draws, name_saved, restore_streams, save_streams
+from dectool._experiments.solving.arguments._device import (
+    SolveDevice,
+    check_problem,
+    mention_idle_gpus,
+)
+from dectool._experiments.solving.arguments._duration import Duration
+from dectool._experiments.solving.arguments._shards import load_shards, loads_shards, share_largest
+from dectool._experiments.solving.arguments._start import RankStart, select_start
+from dectool._experiments.solving.execution._attributes import Instances
+from dectool._experiments.solving.execution._by_rank import ArraysByRank
+from dectool._experiments.solving.execution._pace import by_common_time, by_steps, by_time
+from dectool._experiments.solving.execution._process_report import ProcessReporter
+from dectool._experiments.solving.execution._reporter import Reporter
+from dectool._experiments.solving.execution._vectorize import (
+    VectorizedCommunicator,
+    VectorizedOracle,
+    batch_state,
+    draws_outside,
+    run_vectorized,
+)
+from dectool._experiments.solving.records._shard_meter import Measurement, create_side_communicator
+from dectool._user_code._generators import OwnGenerators
+from dectool._utils._batched import NotVectorized
+from dectool._utils._origin import is_builtin, is_vectorized
+from dectool.algorithms import Algorithm, State
+from dectool.algorithms._states import snapshot
+from dectool.backends._jobs._records import WallClock
+from dectool.communicator import _ambient
+from dectool.communicator._used_graphs import UsedGraphs
+from dectool.problems import Oracle, Problem
+from dectool.problems._oracle import _Counts
+
+if TYPE_CHECKING:
+    from dectool._device_arrays._device import ArrayDevice
+    from dectool._experiments.solving.arguments._channel import UsersChannel
+    from dectool._experiments.solving.arguments._losses import RandomLosses
+    from dectool.communicator import Communicator
+    from dectool.history import History
+    from dectool.topology import Schedule
+
+
+@final
+@dataclass(frozen=True)
+class Program:
+    """Initializes or resumes an algorithm, takes its steps, and reports its states.
+
+    Attributes:
+        algorithm: The algorithm.
+        problem: The problem.
+        schedule: The topology of each step.
+        start: The starting points, (n, dim), or one for all ranks, (1, dim). On MPI it may be
+            ``None``; the recorder then has what each rank starts from, and rank 0 sends it.
+        resume: The history to continue, if any; without ``start``, it lacks its state.
+        batch_size: Number of samples in a minibatch.
+        sampler: Name of the generator of minibatches.
+        steps: Number of the last step, or of the last record of a timed run.
+        record_every: Steps between records.
+        keep_every: Steps between the records from which the run may later be resumed.
+        duration: The length of a timed run whose ranks step at their own pace.
+        common_duration: The length of a timed run whose ranks take the same steps.
+        seed: Seed of the run.
+        may_stop: Whether the run may end at any record, and then needs its whole state.
+        saves: Whether the run writes checkpoints.
+        reports_state: Whether the recorder needs the whole state at every record.
+        indexes_by_rank: Whether arrays of one item per rank are batched, for ``a[comm.rank]``.
+        checked: Whether a user's code on "stacked" is guarded against mixing the ranks.
+        channel: The function that alters messages, if any.
+        losses: The run's faults, if they can be injected for all ranks at once.
+        device: The device of the problem, unless that is the CPU.
+        measurement: What the ranks measure themselves, if they do.
+        is_spread: Whether no process may evaluate the local function of another rank.
+        mentions_gpus: Whether rank 0 logs that its GPUs are idle.
+    """
+
+    algorithm: Algorithm
+    problem: Problem
+    schedule: Schedule
+    start: Any
+    resume: History | None
+    batch_size: int | None
+    sampler: str
+    steps: int
+    record_every: int
+    keep_every: int
+    duration: Duration | None
+    common_duration: Duration | None = None
+    seed: int = 0
+    may_stop: bool = False
+    saves: bool = False
+    reports_state: bool = False
+    indexes_by_rank: bool = False
+    checked: bool = True
+    channel: UsersChannel | None = None
+    losses: RandomLosses | None = None
+    device: SolveDevice | None = None
+    measurement: Measurement | None = None
+    is_spread: bool = False
+    mentions_gpus: bool = False
+    instances: Instances = field(init=False)
+    generators: OwnGenerators = field(init=False)
+
+    def __post_init__(self) -> None:
+        """Keep the algorithm's attributes and generators as they are before the run."""
+        object.__setattr__(self, "instances", Instances(self.algorithm))
+        code = self.algorithm, self.problem, self.channel
+        initial = getattr(self.problem.initial, "__func__", self.problem.initial)
+        object.__setattr__(self, "generators", OwnGenerators(code, self.seed, setup=initial))
+
+    @property
+    def has_rank_axis(self) -> bool:
+        """Whether a user's ``init`` and ``step`` get the arrays of all ranks on "stacked"."""
+        is_declared = is_vectorized(self.algorithm) and not is_builtin(type(self.algorithm))
+        return is_declared or not self.checked
+
+    def __call__(self, comm: Communicator) -> None:
+        """Run one rank, or all ranks on "stacked"."""
+        if self.mentions_gpus and comm.rank == 0:
+            mention_idle_gpus()
+        device = None if self.device is None else self.device.open()
+        if self.device is None or device is None or not self.device.runs_steps:
+            self._run(comm, None)
+            return
+        with device.as_current():
+            self._run(comm, device)
+
+    def _run(self, comm: Communicator, device: ArrayDevice | None) -> None:
+        """Run the steps on a device, or on the host."""
+        algorithm, stacked = self.instances.of(comm.rank), bool(np.ndim(comm.rank))
+        batched = stacked and self.checked and not is_vectorized(algorithm)
+        is_guarded = stacked and not self.has_rank_axis
+        has_own_code = not is_builtin(type(algorithm)) or self.problem._has_own_code
+        is_process = isinstance(comm._clock, WallClock)
+        if is_process:
+            start = self._prepare_process(comm)
+        else:
+            start = select_start(self.start, self.resume, comm.rank)
+        if not stacked:
+            self._give_generators(comm)
+        elif is_guarded:
+            self.generators.turn("all ranks")
+        may_draw = has_own_code or bool(algorithm._schedules()) or self.channel is not None
+        draws = Draws(self.generators, watches_globals=may_draw)
+        grad = self.create_oracle(comm, start.draws)
+        if self.channel is not None:
+            self.channel.attach(comm, lambda: grad.step)
+        if self.losses is not None and stacked:
+            self.losses.attach(comm)
+        seen: Any = (
+            (VectorizedCommunicator(comm), VectorizedOracle(grad)) if batched else (comm, grad)
+        )
+
+        graphs = UsedGraphs()
+        arrays = ArraysByRank(algorithm, comm.size) if self.indexes_by_rank else None
+
+        algorithm_at = bind_hyperparameters(algorithm)
+        static = self.schedule.at(0) if self.schedule.period == 1 else None
+        size = comm.size
+
+        def call(k: int, name: str, value: Any) -> Any:
+            current = algorithm_at(k)
+            if not batched:
+                return getattr(current, name)(comm, value, grad)
+            if arrays is None:
+                return run_vectorized(getattr(current, name), size, seen[0], value, seen[1])
+            with arrays.batch(current):
+                return run_vectorized(getattr(current, name), size, seen[0], value, seen[1])
+
+        def step(k: int, state: State) -> Any:
+            if poll is not None:
+                poll()
+            comm._topology = self.schedule.at(k) if static is None else static
+            grad.step = k
+            comm._exchanges.begin_step(graphs)
+            if self.duration is not None:
+                on_host.hold_counts(k)
+            if self.duration is not None and has_own_code:
+                state = snapshot(state)  # the state before a step may be recorded after it
+            return call(k, "step", state)
+
+        save = partial(save_streams, comm._clock, np.size(comm.rank), draws)
+        on_host = Reporter(self, comm, grad, batched, save, draws=draws if is_guarded else None)
+        process = ProcessReporter(on_host, device, start) if is_process else None
+        poll = None if process is None else process.poll
+        wrap: Callable[[Any], Any] = batch_state if batched else _unchanged
+        if device is not None:
+            wrap = device.upload_state
+
+        comm.topology = self.schedule.at(self.first)
+        if self.resume is None:
+            state = call(0, "init", wrap(start.x))
+        else:
+            if is_guarded and (kind := name_saved(self.resume._streams)):
+                raise draws_outside(kind)
+            if stacked and len(set(self.past_draws)) > 1:
+                raise NotVectorized("has drawn different numbers of minibatches on its ranks", "")
+            state = self.restore(comm, start, wrap)
+        del start
+        report = (process or on_host).report
+        with on_host.confirm_records() if process is None else process.record():
+            if self.duration is not None:
+                by_time(comm, step, report, state, self.duration)
+            else:
+                every_step = process is not None and process.sees_every_step
+                self.take_steps(comm, step, report, state, every_step=every_step)
+
+    def _prepare_process(self, comm: Communicator) -> RankStart:
+        """Load a real process's shard, and return what it starts from; that takes no run time."""
+        clock: Any = comm._clock
+        with clock.paused(), clock.uncounted():
+            if loads_shards(self.problem):
+                load_shards(self.problem, comm.rank)
+                if self.is_spread:
+                    share_largest(create_side_communicator(comm, "shards"), self.problem)
+                if self.device is not None:
+                    check_problem(self.device.name, self.problem._source)
+            if self.start is not None:
+                return select_start(self.start, self.resume, comm.rank)
+            start: RankStart = clock.records.scatter(
+                lambda recorder, rank: select_start(recorder.start, recorder.resume, rank)
+            )
+            return start
+
+    @property
+    def first(self) -> int:
+        """Number of the first step."""
+        return 0 if self.resume is None else self.resume.step
+
+    @cached_property
+    def past_draws(self) -> list[int]:
+        """Number of minibatches that each rank has drawn before the first step."""
+        if self.resume is None:
+            return [0] * self.problem.size
+        saved = self.resume._streams or [{}] * self.problem.size
+        return [rank.get("draws", self.resume.about["gradients"]) for rank in saved]
+
+    def create_oracle(self, comm: Communicator, draws: int | None = None) -> Oracle:
+        """Return an oracle that continues after a number of draws; default: those of the past."""
+        if draws is None:
+            draws = self.past_draws[0 if np.ndim(comm.rank) else comm.rank]
+        return Oracle._create(comm, self.problem, self.batch_size, _Counts(draws), self.sampler)
+
+    def restore(
+        self, comm: Communicator, start: RankStart, wrap: Callable[[Any], Any] | None = None
+    ) -> State:
+        """Continue the random streams of the resumed run; return its state."""
+        past = self.resume
+        assert past is not None
+        restore_streams(comm, start.streams, self.generators)
+        fields, same = (wrap or _unchanged)(start.state), past.about.get("aliases", {})
+        return State(**{name: fields[same.get(name, name)] for name in fields})
+
+    def take_steps(
+        self,
+        comm: Communicator,
+        step: Callable[[int, Any], Any],
+        observe: Callable[[int, Any], None],
+        state: Any,
+        *,
+        every_step: bool = False,
+    ) -> None:
+        """Take the steps from :attr:`first` on, and observe all states or the recorded ones."""
+        if self.common_duration is not None:
+            by_common_time(comm, step, observe, state, self.common_duration)
+            return
+        by_steps(
+            comm,
+            step,
+            observe,
+            state,
+            first=self.first,
+            stop=self.steps,
+            record_every=1 if every_step else self.record_every,
+            fresh=self.resume is None,
+        )
+
+    def _give_generators(self, comm: Communicator) -> None:
+        """Let the generators that the code holds have this rank's states whenever it runs."""
+        if not self.generators:
+            return
+        turn = partial(self.generators.turn, comm.rank)
+        turn()
+        if comm.backend == "sim":  # the ranks share the objects
+            operations: Any = comm._operations
+            operations.task.state.own = SimpleNamespace(turn=turn)
+        elif (at_end := _ambient.at_end.get()) is not None:  # a process may run further programs
+            at_end.callback(self.generators.forget)
+
+
+def bind_hyperparameters(algorithm: Algorithm) -> Callable[[int], Algorithm]:
+    """Return ``algorithm.at``, with the search for scheduled hyperparameters done once."""
+    if type(algorithm).at is not Algorithm.at:
+        return algorithm.at
+    names = algorithm._schedules()
+    return partial(algorithm._evaluate_schedules, names) if names else lambda k: algorithm
+
+
+def _unchanged(value: Any) -> Any:
+    return value

@@ -1,0 +1,227 @@
+"""How a rank passes its state to the recorder at a recorded step.
+
+On "stacked" the recorder is at hand, so most records are only x and the costs. A report follows a
+block of them, and wherever the state is needed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast, final
+
+import numpy as np
+
+from dectool._device_arrays._placement import is_device_array
+from dectool._experiments.solving._streams import Draws
+from dectool._experiments.solving.execution._vectorize import draws_outside, gather_state
+from dectool._experiments.solving.records._report import Report
+from dectool._utils._batched import Batched, NotVectorized, stacked
+from dectool._utils._origin import is_builtin
+from dectool.algorithms import State
+from dectool.algorithms._states import map_leaves, snapshot
+from dectool.communicator import Window
+from dectool.communicator._exchanges import ExchangeLog
+from dectool.errors import ArgumentError
+
+if TYPE_CHECKING:
+    from dectool._experiments.solving.execution._program import Program
+    from dectool._experiments.solving.records._recorder import HistoryRecorder
+    from dectool.communicator import Communicator
+    from dectool.problems import Oracle
+
+_BLOCK = 256
+"""Most records between two reports on "stacked"."""
+FIRST_REPORTS = 12
+"""Records that are all reported, since most code shows in its first steps what it does."""
+
+_SMALL = 16
+"""Size in iterates up to which an array of the state is passed on at every record."""
+
+
+@final
+@dataclass(eq=False, repr=False)
+class Reporter:
+    """Passes the states of a rank, or of all ranks on "stacked", to the recorder.
+
+    Args:
+        program: The program that the rank runs.
+        comm: The rank's communicator.
+        grad: The rank's oracle.
+        batched: Whether the states consist of :class:`Batched` values.
+        save_streams: Returns the states of the random generators, from which a run can resume.
+        rank_logs: The point-to-point messages of ranks in lockstep, which bypass ``comm``.
+        draws: The generators that the code must not use, because it runs once for all ranks.
+    """
+
+    program: Program
+    comm: Communicator
+    grad: Oracle
+    batched: bool
+    save_streams: Callable[[], list[dict[str, Any]]]
+    rank_logs: Sequence[ExchangeLog] = ()
+    draws: Draws | None = None
+
+    def __post_init__(self) -> None:
+        self._stacked = bool(np.ndim(self.comm.rank))
+        self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
+        self._held: tuple[int, int] | None = None
+        self._records = 0
+        self.notes: list[str] = []  # warnings for the caller
+        self._clock = cast(Any, self.comm._clock)
+        self.omits_waits = not self._clock.virtual  # whether ranks wait in a record, uncharged
+        is_timed = self.program.duration or self.program.common_duration
+        self._recorder: HistoryRecorder | None = None
+        if self.comm.backend == "stacked" and not (is_timed or self.program.reports_state):
+            self._recorder = self._clock._observer
+
+    def hold_counts(self, step: int) -> None:
+        """Keep the counts from before a step, for the records whose times fall within it."""
+        self._held = step, self.comm._exchanges.rounds
+
+    def report(
+        self, step: int, state: State, *, is_saved: bool = False, is_extra: bool = False
+    ) -> None:
+        """Report the state after a number of steps; see :class:`Report` for the flags.
+
+        The whole state is copied only if the run may be resumed from it, or a metric reads it.
+        """
+        program = self.program
+        x = self.copy_iterate(state)
+        keep = step % program.keep_every == 0 or step == program.steps or is_saved
+        recorder = self._recorder
+        self._records += 1
+        if recorder and not keep and self._records > FIRST_REPORTS and self._records % _BLOCK:
+            if recorder.calls_user:  # who must not see iterates that are then discarded
+                self._check_draws()
+            clocks = self._clock.clocks
+            counts = clocks.bytes, clocks.messages, self.grad.evaluations, self._count_rounds()
+            if not recorder.note(step, x, clocks._latest, *counts):
+                return
+        keep |= program.may_stop
+        self._check_draws()
+        windows: list[str] = []
+        if keep or program.reports_state:
+            values, windows = name_windows(self._gathered(state))
+            # On "stacked" the recorder has read the state before the next step changes it.
+            values = snapshot(values) if keep or not self._stacked else values
+        elif self._stacked and np.isfinite(x).all():
+            values = {}
+        else:  # the run may end here as diverged, and its history then has these
+            values = _select_small(self._gathered(state), _SMALL * x.size)
+            if not is_builtin(type(program.algorithm)):  # its next step may change them in place
+                values = snapshot(values)
+        values["x"] = x
+        report = self.describe(state, values, windows, keep, is_saved=is_saved, is_extra=is_extra)
+        self.comm._clock.observe(step, report)
+
+    def _check_draws(self) -> None:
+        if self.draws is not None and (kind := self.draws.name_used()):
+            raise draws_outside(kind)
+
+    @contextmanager
+    def confirm_records(self) -> Iterator[None]:
+        """Discard the last block of records if the steps end early, and have drawn in it."""
+        try:
+            yield
+        except (NotVectorized, KeyboardInterrupt):
+            recorder = self._recorder
+            if recorder and not recorder.calls_user and self.draws and self.draws.name_used():
+                recorder.discard_block()
+            raise
+
+    def _count_rounds(self) -> Any:
+        shared = self.comm._exchanges.rounds if self._held is None else self._held[1]
+        if self.rank_logs:
+            return shared + np.array([log.rounds for log in self.rank_logs])
+        return shared
+
+    def describe(
+        self, state: State, values: dict[str, Any], windows: list[str], keep: bool, **flags: Any
+    ) -> Report:
+        """Return the report of some values of a state; with ``keep``, they are all of it."""
+        program = self.program
+        grad = self.grad
+        streams = self.save_streams() if keep else []
+        aliases = _find_aliases(state) if keep and not is_builtin(type(program.algorithm)) else {}
+        fallbacks = [] if program.device is None else program.device.fallbacks
+        logs = [self.comm._exchanges, *self.rank_logs] if keep else []
+        return Report(
+            values,
+            grad.number,
+            grad.evaluations,
+            streams,
+            aliases,
+            windows,
+            keep,
+            [*self.notes, *fallbacks],
+            rounds=self._count_rounds(),
+            steps=0 if self._held is None else self._held[0],
+            wall_time=self._clock.now() if self.omits_waits else None,
+            graphs=[log.graphs for log in logs if log.graphs is not None],
+            work=(*self._clock.work,),
+            **flags,
+        )
+
+    def _gathered(self, state: State) -> dict[str, Any]:
+        return dict(gather_state(dict(state), self.comm.size) if self.batched else state)
+
+    def copy_iterate(self, state: Any) -> np.ndarray[Any, Any]:
+        """Return a copy of x.
+
+        Raises:
+            ArgumentError: The state has no x of the right shape.
+        """
+        if type(state) is State:
+            state = state._values
+        if not isinstance(state, (dict, Mapping)) or "x" not in state:
+            found = f"the fields {list(state)}" if isinstance(state, Mapping) else repr(type(state))
+            name = self.program.algorithm.name
+            raise ArgumentError(f"{name} returned {found}; init and step must return State(x=...)")
+        own = state["x"]
+        if self.batched:
+            own = stacked(own) if type(own) is Batched else gather_state(own, self.comm.size)
+        x = own.copy() if type(own) is np.ndarray or is_device_array(own) else np.array(own)
+        if x.shape != self._shape:
+            shape, right = x.shape[1:] if self.batched else x.shape, self._shape[-1:]
+            wrong = f"returned x of shape {shape}, but each rank's x must have shape {right}"
+            if self.batched:
+                raise NotVectorized(wrong, "")
+            raise ArgumentError(f"{self.program.algorithm.name} {wrong}")
+        return x
+
+
+def _select_small(values: dict[str, Any], most: int) -> dict[str, Any]:
+    """Return the numbers, and the arrays of at most ``most`` elements."""
+    return {
+        name: value
+        for name, value in values.items()
+        if (value.size <= most if type(value) is np.ndarray else np.isscalar(value))
+    }
+
+
+def name_windows(values: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return the values with a text in place of each window, and the fields that have any.
+
+    A window is a handle of a running rank, which can be neither copied nor sent.
+    """
+    fields: dict[str, None] = {}
+
+    def describe(field: str, leaf: Any) -> Any:
+        if type(leaf) is not Window:
+            return leaf
+        fields[field] = None
+        return f"<window {leaf.name!r}>"
+
+    named = {name: map_leaves(partial(describe, name), value) for name, value in values.items()}
+    return named, list(fields)
+
+
+def _find_aliases(state: State) -> dict[str, str]:
+    """Return the fields that a change in place to an earlier field changes too."""
+    first: dict[int, str] = {}
+    arrays = {name: one for name, one in state.items() if isinstance(one, np.ndarray)}
+    found = {name: first.setdefault(id(one), name) for name, one in arrays.items()}
+    return {name: earlier for name, earlier in found.items() if name != earlier}

@@ -1,0 +1,346 @@
+"""A user's algorithm on "stacked": its code sees one rank, while every call serves all of them.
+
+Invariant: each rank gets the bits that it would compute alone.
+
+The communicator and the oracle here convert between :class:`Batched` values and arrays with a rank
+axis. They offer only what has the same meaning in both forms; anything else raises
+:class:`NotVectorized`, and ``solve`` continues rank by rank.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import traceback
+from collections.abc import Callable
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, final
+
+import numpy as np
+
+from dectool._user_code._generators import USE_RNG, find_creators
+from dectool._user_code._walk import find_reachable, list_names
+from dectool._utils._batched import (
+    RANKS,
+    STOPS,
+    Batched,
+    NotVectorized,
+    combine,
+    stacked,
+)
+from dectool._utils._code import globals_in, is_user_module
+from dectool._utils._fallbacks import note_hidden
+from dectool.algorithms._states import ByRank, gather, map_leaves
+from dectool.communicator import Communicator
+from dectool.compression import Payload
+from dectool.problems._oracle import Batch, Oracle, check_vector
+from dectool.sim.stacked._shared_rng import DRAW_EQUALLY, UNEQUAL_DRAWS
+
+SAME_ON_ALL_RANKS = (
+    "size", "local_size", "num_nodes", "topology", "schedule", "missing", "members", "gone",
+    "restarts", "rejoining", "barrier", "computing",
+)  # fmt: skip
+OPERATIONS = {
+    # Whether the argument and the result have one row per edge.
+    "neighbor_allreduce": (False, False),
+    "hierarchical_neighbor_allreduce": (False, False),
+    "allreduce": (False, False),
+    "allgather": (False, False),
+    "broadcast": (False, False),
+    "neighbor_allgather": (False, True),
+    "mix": (True, False),
+}
+_OPTIONS = {"topology", "op", "root", "compressor", "number", "algorithm"}
+_PROTOCOLS = {"__len__", "__iter__", "__getitem__", "__array__", "Iterable", "Sized", "Collection"}
+
+
+def run_vectorized(function: Callable[..., Any], size: int, *args: Any) -> Any:
+    """Call an algorithm's ``init`` or ``step`` on batched values.
+
+    Raises:
+        NotVectorized: It has to run rank by rank, which includes any error: only a real rank can
+            tell a mistake from a limit of :class:`Batched`.
+    """
+    stops: list[NotVectorized] = []
+    tokens = RANKS.set(size), STOPS.set(stops)
+    try:
+        result = function(*args)
+    except Exception as error:
+        note_hidden(error)
+        stop = NotVectorized(f"raises {error!r} when it runs for all ranks at once", "")
+        raise stop.with_traceback(error.__traceback__) from error
+    finally:
+        RANKS.reset(tokens[0])
+        STOPS.reset(tokens[1])
+    if stops:  # a bare `except:` has caught it
+        raise stops[0]
+    return result
+
+
+def batch_state(state: Any) -> Any:
+    """Return a gathered state as batched values."""
+
+    def batch(leaf: Any) -> Any:
+        return Batched(list(leaf) if isinstance(leaf, ByRank) else leaf)
+
+    return map_leaves(lambda v: batch(v) if isinstance(v, (np.ndarray, ByRank)) else v, state)
+
+
+def gather_state(state: Any, size: int) -> Any:
+    """Return a state of batched values in the form in which per-rank states are gathered."""
+
+    def rows(leaf: Any) -> Any:
+        if type(leaf) is _BatchedPayload:
+            return ByRank(leaf.payload.row(rank) for rank in range(size))
+        if type(leaf) is Batch and type(leaf.indices) is Batched:
+            return ByRank(replace(leaf, indices=row) for row in leaf.indices._rows)
+        if issubclass(type(leaf), np.random.Generator):  # each rank resumes with its own copy
+            return ByRank(copy.deepcopy(leaf) for _ in range(size))
+        if type(leaf) is not Batched:
+            return gather([leaf] * size)
+        is_array = type(leaf._rows) is np.ndarray and leaf._rows.ndim > 1
+        return leaf._rows if is_array else gather(list(leaf._rows))
+
+    return map_leaves(rows, state)
+
+
+@final
+class VectorizedCommunicator:
+    """The communicator of "stacked", as a single rank would see it."""
+
+    def __init__(self, comm: Communicator) -> None:
+        vars(self)["_comm"] = comm
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return Communicator
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._comm, name, value)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in SAME_ON_ALL_RANKS:
+            return getattr(self._comm, name)
+        if name in ("rank", "local_rank", "node_rank", "bytes_sent"):
+            numbers = combine(np.asarray(getattr(self._comm, name)).tolist())
+            if name != "bytes_sent":
+                vars(self)[name] = numbers
+            return numbers
+        if name in OPERATIONS or (name[0] == "i" and name[1:] in OPERATIONS):
+            return vars(self).setdefault(name, functools.partial(self._communicate, name))
+        raise NotVectorized(f"uses comm.{name}", "")
+
+    def neighbor_allreduce(self, x: Any, *args: Any, **options: Any) -> Any:
+        """See :meth:`dectool.Communicator.neighbor_allreduce`."""
+        if type(x) is Batched and type(x._rows) is np.ndarray and not (args or options):
+            return Batched(self._comm.neighbor_allreduce(x._rows))
+        if type(x) is _BatchedPayload and not (args or options):
+            return Batched(self._comm.neighbor_allreduce(x.payload))
+        return self._communicate("neighbor_allreduce", x, *args, **options)
+
+    def per_rank(self, function: Callable[[int], Any]) -> Any:
+        """See :meth:`dectool.Communicator.per_rank`."""
+        size = self._comm.size
+        (rows,) = self._comm._operations.lead  # a study has the ranks of several runs
+        shared = self._comm._clock.shared
+        results, is_equal = shared.call_per_rank(lambda row: function(row % size), rows)
+        if not is_equal:
+            raise NotVectorized(UNEQUAL_DRAWS, DRAW_EQUALLY)
+        return combine(results)
+
+    def now(self) -> Any:
+        """See :meth:`dectool.Communicator.now`."""
+        return combine(self._comm.now().tolist())
+
+    def elapse(self, seconds: Any) -> None:
+        """See :meth:`dectool.Communicator.elapse`."""
+        self._comm.elapse(stacked(seconds))
+
+    def rng(self, purpose: str, number: int | None = None, *, shared: bool = False) -> Any:
+        """See :meth:`dectool.Communicator.rng`."""
+        rng = self._comm.rng(purpose, None if number is None else int(number), shared=shared)
+        return rng if isinstance(rng, np.random.Generator) else Batched(rng._generators)
+
+    def compress(self, x: Any, *args: Any, **options: Any) -> Any:
+        """See :meth:`dectool.Communicator.compress`."""
+        if not isinstance(x, np.ndarray):
+            raise NotVectorized("compresses a container", "compress each array separately")
+        return _BatchedPayload(self._comm.compress(stacked(x), *args, **options))
+
+    def _communicate(self, name: str, x: Any, *args: Any, **options: Any) -> Any:
+        from_edges, to_edges = OPERATIONS.get(name) or OPERATIONS[name[1:]]
+        given = {key for key, value in options.items() if value is not None}
+        if isinstance(options.get("missing"), str):  # a policy, unlike rows, is that of all ranks
+            given.remove("missing")
+        if len(args) > 1 or given - _OPTIONS or Batched in map(type, (*args, *options.values())):
+            raise NotVectorized(
+                f"passes a rank's own weights or options to comm.{name}", "pass a topology"
+            )
+        is_number: list[bool] = []
+
+        def rows(leaf: Any) -> Any:
+            if type(leaf) is _BatchedPayload:
+                is_number.append(False)
+                return leaf.payload
+            is_number.append(leaf.__class__ in (bool, int, float))
+            if from_edges and type(leaf) is Batched:
+                return np.concatenate(list(leaf._rows))
+            return np.concatenate(stacked(leaf)) if from_edges else stacked(leaf)
+
+        graph = (args[0] if args else options.get("topology")) or self._comm.topology
+
+        def finish(result: Any) -> Any:
+            numbers = iter(is_number)
+
+            def batch(leaf: Any) -> Any:
+                if to_edges:
+                    degrees = np.bincount(graph.edges.receivers, minlength=graph.size)
+                    return _split_edges(leaf, np.resize(degrees, self._comm._operations.lead))
+                if next(numbers) and leaf.ndim == 1:
+                    return combine(leaf.tolist())
+                flags = leaf.flags
+                return Batched(leaf if flags.c_contiguous and flags.writeable else leaf.copy())
+
+            return map_leaves(batch, result)
+
+        result = getattr(self._comm, name)(map_leaves(rows, x), *args, **options)
+        if name in OPERATIONS:
+            return finish(result)
+        return SimpleNamespace(wait=functools.cache(lambda: finish(result.wait())))
+
+
+def _split_edges(edges: Any, degrees: Any) -> Batched:
+    if (degrees == degrees[0]).all():
+        return Batched(edges.reshape(len(degrees), degrees[0], *edges.shape[1:]))
+    return Batched(np.split(edges, np.cumsum(degrees)[:-1]))
+
+
+@final
+class _BatchedPayload:
+    """The compressed values of all ranks, which can be sent and decompressed."""
+
+    def __init__(self, payload: Payload) -> None:
+        self.payload = payload
+
+    def decompress_by(self, compressor: Any, reference: Any) -> Batched:
+        """Return the result of ``compressor.decompress``, which defers to this method."""
+        near = None if reference is None else stacked(reference)
+        return Batched(compressor.decompress(self.payload, near))
+
+
+class VectorizedOracle:
+    """The oracle of all ranks, as a single rank would see it; see :class:`Oracle`."""
+
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._oracle, name)
+        if name in ("full", "hessian", "prox", "conjugate"):
+            return functools.partial(self._evaluate, found)
+        if name in ("samples", "evaluations"):
+            return combine(np.broadcast_to(found, RANKS.get()).tolist())
+        return found
+
+    @property
+    def step(self) -> int:
+        """See :attr:`Oracle.step`."""
+        return self._oracle.step
+
+    def __call__(self, x: Any, batch: Any = None) -> Any:
+        if batch is None:
+            return Batched(self._oracle(stacked(x)))
+        return self._evaluate(self._oracle, x, check_vector(batch))
+
+    def of(self, problem: Any, batch_size: int | None = None) -> VectorizedOracle:
+        """See :meth:`Oracle.of`."""
+        return VectorizedOracle(self._oracle.of(problem, batch_size))
+
+    def value(self, x: Any, batch: Any = None) -> Any:
+        """See :meth:`Oracle.value`."""
+        return self._evaluate(self._oracle.value, x, check_vector(batch))
+
+    def sample(self, size: int | None = None) -> Batch:
+        """See :meth:`Oracle.sample`."""
+        batch = self._oracle.sample(None if size is None else size.__index__())
+        return batch if batch.indices is None else replace(batch, indices=Batched(batch.indices))
+
+    def per_sample(self, x: Any, batch: Any = None, *, pad: bool = False) -> Any:
+        """See :meth:`Oracle.per_sample`."""
+        counts = self._oracle.samples
+        whole = batch is None or (isinstance(batch, Batch) and batch.indices is None)
+        if pad or not whole or (counts == counts[0]).all():
+            return self._evaluate(self._oracle.per_sample, x, check_vector(batch))
+        call, G, _ = self._oracle._differentiate_each(stacked(x), batch)
+        return Batched(np.split(G.astype(call.dtype, copy=False), np.cumsum(counts)[:-1]))
+
+    def prox_regularizer(self, v: Any, step: Any) -> Any:
+        """See :meth:`Oracle.prox_regularizer`."""
+        if self._oracle._problem.regularizer is None:
+            return v
+        if type(step) is Batched:
+            raise NotVectorized("passes a step size per rank to grad.prox_regularizer", "")
+        return Batched(self._oracle.prox_regularizer(stacked(v), step))
+
+    def _evaluate(self, method: Any, *args: Any, **options: Any) -> Any:
+        def rows(value: Any) -> Any:
+            if isinstance(value, Batch):
+                known = value.indices is not None
+                return replace(value, indices=stacked(value.indices)) if known else value
+            return None if value is None else stacked(value)
+
+        return Batched(method(*map(rows, args), **{key: rows(v) for key, v in options.items()}))
+
+
+def check_batchable(algorithm: Any) -> None:
+    """Check what batched values cannot notice, in the code that an algorithm refers to.
+
+    Raises:
+        NotVectorized: It creates a random generator, whose draw would serve all ranks, or asks for
+            the exact type of a value.
+    """
+    reached = find_reachable(algorithm)
+    if find_creators(reached):
+        raise NotVectorized("creates a random generator", USE_RNG)
+    for value in reached:
+        names = list_names(value)
+        if names and ("type" in globals_in(value.__code__) or _PROTOCOLS & names):
+            raise NotVectorized(f"tests a type in {value.__name__}", "use np.ndim or isinstance")
+
+
+def is_mixing_product(stop: NotVectorized, size: int) -> bool:
+    """Return whether code has stopped at ``W @ x``, with a matrix of one row and column per rank.
+
+    The manual of version 0.4 offers this form for all ranks' arrays, without ``vectorized``.
+    """
+    for frame, _ in traceback.walk_tb(stop.__traceback__):
+        name, given = frame.f_code.co_name, frame.f_locals
+        if name == "__matmul__":  # of a sparse matrix
+            operands = [*given.values()][:2]
+        elif name == "__array_ufunc__" and given["ufunc"] is np.matmul:
+            operands = given["inputs"]
+        else:
+            continue
+        W, x = operands
+        if type(W) is not Batched and type(x) is Batched:
+            return getattr(W, "shape", None) == (size, size)
+    return False
+
+
+def explain(name: str, stop: NotVectorized) -> str:
+    """Return the warning that an algorithm runs rank by rank, with the line that causes it."""
+    what, fix = stop.args
+    frames = traceback.walk_tb(stop.__traceback__)
+    own = [(f, n) for f, n in frames if is_user_module(f.f_globals.get("__name__"))]
+    place = f" ({own[-1][0].f_code.co_filename}, line {own[-1][1]})" if own else ""
+    vectorize = f". To vectorize it, {fix}" if fix else ""
+    return (
+        f"{name} {what}{place}, which backend 'stacked' cannot do for all ranks at once; it runs "
+        f"on 'sim' instead, rank by rank, which is slower{vectorize}"
+    )
+
+
+def draws_outside(kind: str) -> NotVectorized:
+    """Return the reason for code that draws from a generator other than ``comm.rng``."""
+    return NotVectorized(f"draws from {kind}", USE_RNG)

@@ -1,0 +1,1 @@
+"""The short run with which ``Algorithm.for_problem`` checks a step size."""

@@ -1,0 +1,1 @@
+"""The recorder, which turns the reports of the ranks into a history."""

@@ -1,0 +1,206 @@
+"""The default metrics of a solve, computed for blocks of records.
+
+On a small problem, the calls of NumPy that measure one record cost more than a step. A block takes
+the same number of calls, and gives each record bitwise the values that it would have alone.
+Distances are measured while the iterates are in the cache. Only their means wait for the objective,
+so that one pass over the data serves several records.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, final
+
+import numpy as np
+
+from dectool._experiments.solving.arguments._among import Judged
+from dectool.metrics import _has_own_gap, _measure_means, _measure_spread
+from dectool.problems import Problem
+from dectool.problems._overrides import gap_of
+from dectool.problems.objectives._tiles import TILE
+
+_Array = np.ndarray[Any, Any]
+Columns = dict[str, _Array]
+
+_ELEMENTS = 1 << 15
+"""Elements of the largest array of a block, which then stays in the processor's cache."""
+_RECORDS = 256
+"""Records in a block, beyond which there is nothing to gain."""
+_OF_MEANS = ("objective", "gap", "grad_norm", "accuracy")
+_NOBODY = dict.fromkeys(("consensus_error", "distance", "worst_distance", "change"), math.nan)
+_NOBODY |= {"worst_rank": -1, "alive": 0}
+
+
+@final
+class Meter:
+    """Measures consecutive iterates, at the latest when their values are asked for.
+
+    Args:
+        judged: The ranks to measure, and their problem.
+        optimum: Whether to measure against the optimum.
+        call: Calls a function that runs the user's code, and returns its result.
+        previous: The iterates of the record before the first, (n, dim), if there is one.
+        defers: Whether the problem stays the same, so that it may be evaluated later.
+    """
+
+    def __init__(
+        self,
+        judged: Judged,
+        optimum: bool,
+        call: Callable[..., Any],
+        previous: _Array | None = None,
+        *,
+        defers: bool = True,
+    ) -> None:
+        problem = judged.problem
+        self._judged = judged
+        self._optimum = optimum
+        self._call = call if problem._has_own_code else None
+        defers = defers and problem._takes_batches
+        self._most_means = _count_means(problem) if defers else 1
+        cached = min(_RECORDS, _ELEMENTS // max(1, problem.size * problem.dim))
+        self._most_iterates = max(1, cached) if defers else 1
+        # Each stage changes these only after its work, and without a call in between, at which
+        # Python would raise an interrupt. An interrupted stage can therefore be repeated.
+        self._previous = previous
+        self._iterates: list[_Array] = []
+        self._means: list[_Array] = []
+        self._spreads: list[Columns] = []
+        self._values: list[Columns] = []
+
+    def add(self, X: _Array) -> None:
+        """Queue the iterates of all ranks, (n, dim); they must not change afterwards."""
+        self._iterates.append(X)
+        if len(self._iterates) >= self._most_iterates:
+            self._measure_iterates()
+            self._measure_means(self._most_means)
+
+    def extend(self, X: _Array) -> None:
+        """Measure the iterates of several records, (records, n, dim); the caller may reuse them."""
+        self._measure_iterates()
+        self._measure_block(X, X[-1].copy())
+        self._measure_means(self._most_means)
+
+    def add_measured(self, values: Mapping[str, float]) -> None:
+        """Add a record that has been measured elsewhere."""
+        self._flush()
+        columns = {name: np.array([value]) for name, value in values.items()}
+        self._values.append({name: columns.pop(name) for name in _OF_MEANS if name in values})
+        self._spreads.append(columns)
+
+    def add_unjudged(self, X: _Array) -> None:
+        """Add a record at which none of the judged ranks is alive."""
+        self.add_measured(_NOBODY | dict.fromkeys(("objective", "gap", "grad_norm"), math.nan))
+        self._previous = X
+
+    def judge_by(self, judged: Judged) -> None:
+        """Measure these ranks from the next record on."""
+        if judged is not self._judged:
+            self._flush()
+            self._judged = judged
+
+    def complete(self) -> Columns:
+        """Return the metrics of all records."""
+        self._flush()
+        self._spreads = [join_columns(self._spreads)]
+        self._values = [join_columns(self._values)]
+        return self._values[0] | self._spreads[0]
+
+    def complete_last(self) -> dict[str, float]:
+        """Return the metrics of the latest record."""
+        self._flush()
+        columns = self._values[-1] | self._spreads[-1]
+        return {name: column.item(-1) for name, column in columns.items()}
+
+    def truncate(self, count: int, last: _Array | None) -> None:
+        """Keep the first ``count`` records, the last of which has the iterates ``last``."""
+        self.complete()
+        for parts in (self._spreads, self._values):
+            parts[0] = {name: column[:count] for name, column in parts[0].items()}
+        self._previous = last
+
+    def exceeds(self, name: str, limit: float, X: _Array, before: _Array | None) -> bool:
+        """Return whether a metric is surely above a limit, if that is cheaper to tell than all."""
+        problem = self._judged.problem
+        X = np.asarray(self._judged.rows(X), np.float64)
+        if name == "distance":
+            away = X - np.reshape(problem.optimum, -1)
+        elif name == "consensus_error":
+            away = X - _average_ranks(X)
+        elif name == "change" and before is not None:
+            away = X - self._judged.rows(before)
+        elif name == "gap" and self._call is None and _has_own_gap(problem):
+            mean = _average_ranks(X)[None, None]
+            gap = problem._gap(mean) if self._most_means > 1 else gap_of(problem, mean)
+            return gap is not None and bool(gap.item() > limit)
+        else:
+            return False
+        # This sum has another order than that of the record.
+        return math.sqrt(np.vdot(away, away)) > limit * (1.0 + 1e-9)
+
+    def _flush(self) -> None:
+        self._measure_iterates()
+        self._measure_means(1)
+
+    def _measure_iterates(self) -> None:
+        if waiting := self._iterates:
+            X = np.array(waiting, np.float64) if len(waiting) > 1 else waiting[0][None]
+            self._measure_block(X, waiting[-1])
+
+    def _measure_block(self, X: _Array, last: _Array) -> None:
+        problem, mask = self._judged
+        previous = self._previous
+        X = np.ascontiguousarray(X, np.float64)
+        if mask is not None:
+            ranks = np.flatnonzero(mask)
+            X = X.take(ranks, axis=1)
+            if previous is not None:  # a rank that has restarted since then has not moved
+                previous = np.where(np.isnan(previous[ranks]), X[0], previous[ranks])
+        means, columns = _measure_spread(X, previous, problem.optimum if self._optimum else None)
+        if mask is not None:
+            columns["worst_rank"] = ranks[columns["worst_rank"]]
+        self._spreads += [columns]
+        self._means += [means]
+        self._iterates = []
+        self._previous = last
+
+    def _measure_means(self, least: int) -> None:
+        """Evaluate the problem at the waiting means, as long as there are ``least`` of them."""
+        while sum(map(len, self._means)) >= least:
+            waiting = np.concatenate(self._means) if len(self._means) > 1 else self._means[0]
+            means = waiting[: self._most_means]
+            measure = partial(_measure_means, self._judged.problem, means, optimum=self._optimum)
+            columns = measure() if self._call is None else self._call(measure)
+            self._means = [waiting[self._most_means :]] if len(waiting) > len(means) else []
+            self._values += [columns]
+
+
+def join_columns(parts: list[Columns]) -> Columns:
+    """Return consecutive records as one table; a column is NaN in the parts that lack it."""
+    lengths = [len(next(iter(part.values()), ())) for part in parts]
+    filled = [(part, length) for part, length in zip(parts, lengths, strict=True) if length]
+    return {
+        name: np.concatenate(
+            [part[name] if name in part else np.full(length, math.nan) for part, length in filled]
+        )
+        for name in dict.fromkeys(name for part, _ in filled for name in part)
+    }
+
+
+def _average_ranks(X: _Array) -> _Array:
+    mean: _Array = np.add.reduce(np.ascontiguousarray(X)) / len(X)
+    return mean
+
+
+def _count_means(problem: Problem) -> int:
+    """Return the number of points to evaluate at once; an objective has a score per sample."""
+    samples = problem.smooth._shard_sizes
+    scores = 0 if samples is None else int(samples.max()) * math.prod(problem.shape[1:])
+    count = min(_RECORDS, _ELEMENTS // (problem.size * max(problem.dim, scores, 1)))
+    if not problem._takes_tiles:
+        return max(1, count)
+    # Several tiles share the data while they are in the cache, but an interrupt waits for them.
+    is_large = problem.size * scores * problem.dim > 1 << 24
+    return max(1 if is_large else 4, count // TILE) * TILE

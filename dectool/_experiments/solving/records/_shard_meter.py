@@ -1,0 +1,216 @@
+"""The default metrics of ranks whose iterates and data stay in their own processes or on GPUs.
+
+The ranks all-reduce their iterates, and each evaluates the mean on its own shard. Only a few
+numbers per rank reach the recorder. :func:`dectool.metrics.measure` defines the metrics.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
+
+import numpy as np
+
+from dectool._device_arrays._placement import current_device, to_host
+from dectool._experiments.solving._streams import SideStreams
+from dectool._experiments.solving.records._divergence import Scales
+from dectool.communicator._exchanges import ExchangeLog
+from dectool.communicator.altered._access import unaltered
+from dectool.metrics import AGAINST_OPTIMUM, _find_worst, _list_origins
+from dectool.problems import Among, Composite
+from dectool.problems.objectives._on_demand import OnDemand
+
+if TYPE_CHECKING:
+    from dectool._device_arrays._device import ArrayDevice
+    from dectool._experiments.solving.arguments._among import Judged
+    from dectool.backends._jobs._records import WallClock
+    from dectool.communicator import Communicator
+    from dectool.problems import Problem
+
+
+class Measurement(NamedTuple):
+    """What the ranks measure.
+
+    Attributes:
+        problem: The problem of all ranks, as far as the built-in metrics refer to it.
+        judged: The ranks to measure.
+        optimum: Whether to measure against their optimum.
+        needs_iterates: Whether the user's metrics need all iterates in one process anyway.
+        expected: The objective at which a resumed run has ended, if the ranks are to check it.
+    """
+
+    problem: Problem
+    judged: Judged
+    optimum: bool
+    needs_iterates: bool
+    expected: float | None = None
+
+
+class Summary(NamedTuple):
+    """What the recorder needs to know of the iterates of one record.
+
+    Attributes:
+        columns: The default metrics.
+        norm: The Frobenius norm of the judged iterates.
+        nonfinite: The first judged rank whose iterate is not finite, if any.
+        scales: Those of the local functions, if only the ranks can compute them.
+        previous: At an extra record, this rank's iterate at the regular one before it, (dim,).
+    """
+
+    columns: dict[str, float]
+    norm: float
+    nonfinite: int | None
+    scales: Scales | None
+    previous: Any = None
+
+
+def create_side_communicator(comm: Communicator, name: str) -> Communicator:
+    """Return a communicator whose operations are no part of the algorithm."""
+    side = unaltered(comm)._dup(name)
+    side._exchanges = ExchangeLog()
+    return side
+
+
+@final
+class ShardMeter:
+    """Measures one rank's part of each record; creating and calling it are collective.
+
+    Args:
+        comm: The rank's communicator.
+        device: The device of the iterates, or ``None`` for the host.
+        measurement: What to measure.
+        previous: The rank's iterate at the record before the first, (dim,), if there is one.
+        interrupts: Whether it may be called while a blocking collective of the step waits.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        device: ArrayDevice | None,
+        measurement: Measurement,
+        previous: Any,
+        *,
+        interrupts: bool,
+    ) -> None:
+        self._comm = create_side_communicator(comm, "records")
+        self._clock = cast("WallClock", comm._clock)
+        self._device = device
+        problem = self._problem = measurement.problem
+        self._interrupts = interrupts
+        self._judged = measurement.judged.problem
+        self._ranks = measurement.judged.rows(problem.ranks)
+        self._optimum = self._upload(self._judged.optimum.ravel()) if measurement.optimum else None
+        self._previous = self._upload(previous)
+        self._streams = SideStreams(problem, comm._clock.seed, problem.size)
+        self._optimal_value = math.nan
+        self._scales: Scales | None = None
+        if measurement.optimum and isinstance(problem._source, OnDemand):
+            self._call(None, self._measure_optimum)
+        elif measurement.optimum:
+            self._optimal_value = self._judged.optimal_value
+
+    def measure(self, x: Any, *, is_extra: bool = False) -> Summary:
+        """Return the summary of the iterates, of which this rank has x (dim,).
+
+        The next "change" does not refer to a record that ``is_extra``.
+        """
+        x = self._upload(x)
+        summary: Summary = self._call(self._device, partial(self._measure, x))
+        if is_extra:
+            return summary._replace(previous=to_host(self._previous))
+        self._previous = x
+        return summary
+
+    def _upload(self, x: Any) -> Any:
+        return x if self._device is None else self._device.upload(x)
+
+    def _call(self, device: ArrayDevice | None, function: Callable[[], Any]) -> Any:
+        with self._clock.paused(), self._clock.uncounted(), np.errstate(all="ignore"):
+            return _call_on(device, function)
+
+    def _evaluate(self, function: Callable[[], Any]) -> Any:
+        return self._streams.call(function) if self._problem._has_own_code else function()
+
+    def _measure_optimum(self) -> None:
+        """Find the optimal value and the scales, for which no process has all shards."""
+        X, rank = self._judged.optimum.reshape(1, 1, -1), self._comm.rank
+        own = self._evaluate(partial(self._problem._local_metrics, X, rank))
+        stiffness = self._evaluate(lambda: Among(self._problem.smooth, [rank])._stiffness)
+        numbers = [own["objective"], np.vdot(own["gradient"], own["gradient"]), stiffness]
+        values, squares, stiffnesses = self._communicate("allgather", np.array(numbers))[
+            self._ranks
+        ].T
+        self._optimal_value = values.mean()
+        self._scales = Scales(float(squares.mean()), float(stiffnesses.max()))
+
+    def _measure(self, x: Any) -> Summary:
+        if self._device is not None:  # wait on the host, where a rank still serves the others
+            _call_on(None, self._comm.barrier)
+        wide = x.astype(np.float64, copy=False)
+        mean = self._average(wide)
+        X = mean.reshape(1, 1, -1)
+        own = self._evaluate(partial(self._problem._local_metrics, X, self._comm.rank))
+        if "gradient" in own:
+            gradient = self._average(own.pop("gradient"))
+            if isinstance(self._judged, Composite):
+                gradient = self._judged._map_gradient(X, gradient)
+            own["grad_norm"] = np.linalg.norm(gradient)
+        own["is_finite"] = np.isfinite(x).all()
+        own["norm"] = np.linalg.norm(wide)
+        origins = _list_origins(mean, self._previous, self._optimum)
+        for name, origin in origins.items():
+            own[name] = math.nan if origin is None else np.linalg.norm(wide - origin)
+        if self._optimum is not None and (gap := self._judged._gap(X)) is not None:
+            own["gap"] = gap[0, 0]
+        numbers = np.array([*own.values()], np.float64, like=x)
+        table = self._communicate("allgather", to_host(numbers))
+        return self._combine(dict(zip(own, table.T, strict=True)), origins)
+
+    def _average(self, vector: Any) -> Any:
+        """Return the mean of the judged ranks' vectors."""
+        term = vector if self._comm.rank in self._ranks else np.zeros_like(vector)
+        if self._device is None:
+            return self._communicate("allreduce", term, "sum") / len(self._ranks)
+        total = self._communicate("allreduce", term.read(), "sum")
+        return self._device.wrap(total) / len(self._ranks)
+
+    def _communicate(self, operation: str, *args: Any) -> Any:
+        """Call a collective without the conversions and the warnings that a step gets."""
+        if self._interrupts:
+            return getattr(self._comm, f"i{operation}")(*args).wait()
+        return _call_on(None, partial(getattr(self._comm, operation), *args))
+
+    def _combine(self, by_rank: dict[str, Any], distances: Iterable[str]) -> Summary:
+        """Return the summary of the numbers of all ranks, each (n,)."""
+        judged = {name: values[self._ranks] for name, values in by_rank.items()}
+        columns: dict[str, Any] = dict.fromkeys(AGAINST_OPTIMUM, math.nan)
+        columns |= {name: np.linalg.norm(judged[name]) for name in distances}
+        columns["alive"] = len(self._ranks)
+        columns["objective"] = judged["objective"].mean()
+        if "accuracy" in by_rank:
+            columns["accuracy"] = by_rank["accuracy"].mean()
+        if "grad_norm" in judged:
+            columns["grad_norm"] = judged["grad_norm"][0]
+        worst = judged["consensus_error"].argmax()
+        if self._optimum is not None:
+            subtracted = columns["objective"] - self._optimal_value
+            columns["gap"] = judged["gap"][0] if "gap" in judged else subtracted
+            columns |= _find_worst(judged["distance"])
+            worst = columns["worst_rank"]
+        columns["worst_rank"] = self._ranks[worst]
+        nonfinite = None
+        if not judged["is_finite"].all():
+            columns["worst_rank"] = nonfinite = int(self._ranks[judged["is_finite"].argmin()])
+        columns = {name: np.asarray(value).item() for name, value in columns.items()}
+        return Summary(columns, float(np.linalg.norm(judged["norm"])), nonfinite, self._scales)
+
+
+def _call_on(device: ArrayDevice | None, function: Callable[[], Any]) -> Any:
+    """Call a function, in which the problem and the communicator return arrays of a device."""
+    token = current_device.set(device)
+    try:
+        return function()
+    finally:
+        current_device.reset(token)

@@ -1,0 +1,1 @@
+"""What a user's code reaches: one walker, and one module for each question about its result."""

@@ -1,0 +1,130 @@
+"""Recognizes code whose calls can be reordered and repeated without anyone noticing.
+
+The test is conservative: it accepts only the kinds of objects that it knows. Draws from global
+generators are left to the run, which watches them.
+"""
+
+from __future__ import annotations
+
+import builtins
+import dis
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import lru_cache, partial
+from numbers import Number
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+
+from dectool._user_code._walk import find_reachable
+from dectool._utils._code import assigned_in, globals_in, is_dectool, is_user_module, names_in
+
+_LIBRARIES = frozenset({"dataclasses", "dectool", "itertools", "math", "numpy", "scipy"})
+_DATA = (np.ndarray, dict, list, set)
+_CONSTANTS = (
+    type(None), Number, np.generic, np.dtype, np.ufunc, str, bytes, tuple, frozenset, range, slice,
+    MethodType, classmethod, partial, property, staticmethod,
+)  # fmt: skip
+_PURE_BUILTINS = frozenset({
+    "abs", "all", "any", "bool", "complex", "dict", "divmod", "enumerate", "float", "frozenset",
+    "int", "isinstance", "len", "list", "map", "max", "min", "pow", "range", "reversed", "round",
+    "set", "slice", "sorted", "str", "sum", "super", "tuple", "zip",
+})  # fmt: skip
+_WITH_EFFECTS = frozenset({"dump", "save", "savetxt", "savez", "seed", "set_state", "tofile"})
+_MUTATORS = {*dir(dict), *dir(list), *dir(set), "at"} - {
+    *dir(tuple), *dir(frozenset), "get", "items", "keys", "values",
+}  # fmt: skip
+
+
+def is_stateless(code: Any) -> bool:
+    """Return whether an object's functions change nothing but their arguments.
+
+    They may hold lists, dicts, sets and arrays, or write to such values, but not both.
+    """
+    reached = find_reachable(code)
+    functions = [
+        value.__code__
+        for value in reached
+        if isinstance(value, FunctionType) and not _is_library(value.__globals__.get("__name__"))
+    ]
+    if not all(map(_is_known, reached)) or any(map(_has_effects, functions)):
+        return False
+    attributes = {
+        id(getattr(value, name, None))
+        for value in reached
+        for name in ("__dict__", "__kwdefaults__")
+    }
+    holds_data = any(isinstance(value, _DATA) and id(value) not in attributes for value in reached)
+    return not (holds_data and any(map(_writes_items, functions)))
+
+
+@contextmanager
+def protect_arrays(code: Any) -> Iterator[None]:
+    """Make the arrays that some code holds read-only, since NumPy has many ways to write."""
+    arrays = [value for value in find_reachable(code) if isinstance(value, np.ndarray)]
+    with ExitStack() as stack:
+        # A view can become writable only after its base.
+        for array in sorted(arrays, key=lambda array: array.flags.owndata):
+            if array.flags.writeable:
+                array.setflags(write=True)  # raises if that could not be restored
+                array.setflags(write=False)
+                stack.callback(array.setflags, write=True)
+        yield
+
+
+def _is_library(module: str | None) -> bool:
+    return module is not None and module.partition(".")[0] in _LIBRARIES
+
+
+def _is_known(value: Any) -> bool:
+    """Return whether :func:`find_reachable` sees all the state that an object can have."""
+    kind = type(value)
+    if kind is np.ndarray:
+        return not value.dtype.hasobject
+    if kind in _DATA or isinstance(value, _CONSTANTS):
+        return True
+    if isinstance(value, ModuleType):
+        return _is_library(value.__name__)
+    if isinstance(value, type):  # its instances are judged by themselves
+        return True
+    if isinstance(value, FunctionType):
+        is_own = is_user_module(value.__module__) and not vars(value)
+        return is_own or _is_library(value.__module__)
+    if kind in (BuiltinFunctionType, type(np.sum)):
+        return _is_library(value.__module__)
+    if not is_user_module(kind.__module__):
+        return is_dectool(kind.__module__)
+    # The search omits special methods.
+    is_plain = not any(hasattr(kind, name) for name in ("__getattr__", "__getitem__", "__iter__"))
+    return is_plain and hasattr(value, "__dict__")
+
+
+def _list_instructions(code: CodeType) -> Iterator[dis.Instruction]:
+    yield from dis.get_instructions(code)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _list_instructions(constant)
+
+
+@lru_cache(1024)
+def _has_effects(code: CodeType) -> bool:
+    """Return whether code may assign an outer variable or an attribute, or do input or output."""
+    operations = {instruction.opname for instruction in _list_instructions(code)}
+    other_builtins = (vars(builtins).keys() & globals_in(code)) - _PURE_BUILTINS
+    return (
+        any(assigned_in(code))
+        or not operations.isdisjoint({"STORE_ATTR", "DELETE_ATTR", "IMPORT_NAME"})
+        or any(not name.endswith("Error") for name in other_builtins)
+        or any(name.startswith("__") or name in _WITH_EFFECTS for name in names_in(code))
+    )
+
+
+@lru_cache(1024)
+def _writes_items(code: CodeType) -> bool:
+    """Return whether code may change a container in place."""
+    return not _MUTATORS.isdisjoint(names_in(code)) or any(
+        instruction.opname in ("STORE_SUBSCR", "STORE_SLICE", "DELETE_SUBSCR")
+        or (instruction.opname == "BINARY_OP" and instruction.argrepr.endswith("="))
+        for instruction in _list_instructions(code)
+    )
