@@ -15,6 +15,7 @@ extensions = [
     "myst_nb",
     "options",
     "patches",
+    "moved_pages",
     "plain_markdown",
     "search_words",
     "sphinx.ext.autodoc",
