@@ -6,7 +6,7 @@ over a whole round, and alternate with as many steps without communication. Eage
 while it computes, so its rounds follow each other, between rounds without communication.
 
 The baseline is DDP with float32 gradients, buckets of 4 MB and ``gradient_as_bucket_view=True``.
-``AWC`` sends to one neighbor.
+``AWC`` sends to one neighbor per step, on the one-peer exponential graph.
 
     python -m benchmarks.training_hosts
 """
@@ -19,8 +19,6 @@ from collections.abc import Callable
 from statistics import median
 from typing import Any
 
-import numpy as np
-
 import dectool
 from benchmarks._lab import Lab, why_no_lab
 from benchmarks._table import Row, compare, installed, main
@@ -32,9 +30,6 @@ HOSTS, BATCH, LARGE, EVERY = 4, 64, 192, 20
 
 RATES = {"1 Gbit/s": (125e6, 5, 1.2), "100 Mbit/s": (12.5e6, 3, 3.0)}
 """Rate of a link [byte/s], measured rounds, and least throughput of AWC over that of DDP."""
-
-NEXT = topology.from_matrix((np.eye(HOSTS) + np.roll(np.eye(HOSTS), 1, 0)) / 2)
-"""Each host sends to the next one."""
 
 WAYS = {
     "AWC, 8 bits": (optim.AWC("minmax8"), 1, BATCH),
@@ -109,7 +104,7 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
             found = dectool.run(
                 program,
                 backend="mpi",
-                topology=NEXT,
+                topology=topology.one_peer_exponential(HOSTS),
                 args=(lab.addresses[0], rounds),
                 hosts=lab.addresses,
                 launcher=lab.launcher,
