@@ -16,13 +16,17 @@ from collections.abc import Callable
 from statistics import median
 from typing import Any
 
+import numpy as np
+
 import dectool
 from benchmarks._lab import Lab, why_no_lab
-from benchmarks.training_hosts import NEXT
-from dectool import optim, plotting, problems, sim
+from dectool import optim, plotting, problems, sim, topology
 
 RATE, SECONDS = 12.5e6, 15.0
 """Rate of a link [byte/s], and time of training with each strategy [s]."""
+
+NEXT = topology.from_matrix((np.eye(4) + np.roll(np.eye(4), 1, 0)) / 2)
+"""Each host sends to the next one."""
 
 WAYS = {
     "AllReduce": (optim.AllReduce(bucket_bytes=25 << 20), 1),
