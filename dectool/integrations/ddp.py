@@ -6,6 +6,7 @@ import inspect
 import os
 import socket
 import warnings
+import weakref
 import zlib
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
@@ -59,6 +60,10 @@ def compression_hook(
     equal numbers of ranks, only the traffic between nodes is compressed. On GPUs, the mean overlaps
     with the backward pass; on CPUs it does not. As with PyTorch's own hooks, the sum is divided by
     the number of all ranks, even within ``join(divide_by_initial_world_size=False)``.
+
+    DDP discards the mean of a parameter that no rank has used, so the hook keeps that parameter's
+    error. It takes a gradient of zeros for unused, unless it has seen autograd compute it, which it
+    can from the second pass on. With unused parameters, accumulate gradients under ``no_sync()``.
 
     Args:
         compressor: "minmax8", "sign", "qsgd", "topk" or a cast to 16 bits, as a compressor or as a
@@ -117,6 +122,7 @@ class _Hook:
         self._means: dict[tuple[int, torch.dtype], GroupMean] = {}
         self._numbers: dict[int, int] = {}  # by the id of a parameter
         self._sizes: list[int] = []
+        self._reached: set[int] = set()  # parameters that got a gradient since their last mean
         self._is_first_pass = True
         self._state: dict[str, Any] = {}
         self._errors: Any = None  # as last stored in the state; any others have been loaded
@@ -229,7 +235,14 @@ class _Hook:
 
     def _end_pass(self) -> None:
         """Store the new errors, or after an overflow the previous ones, without a wait."""
-        self._errors = dict.fromkeys(self._results, ())
+        # DDP may skip a bucket of unused parameters, whose errors then stay.
+        averaged = set().union(*self._results)
+        skipped = {
+            key: (*entry[:2], *self._read_errors(key, entry[2].dtype))
+            for key, entry in self._errors.items()
+            if entry and averaged.isdisjoint(key)
+        }
+        self._errors = dict.fromkeys(self._results, ()) | skipped
         if self._pending:
             means = [*self._results.values()]
             is_finite = flag_overflow(means, means[0].device) == 0
@@ -258,8 +271,16 @@ class _Hook:
                         "state; use a new hook and a new state for each model, and after a change "
                         "of its parameters or of DDP's arguments"
                     )
+                if self._error_feedback and p.requires_grad:
+                    self._watch(p, k)
             numbers.append(self._numbers[id(p)])
         return tuple(numbers)
+
+    def _watch(self, p: Tensor, k: int) -> None:
+        """Note each gradient of parameter k, for as long as this hook exists."""
+        reached = self._reached
+        handle = p.register_post_accumulate_grad_hook(lambda _: reached.add(k))
+        weakref.finalize(self, handle.remove)
 
     def _reduce_bucket(self, key: _Bucket, flat: Tensor) -> None:
         """Average a bucket of DDP; in a resumed run's first pass, as the buckets that were saved.
@@ -277,12 +298,13 @@ class _Hook:
             copy_all([gradients[k] for k in part], [*self._split(part, joined).values()])
 
     def _split(self, key: _Bucket, flat: Tensor) -> dict[int, Tensor]:
-        sizes = self._state["sizes"]
+        sizes = self._state.get("sizes", self._sizes)
         return dict(zip(key, flat.split_with_sizes([sizes[k] for k in key]), strict=True))
 
     def _average(self, key: _Bucket, flat: Tensor) -> None:
         """Replace gradients by their mean: exact within a node, and compressed between nodes."""
         g = flat if flat.element_size() >= 4 else flat.float()
+        unused = self._find_unused(key, flat) if self._error_feedback else {}
         if self._error_feedback and key not in self._errors:
             self._add_errors_of_other_buckets(key, g)
         if (node := self._node) is None:
@@ -295,9 +317,37 @@ class _Hook:
             if start < len(flat):
                 self._average_shard(key, shard[: len(flat) - start], start)
             start_all_gather(node, g, shard).wait()
+        if unused:
+            self._take_back(key, g[: len(flat)], unused)
         if g is not flat:
             flat.copy_(g[: len(flat)])
         self._results[key] = flat
+
+    def _find_unused(self, key: _Bucket, flat: Tensor) -> dict[int, Tensor]:
+        """Return for the parameters that this rank may not have used whether no rank has.
+
+        All ranks call it. The answers stay on the device, since reading them would wait for it.
+        """
+        places = {k: place for place, k in enumerate(key) if k not in self._reached}
+        self._reached.difference_update(key)
+        users = flat.new_ones(len(key), dtype=torch.float32)
+        gradients = self._split(key, flat) if places else {}
+        for k, place in places.items():
+            users[place] = gradients[k].any()
+        dist.all_reduce(users, group=self._world)
+        return {k: users[place] == 0 for k, place in places.items()}
+
+    def _take_back(self, key: _Bucket, mean: Tensor, unused: dict[int, Tensor]) -> None:
+        """Move the mean of the parameters that no rank has used to the next error."""
+        unsent = torch.zeros_like(mean)
+        parts = self._split(key, unsent)
+        means = self._split(key, mean)
+        for k, is_unused in unused.items():
+            torch.where(is_unused, means[k], parts[k], out=parts[k])
+        mean.sub_(unsent)
+        if key in self._pending:  # a rank's shard of a small bucket may be empty
+            (start, _, error, _), _ = self._pending[key]
+            error.add_(unsent[start:][: len(error)])
 
     def _average_shard(self, key: _Bucket, g: Tensor, start: int) -> None:
         if (mean := self._means.get((len(g), g.dtype))) is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import io
 import os
 from unittest import mock
@@ -71,6 +72,34 @@ def loses_nothing(comm, where):
         assert state["owner"][2] == comm.size // ranks_per_node
 
 
+class Heads(Linear):
+    """A model that uses only some of its parameters."""
+
+    def forward(self, g, used):
+        return sum(self.weights[k] @ g.split(SIZES)[k] for k in used)
+
+
+def keeps_errors_of_unused_parameters(comm, where):
+    """The errors of parameter 0 outlast steps without it, also if DDP skips its bucket."""
+    skips = "skip_all_reduce_unused_params"
+    cases = [(1, {}), (2, {})]
+    if skips in inspect.signature(DistributedDataParallel).parameters:
+        cases.append((1, {skips: True}))
+    for ranks_per_node, options in cases:
+        model = DistributedDataParallel(
+            Heads(SIZES, where), bucket_cap_mb=0.0005, find_unused_parameters=True, **options
+        )
+        model.register_comm_hook(None, compression_hook("topk:0.7"))
+        sgd = torch.optim.SGD(model.parameters(), 1.0, foreach=False)
+        with mock.patch.dict(os.environ, GROUP_RANK=str(comm.rank // ranks_per_node)):
+            for k in range(7):
+                sgd.zero_grad()
+                model(draw(comm.rank, 0).to(where) * (k == 0), range(k in (1, 2), 4)).backward()
+                sgd.step()
+        exact = sum(draw(rank, 0) for rank in range(comm.size)) / comm.size
+        assert torch.allclose(-torch.cat([*model.parameters()]).cpu(), exact, atol=1e-6), options
+
+
 def resumes(comm, where):
     model = wrap(where, state := {}, "qsgd:64,block=50")
     for k in range(3):
@@ -121,6 +150,7 @@ def keeps_errors_bounded(comm, where):
 
 
 CHECKS = [equals_the_strategy, keeps_errors_bounded, loses_nothing, resumes, follows_a_scaler]
+CHECKS += [keeps_errors_of_unused_parameters]
 
 
 def run_check(comm, where, check, folder):

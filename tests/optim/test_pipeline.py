@@ -440,3 +440,33 @@ def test_error_feedback_that_would_diverge_warns():
     with pytest.warns(RuntimeWarning, match="will diverge; pass error_feedback=False"):
         dectool.run(program, n=2)
     dectool.run(lambda comm: program(comm, error_feedback=False), n=2)
+
+
+@pytest.mark.parametrize("kind", [optim.LocalSGD, optim.DiLoCo])
+def test_rounds_warn_of_error_feedback_that_would_diverge(kind):
+    def program(comm, compressor):
+        model = torch.nn.Linear(64, 64)
+        sgd = torch.optim.SGD(model.parameters())
+        optim.DistributedOptimizer(sgd, comm, kind(2, compressor=compressor), model)
+
+    with pytest.warns(RuntimeWarning, match=f"{kind.__name__}: .* will diverge; use a more"):
+        dectool.run(program, n=2, args=["qsgd:4"])
+    dectool.run(program, n=2, args=["qsgd:7,norm=max,block=64"])
+
+
+@pytest.mark.parametrize(
+    "strategy", [optim.PowerSGD(1), optim.AllReduce(compressor="topk:0.5")], ids=abbreviate
+)
+def test_an_unused_parameter_gets_its_error_later(strategy):
+    gradients = torch.from_numpy(np.random.default_rng(0).standard_normal((2, 4, 4)))
+
+    def program(comm):
+        head, other = (torch.nn.Parameter(torch.zeros(4, 4).double()) for _ in range(2))
+        optimizer = optim.DistributedOptimizer(torch.optim.SGD([head, other], 1.0), comm, strategy)
+        for k in range(12):
+            other.grad = torch.zeros_like(other)
+            head.grad = None if k in (1, 2) else gradients[comm.rank] * (k == 0)
+            optimizer.step()
+        return -head.detach()
+
+    torch.testing.assert_close(dectool.run(program, n=2).values[0], gradients.mean(0))

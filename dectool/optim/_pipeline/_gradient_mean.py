@@ -189,8 +189,8 @@ class GradientMean(Mean):
     def finish(self, arrived: Sequence[int]) -> torch.Tensor:
         """Complete all buckets; return the mean of the flags.
 
-        A gradient that is missing on all ranks stays ``None``. After an overflow that compression
-        may hide, all gradients are NaN.
+        A gradient that is missing on all ranks stays ``None``, and error feedback takes back what
+        it has sent for it. After an overflow that compression may hide, all gradients are NaN.
 
         There is one flag per parameter; see :meth:`_own_flags`, also for ``arrived``. Flags that
         are not fused into the first bucket take an all-reduce of their own.
@@ -217,9 +217,14 @@ class GradientMean(Mean):
         # These parameters had no gradient here, and got zeros to receive the mean.
         if self._missing:  # reading the flags waits for a GPU
             used = flags.tolist()
-            for i in self._missing:
-                if not used[i]:
-                    trained[i].grad = None
+            unused = [i for i in self._missing if not used[i]]
+            if unused and self._error is not None:
+                # Every rank adds the mean, so the mean of the errors grows by just that.
+                errors = self._error.views
+                means = [self._r.flat_gradient(i) for i in unused]
+                foreach.add_([errors[i] for i in unused], means, alpha=self._factor)
+            for i in unused:
+                trained[i].grad = None
         return flags
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import abc
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, TypeVar, cast, final
@@ -13,6 +14,7 @@ from dectool.algorithms import State
 from dectool.communicator import Communicator, Request
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.compression import Compressor
+from dectool.compression._relative_error import measure_error
 from dectool.optim._params import _flat
 from dectool.optim._params._spans import BucketSpan, split_by_tensors
 from dectool.optim._pipeline import _stages
@@ -39,6 +41,24 @@ class MeanOptions:
 def init_errors(r: FlatModel) -> State:
     """Return the state of error feedback, at zero."""
     return State(error=r.zeros(), mean_error=[], draws=0)
+
+
+def check_feedback(
+    who: str, r: FlatModel, C: Compressor | None, spans: Sequence[BucketSpan], remedy: str = "use"
+) -> None:
+    """Warn on rank 0 if a compressor is too coarse for error feedback in these buckets."""
+    block = max((span.numel for span in spans), default=0) // r.comm.size
+    # Only unbiased compressors scale their values up. A dry run has no values to diverge.
+    if C is None or not (C.unbiased and block) or r.trained[0].is_meta:
+        return
+    if r.comm.rank == 0 and (error := measure_error(C, block)) >= 1:
+        warnings.warn(
+            f"{who}: compressor={C.name!r} has a relative error of {error:.0%} on this model, so "
+            f"error feedback will diverge; {remedy} a more accurate compressor, such as "
+            "'qsgd:7,norm=max,block=64'",
+            RuntimeWarning,
+            stacklevel=1,
+        )
 
 
 def restore_errors(r: FlatModel, saved: dict[str, Any]) -> State:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, ClassVar, final
 
@@ -10,13 +9,12 @@ from dectool._utils._checks import check_flag, check_int
 from dectool.algorithms import State
 from dectool.communicator.operations._collectives import FAMILIES, check_algorithm
 from dectool.compression import Cast, Compressor, Identity
-from dectool.compression._relative_error import measure_error
 from dectool.optim._pipeline._gradients import GradientBuckets
-from dectool.optim._pipeline._mean import ERRORS, init_errors, restore_errors
+from dectool.optim._pipeline._mean import ERRORS, check_feedback, init_errors, restore_errors
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim._traits import COMPRESSED, NOTHING, Traits, shards_under
-from dectool.optim.strategies._options import as_compressor
+from dectool.optim.strategies._options import as_compressor, resolved
 
 
 @final
@@ -46,7 +44,8 @@ class AllReduce(Strategy[State]):
             after the backward pass. With ``sync="step"``, buckets require ``optimizer.no_sync()``
             for gradient accumulation and ``optimizer.clip_grad_norm_`` for clipping.
         error_feedback: Whether compression errors are added to the next gradient. Default: yes,
-            except for a cast with ``bucket_bytes``.
+            except for a cast with ``bucket_bytes``. A parameter that no rank has used keeps its
+            error until it has a gradient again.
         overlap: Whether buckets are sent during the backward pass, instead of after it.
         reorder: Whether buckets are sent in the order in which the first backward pass completed
             them, instead of the reverse order of the parameters.
@@ -111,18 +110,8 @@ class AllReduce(Strategy[State]):
         spans = self._buckets(r).spans
         if not self._has_errors:
             return State()
-        block = max((span.numel for span in spans), default=0) // r.comm.size
-        C: Any = self.compressor
-        # Only unbiased compressors scale their values up. A dry run has no values to diverge.
-        may_grow = C.unbiased and block and not r.trained[0].is_meta
-        if may_grow and r.comm.rank == 0 and (error := measure_error(C, block)) >= 1:
-            warnings.warn(
-                f"{self.name}: compressor={C.name!r} has a relative error of {error:.0%} on this "
-                "model, so error feedback will diverge; pass error_feedback=False, or use a more "
-                "accurate compressor, such as 'qsgd:7,norm=max,block=64'",
-                RuntimeWarning,
-                stacklevel=1,
-            )
+        remedy = "pass error_feedback=False, or use"
+        check_feedback(self.name, r, resolved(self.compressor), spans, remedy)
         return init_errors(r)
 
     def _buckets(self, r: Replica) -> GradientBuckets:

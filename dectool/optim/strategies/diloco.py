@@ -10,7 +10,13 @@ from dectool.algorithms import State
 from dectool.compression import Compressor
 from dectool.optim._params import _flat
 from dectool.optim._pipeline._gossip import CompressedAverage, NeighborAverage
-from dectool.optim._pipeline._mean import ERRORS, average, init_errors, restore_errors
+from dectool.optim._pipeline._mean import (
+    ERRORS,
+    average,
+    check_feedback,
+    init_errors,
+    restore_errors,
+)
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import (
     NEEDS_ALL_MESSAGES,
@@ -99,6 +105,7 @@ class DiLoCo(OuterSteps[OuterState]):
         m = _flat.zeros(r.x, device)
         # Compressed pseudo-gradients need error feedback, and the same start on all ranks.
         if self.compressor is not None and self.topology is None:
+            check_feedback(self.name, r, resolved(self.compressor), r.spans)
             return self._offload_state(r, OuterState(m=m, **init_errors(r), start=common_start(r)))
         # On a graph whole models are compressed, without error feedback.
         check_accurate(self.name, resolved(self.compressor))

@@ -7,7 +7,13 @@ from typing import Any, ClassVar, final
 
 from dectool.compression import Compressor
 from dectool.optim._params._pieces import by_pieces
-from dectool.optim._pipeline._mean import ERRORS, average, init_errors, restore_errors
+from dectool.optim._pipeline._mean import (
+    ERRORS,
+    average,
+    check_feedback,
+    init_errors,
+    restore_errors,
+)
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Periodic, RoundState, change, common_start
 from dectool.optim._traits import RARE, Traits, shards_under
@@ -54,6 +60,7 @@ class LocalSGD(Periodic[RoundState]):
         """Begin a round at x, which only a compressor needs to know."""
         if self.compressor is None:
             return RoundState()
+        check_feedback(self.name, r, resolved(self.compressor), r.spans)
         return RoundState(**init_errors(r), start=common_start(r))
 
     def outer(self, r: Replica, s: RoundState) -> RoundState:

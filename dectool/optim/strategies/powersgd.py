@@ -127,6 +127,10 @@ class PowerSGD(Strategy[_PowerState]):
             else:
                 g.copy_(next(exact_means))
         r.set_gradients(gradients, used)
+        # The optimizer skips a parameter that no rank has used, so none of its error has arrived.
+        for p, old, new in zip(trained, s.error.views, error.views, strict=True):
+            if p.grad is None:
+                new.copy_(old)
         if r.on_device:  # a test for zero columns would wait for the GPU
             pairs = zip(right, r.pipeline.constants["first Q"], strict=True)
             return s.replace(error=error, right=[q.where(q.any(0), first) for q, first in pairs])

@@ -3,7 +3,7 @@
 ``AllReduce`` must give bitwise identical weights. ``ATC`` and ``DiLoCo`` with rounds of one step
 must agree up to rounding, or reject the optimizer; programs that are not linear in the gradients
 get equal batches on both ranks for that. Before a second backward pass, a program tells DDP's
-reducer to expect it, so that DDP averages it too.
+reducer to expect it, so that DDP averages it too. Each seed also gives a program of `feedback.py`.
 
     torchrun --standalone --nproc-per-node=2 -m tests.optim.differential.compare FIRST COUNT
 """
@@ -22,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 import dectool
 from dectool import optim, topology
 from dectool.errors import UnsupportedOperation
+from tests.optim.differential import feedback
 from tests.optim.differential.optimizers import REFUSED
 from tests.optim.differential.programs import Program, Training
 
@@ -101,10 +102,11 @@ def main(first, count):
     dist.init_process_group("gloo", timeout=timedelta(seconds=60))
     reference, verdicts = Reference(comm), collections.Counter()
     for seed in range(first, first + count):
-        for strategy, verdict in compare(comm, reference, seed):
-            verdicts[strategy.name, verdict.partition(":")[0]] += 1
+        compared = [(one.name, verdict) for one, verdict in compare(comm, reference, seed)]
+        for name, verdict in (*compared, *feedback.check(comm, seed)):
+            verdicts[name, verdict.partition(":")[0]] += 1
             if ":" in verdict:
-                print(f"rank {comm.rank}, seed {seed}, {strategy.name}: {verdict}", flush=True)
+                print(f"rank {comm.rank}, seed {seed}, {name}: {verdict}", flush=True)
     if comm.rank == 0:
         for (name, verdict), number in sorted(verdicts.items()):
             print(f"{name}: {number} {verdict}")
