@@ -30,6 +30,7 @@ class SimDevice:
     def __init__(self, engine: Engine, gpu: GPU | None) -> None:
         self._engine = engine
         self.gpu = gpu
+        self.shared_launches = 0  # of the next kernels, those that need no launch of their own
         self._interference = getattr(engine.network, "interference", 0.0)
         if gpu is not None:
             self._interference = self._interference or gpu.interference

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Self, cast
 
-from dectool._utils._work import StepLaunches
+from dectool._utils._work import CODEC_LAUNCHES, StepLaunches
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.windows._cells import Opening, Store
 from dectool.compression import Compressor
@@ -80,6 +80,9 @@ class SimClock(CollectiveClock):
                 each = self.gpu.launch if what == "launch" else self.gpu._host
                 self.device.use(self._task, nbytes * each, "compute")
             return
+        if what == "shared launch":  # likewise
+            self.device.shared_launches = nbytes
+            return
         if what == "sum":
             rate = self._sum_bandwidth
         else:
@@ -88,6 +91,11 @@ class SimClock(CollectiveClock):
         if rate == math.inf and self.gpu is not None and (compressor or what == "sum"):
             scale = getattr(self._engine.network, "message_scale", 1.0)
             seconds = self.gpu.codec_time(compressor, what, nbytes * scale)
+            encode, decode = CODEC_LAUNCHES.get(compressor, (0, 0))
+            kernels = {"compress": encode, "decompress": decode, "sum": 1}[what]
+            shared = min(kernels, self.device.shared_launches)
+            self.device.shared_launches -= shared
+            seconds = max(0.0, seconds - shared * self.gpu.launch)
         if seconds:
             self.device.use(self._task, seconds, "compute" if what == "sum" else what)
 

@@ -79,7 +79,7 @@ class Arrays(DeviceArrays):
         self.fetched = 0
         self.uploaded = 0
         # The plan of each compressed mean, with its tables on the device.
-        self._plans: dict[tuple[MeanSpec, str], _UploadedPlan] = {}
+        self._plans: dict[tuple[tuple[MeanSpec, ...], str], _UploadedPlan] = {}
 
     def takes(self, x: Any) -> bool:
         return self.device.owns(x)
@@ -304,21 +304,14 @@ class Arrays(DeviceArrays):
         """Launch the three phases of the mean's plan, with the transfers between them."""
         from dectool.backends.devices._mean_plan import MeanOperands
 
-        key = spec, z.package
-        if key not in self._plans:
-            self._plans[key] = self._plan_mean(spec, z.package)
-        plan, tables, upload, readers = self._plans[key]
+        plan, tables = self.plan_mean((spec,), z.package)
         sent, received = (z.empty((len(spec.cuts) - 1, plan.slot_bytes), "uint8") for _ in range(2))
         y = z.empty((plan.width,)) if spec.error_feedback else out
         states = sent.here(plan.pack_generators(generators)) if generators else sent
-        workspace = self._allocate_workspace(plan.workspace_bytes, z)
+        workspace = self.allocate_workspace(plan.workspace_bytes, z)
         operands = MeanOperands(z, out, sent, received, y, mean_error or y, states, workspace)
         first, *others = map(self.memory, operands)
         stream = self._stream(*operands[:-1], *tables)
-        # A CUDA graph cannot wait for an outside event; it follows a warm-up call that has.
-        if stream not in readers and not self.is_capturing(z.package):
-            self.device.wait(stream, upload)
-            readers.append(stream)
 
         def launch(phase: int) -> None:
             inputs = [*others, self.memory(tables[phase])]
@@ -331,7 +324,22 @@ class Arrays(DeviceArrays):
         launch(2)
         return y
 
-    def _allocate_workspace(self, nbytes: int, like: OnDevice) -> OnDevice:
+    def plan_mean(
+        self, specs: tuple[MeanSpec, ...], library: str
+    ) -> tuple[MeanPlan, list[OnDevice]]:
+        """Return the plan of a mean, and its tables, which the current stream may then read."""
+        key = specs, library
+        if key not in self._plans:
+            self._plans[key] = self._upload_plan(specs, library)
+        plan, tables, upload, readers = self._plans[key]
+        stream = self.streams.current(library)
+        # A CUDA graph cannot wait for an outside event; it follows a warm-up call that has.
+        if stream not in readers and not self.is_capturing(library):
+            self.device.wait(stream, upload)
+            readers.append(stream)
+        return plan, tables
+
+    def allocate_workspace(self, nbytes: int, like: OnDevice) -> OnDevice:
         """Return memory that the caller may release as soon as it has enqueued its work.
 
         From the pool of a side stream, all buckets that are in flight on it get the same memory.
@@ -346,7 +354,7 @@ class Arrays(DeviceArrays):
         self._stream(workspace)  # a side stream keeps it alive
         return workspace
 
-    def _plan_mean(self, spec: MeanSpec, library: str) -> _UploadedPlan:
+    def _upload_plan(self, specs: tuple[MeanSpec, ...], library: str) -> _UploadedPlan:
         """Plan a mean, and start the upload of its tables."""
         from dectool.backends.devices._mean_plan import MeanPlan  # lazy: imports the compressors
 
@@ -356,7 +364,7 @@ class Arrays(DeviceArrays):
             for used in self.libraries:
                 self.device.synchronize(self.device.record(self.device.program(used)))
             self._plans.clear()
-        plan = MeanPlan(spec)
+        plan = MeanPlan(*specs)
         with self.streams.apart(library):
             tables = [self.empty(table.shape, "uint8", library) for table in plan.tables]
             for into, table in zip(tables, plan.tables, strict=True):

@@ -48,6 +48,12 @@ CODEC_LAUNCHES = {
 """Kernel launches to compress and to decompress float32, for the compressors that have kernels."""
 
 
+def count_mean_kernels(compressor: str, *, feedback: bool) -> int:
+    """Return the kernel launches of a compressed mean, for a key of :data:`CODEC_LAUNCHES`."""
+    encode, decode = CODEC_LAUNCHES[compressor]
+    return 2 * encode + (3 * decode + 4 if feedback else 2 * decode + 1)
+
+
 class StepLaunches(NamedTuple):
     """What the host does for a strategy in one step on a GPU.
 

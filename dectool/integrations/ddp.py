@@ -276,7 +276,7 @@ class _Hook:
             numbers.append(self._numbers[id(p)])
         return tuple(numbers)
 
-    def _watch(self, p: Tensor, k: int) -> None:
+    def _watch(self, p: Any, k: int) -> None:
         """Note each gradient of parameter k, for as long as this hook exists."""
         reached = self._reached
         handle = p.register_post_accumulate_grad_hook(lambda _: reached.add(k))

@@ -12,6 +12,7 @@ import dectool
 from dectool import compression, optim
 from dectool.backends.devices import _module
 from dectool.errors import BackendError
+from dectool.optim._params import _spans
 from dectool.optim._pipeline import _stages
 from tests.cuda.checks import checked, natively
 from tests.integrations.hook_checks import CHECKS, run_check
@@ -65,6 +66,67 @@ def test_results_are_those_of_the_simulator(gpus, wrappers, sizes):
         real, dectool.run(means, n=3, args=("cpu", sizes)).values, strict=True
     ):
         assert [case for case in expected if rank[case] != expected[case]] == []
+
+
+GROUPED = [
+    ("minmax8", True, torch.float32),
+    ("topk:0.1", False, torch.float32),
+    ("qsgd:7,norm=max,block=64", True, torch.bfloat16),
+    ("qsgd:4", False, torch.float32),
+]
+
+
+def train_in_groups(comm, where, cases, scale):
+    """Return the bytes of weights and errors, and the buckets and groups of the last case."""
+    results = []
+    for compressor, feedback, dtype in cases:
+        # One tensor spans several groups, one bucket has empty blocks, and most leave padding.
+        sizes = [scale * size for size in (31, 7, 50, 700, 90, 13, 40, 64, 33, 80)] + [1]
+        model = torch.nn.ParameterList(torch.zeros(n, dtype=dtype, device=where) for n in sizes)
+        sgd = torch.optim.SGD(model.parameters(), 1.0, foreach=False)
+        strategy = optim.AllReduce(compressor=compressor, error_feedback=feedback)
+        optimizer = optim.DistributedOptimizer(sgd, comm, strategy, model, sync="backward")
+        for k in range(3):
+            optimizer.zero_grad()
+            # In the second step, no rank uses the first parameter, and only one the second.
+            used = [*model][(k == 1) * (1 + bool(comm.rank)) :]
+            draw = comm.rng("g", k).standard_normal
+            sum((p * torch.from_numpy(draw(len(p))).to(p)).sum() for p in used).backward()
+            optimizer.step()
+        s = optimizer._state
+        tensors = [*model, *([*s.error.views, *s.mean_error] if feedback else [])]
+        results.append([t.detach().cpu().double().numpy().tobytes() for t in tensors])
+    buckets = optimizer._replica.pipeline.buckets
+    return results, len(buckets.spans), len(buckets._groups)
+
+
+@pytest.mark.parametrize(
+    ("cases", "scale"),
+    [
+        pytest.param(GROUPED, 1, id="small"),
+        # The blocks of one launch are on either side of the sizes at which grids change.
+        pytest.param(
+            [(name, True, torch.float32) for name in [*NAMES[:4], "qsgd:7,norm=max", NAMES[5]]],
+            701,
+            id="large",
+            marks=pytest.mark.nightly,
+        ),
+    ],
+)
+def test_buckets_that_share_launches_give_the_results_of_the_simulator(gpus, cases, scale):
+    def small_buckets():
+        return mock.patch.multiple(_spans, SMALLEST=64, UNSPLIT=400 * scale)
+
+    def program(comm, where):
+        with small_buckets():
+            return natively(comm, where, train_in_groups, cases, scale)
+
+    real = gpus.run(checked, args=[program], n=3, timeout=300).values
+    with small_buckets():
+        expected = dectool.run(train_in_groups, n=3, args=("cpu", cases, scale)).values
+    for (results, buckets, groups), (simulated, *_) in zip(real, expected, strict=True):
+        assert [case for case, a, b in zip(cases, results, simulated, strict=True) if a != b] == []
+        assert 4 <= groups <= buckets // 2
 
 
 @pytest.mark.parametrize("kind", STRATEGIES)

@@ -14,13 +14,13 @@ pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
 
 LAUNCHES = {
-    "hook, minmax8": 253,
+    "hook, minmax8": 258,
     "AllReduce": 72,
-    "AllReduce, cast:bfloat16": 291,
-    "AllReduce, minmax8": 435,
-    "AllReduce, sign": 389,
-    "AllReduce, qsgd:4": 458,
-    "AllReduce, topk:0.01": 826,
+    "AllReduce, cast:bfloat16": 73,
+    "AllReduce, minmax8": 110,
+    "AllReduce, sign": 100,
+    "AllReduce, qsgd:4": 115,
+    "AllReduce, topk:0.01": 195,
     "QAdam": 242,
     "OneBitAdam": 328,
     "PowerSGD": 941,

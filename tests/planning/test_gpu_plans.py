@@ -354,9 +354,9 @@ def test_invalid_arguments(options, message):
         one(**options)
 
 
-@pytest.mark.parametrize("cost", ["launch", "host"])
-def test_a_plan_charges_the_launches_of_compression(cost):
-    """The stub counts 435 for these tensors, on any number of ranks."""
+@pytest.mark.parametrize(("cost", "count"), [("launch", 112), ("host", 110)])
+def test_a_plan_charges_the_launches_of_compression(cost, count):
+    """The stub counts 110 on any number of ranks; a simulated GPU also sums the flags twice."""
     from benchmarks.host_time import Model
 
     free = sim.GPU(
@@ -365,4 +365,4 @@ def test_a_plan_charges_the_launches_of_compression(cost):
     network = sim.Fabric(4, nic=1e30, gpu=free.replace(**{cost: 1e-3}))
     candidates = [optim.AllReduce(compressor="minmax8")]
     (planned,) = dectool.plan(Model("meta"), network=network, step_time=1e-6, candidates=candidates)
-    assert planned.step_time == pytest.approx(0.435, rel=0.01)
+    assert planned.step_time == pytest.approx(1e-3 * count, rel=0.01)

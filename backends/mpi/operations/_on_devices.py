@@ -21,7 +21,7 @@ from dectool.backends.mpi.messages._objects import post_object
 from dectool.backends.mpi.messages._receipts import DerivedReceipt, MPIReceipt
 from dectool.backends.mpi.operations._ledger import Ledger, announcement, mark_layout
 from dectool.communicator import Channel, Message, NeighborPlan, Pending, describe_channel
-from dectool.communicator.arrays._devices import OnDevice, all_of_host
+from dectool.communicator.arrays._devices import MeanSpec, OnDevice, all_of_host
 from dectool.communicator.arrays._packing import Layout, Scratch, own, same_layout
 from dectool.communicator.operations._rounds import Round
 
@@ -264,6 +264,52 @@ class DeviceMessages:
             # A collective's traffic is attributed to the next rank, as in a ring.
             self._count((ops.rank + 1) % n, nbytes, channel, count)
             return receipt
+
+        return start
+
+    def prepare_mean(
+        self, specs: tuple[MeanSpec, ...], out: Any, layout: Layout, channel: Channel
+    ) -> Callable[[Sequence[Any], Sequence[Any]], MPIReceipt]:
+        """Return a function that enqueues a compressed mean into ``out``, and returns its receipt.
+
+        The function takes ``z``, ``y`` and ``mean_error`` of :class:`MeanOperands`, and the random
+        generators. Its kernels and both collectives are one transfer for the ledger and the
+        watchdog.
+        """
+        ops = self._ops
+        n = ops.size
+        arrays = self._session.arrays
+        # Ranks with other blocks or another compressor would send other sizes.
+        code = f"{specs[0].compressor.name} of {layout}", tuple(spec.cuts for spec in specs)
+        about = Message((out,), Layout(layout.leaves, None, code))
+        record_in_ledger = self._ledger.prepare_collective(ops, channel, about)
+        what = f"{describe_channel(channel)} of {n} ranks"
+        result = arrays.memory(out)
+
+        def start(given: Sequence[OnDevice], generators: Sequence[Any]) -> MPIReceipt:
+            checks = record_in_ledger()
+            with self.links.calling(what, (out, *given)) as (connection, branch):
+                plan, tables = arrays.plan_mean(specs, out.package)
+                slot = plan.slot_bytes
+                room = arrays.allocate_workspace(2 * n * slot + plan.workspace_bytes, out)
+                states = room.here(plan.pack_generators(generators)) if generators else room
+                stream = arrays.streams.current(out.package, *tables)
+                z, y, mean_error, random, memory = map(arrays.memory, (*given, states, room))
+                sent, received = memory.part(0, n * slot), memory.part(n * slot, n * slot)
+                workspace = memory.part(2 * n * slot, plan.workspace_bytes)
+                others = result, sent, received, y, mean_error, random, workspace
+                compress, reduce, decompress = (
+                    (phase, z, (*others, arrays.memory(table)), stream)
+                    for phase, table in zip(plan.phases, tables, strict=True)
+                )
+                arrays.device.launch(*compress)
+                connection.collective(DeviceCollective("all_to_all"), received, sent, stream)
+                arrays.device.launch(*reduce)
+                own_slot = sent.part(ops.rank * slot, slot)
+                connection.collective(DeviceCollective("all_gather"), sent, own_slot, stream)
+                arrays.device.launch(*decompress)
+            self._count((ops.rank + 1) % n, 2 * (n - 1) * slot, channel, 2 * (n - 1))
+            return self._join_stream(checks, branch)
 
         return start
 

@@ -32,7 +32,7 @@ from dectool.backends.mpi.operations._in_place import NodeExchange, exchange_of
 from dectool.backends.mpi.operations._on_devices import DeviceMessages, poll_devices, stage
 from dectool.backends.mpi.windows._store import MPIStore
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
-from dectool.communicator.arrays._devices import Targets, all_of_host, are_on_device
+from dectool.communicator.arrays._devices import MeanSpec, Targets, all_of_host, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, own, pack
 from dectool.communicator.operations import Started
 from dectool.communicator.operations._group import PAIR
@@ -196,6 +196,13 @@ class MPIOperations(StreamingOperations):
         """Return a function that starts NCCL's all-reduce in place, any number of times."""
         channel = (*self.context, "allreduce(sum, persistent)")
         return self._devices.prepare(_ALL_REDUCE, buffers, buffers, layout, channel)
+
+    def prepare_native_mean(
+        self, specs: tuple[MeanSpec, ...], out: Any, layout: Layout
+    ) -> Callable[[Sequence[Any], Sequence[Any]], Pending]:
+        """Return a function that starts a compressed mean over NCCL, any number of times."""
+        channel = (*self.context, "allreduce(compressed, persistent)")
+        return self._devices.prepare_mean(specs, out, layout, channel)
 
     def exchange(
         self,

@@ -22,6 +22,7 @@ from dectool.communicator.operations._types import Channel, Clock, Pending, Star
 from dectool.errors import UnsupportedOperation
 
 if TYPE_CHECKING:
+    from dectool.communicator.arrays._devices import MeanSpec
     from dectool.communicator.arrays._packing import Buffer, Layout, Message
     from dectool.communicator.compressed._coded import Coded
     from dectool.communicator.operations._node_rounds import Placement
@@ -113,6 +114,12 @@ class Operations(abc.ABC):
         self, buffers: Sequence[Buffer], layout: Layout
     ) -> Callable[[], Pending]:
         """Return a function that starts NCCL's all-reduce in place, any number of times."""
+        raise NotImplementedError
+
+    def prepare_native_mean(
+        self, specs: tuple[MeanSpec, ...], out: Any, layout: Layout
+    ) -> Callable[[Sequence[Any], Sequence[Any]], Pending]:
+        """Return a function that starts a compressed mean over NCCL, any number of times."""
         raise NotImplementedError
 
     def devices_overlap(self) -> bool:

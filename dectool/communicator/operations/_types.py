@@ -104,7 +104,8 @@ class Clock(abc.ABC):
         """Advance by the modeled time of compressing or decompressing.
 
         Args:
-            what: "compress" or "decompress"; also "sum" if ``times_sums`` is set.
+            what: "compress" or "decompress"; also "sum" if ``times_sums`` is set. With
+                "shared launch", ``nbytes`` counts coming kernels that need no launch of their own.
             nbytes: Uncompressed size [byte]; for all ranks at once, shape (n,).
         """
 

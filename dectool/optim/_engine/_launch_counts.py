@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._work import CODEC_LAUNCHES, StepLaunches
+from dectool._utils._work import CODEC_LAUNCHES, StepLaunches, count_mean_kernels
 from dectool.compression import Cast, Compressor
 from dectool.optim._params._pieces import group_tensors
 from dectool.optim._replica import Replica
@@ -46,8 +46,7 @@ def _count_means(r: Replica, C: Compressor | None, buckets: int, *, feedback: bo
     name = C.name.partition(":")[0]
     if not (C.device_dtypes and name in CODEC_LAUNCHES):
         return StepLaunches(4 * buckets, waits=(1 + feedback) * buckets)  # through the host
-    encode, decode = CODEC_LAUNCHES[name]
-    kernels = 2 * encode + (3 * decode + 4 if feedback else 2 * decode + 1)
+    kernels = count_mean_kernels(name, feedback=feedback)
     # The copy of the result, the upload of generators, and the steps within a node.
     copies = feedback + C.uses_rng + (r.comm._operations.placement is not None) * (1 + 4 * feedback)
     return StepLaunches(buckets * copies, buckets * kernels)
@@ -60,10 +59,16 @@ def _add(launches: StepLaunches, operators: int) -> StepLaunches:
 def _count_all_reduce(strategy: Any, r: Replica) -> StepLaunches:
     C = strategy.compressor
     feedback = strategy._has_errors
-    spans = strategy._buckets(r).spans
+    buckets = strategy._buckets(r)
+    spans = buckets.spans
     is_cast = isinstance(C, Cast | None)
     if is_cast and not feedback:  # two copies and a division, also for the flags
         launches = StepLaunches(3 * (len(spans) + 1))
+    elif groups := len(buckets.groups):
+        # Copy the gradients in and out, add their errors, look for an overflow, and join the errors
+        # of the means. The flags, and the checks of the whole model, take a fixed number.
+        operators = groups * (2 + 2 * feedback + 2 * (not is_cast)) + (3 if is_cast else 10)
+        launches = _add(_count_means(r, C, groups, feedback=feedback), operators)
     else:
         # Gather the gradients, add their errors, look for an overflow, and copy the mean back.
         gathers = sum(len(span.parts) > 1 or not feedback for span in spans)

@@ -58,6 +58,7 @@ class BucketSpan:
         They are counted without the padding between parameters, and are sent as one bucket.
         """
         self.buffer = buffer
+        self.start = start
         self.numel = stop - start
         self.parts: list[ParameterSlice] = []  # the pieces of parameters in the range
         self._runs = _flat.runs(x[buffer], start, stop)  # its slices of the padded buffer
@@ -133,6 +134,25 @@ def _edges(counts: Sequence[int], most: int, unsplit: int) -> Iterator[int]:
             pieces = -(-count // unsplit)
             yield from (position + count * k // pieces for k in range(pieces))
             end = position
+
+
+def group_spans(x: Buckets, spans: Sequence[BucketSpan], most: int) -> dict[range, BucketSpan]:
+    """Return runs of adjacent buckets of at most ``most`` bytes in all, and the span of each run.
+
+    Example:
+        >>> x = Buckets([torch.ones(n) for n in (3, 8, 1, 2)], bucket_bytes=None, align=16)
+        >>> [*group_spans(x, split_by_tensors(x, 16), 44)]
+        [range(0, 2), range(2, 3)]
+    """
+    groups = {}
+    first = 0
+    for k, span in enumerate(spans, 1):
+        start = spans[first].start
+        room = most // x[span.buffer].flat.dtype.itemsize - (span.start + span.numel - start)
+        if k == len(spans) or spans[k].buffer != span.buffer or spans[k].numel > room:
+            groups[range(first, k)] = BucketSpan(x, span.buffer, start, span.start + span.numel)
+            first = k
+    return groups
 
 
 def split_evenly(x: Buckets, nbytes: int) -> list[BucketSpan]:

@@ -17,6 +17,7 @@ from dectool.optim._pipeline._mean import Mean
 
 if TYPE_CHECKING:
     from dectool.optim._pipeline._gradients import GradientBuckets
+    from dectool.optim._pipeline._persistent import CompressedGroup
 
 
 class GradientMean(Mean):
@@ -71,15 +72,15 @@ class GradientMean(Mean):
         With ``writing``, those zeros become the parameter's ``.grad``, so that the mean can be
         stored there, and the parameter is noted in ``_missing``.
         """
+        return [self._part(*part, writing=writing) for part in self.spans[k].parts]
+
+    def _part(self, i: int, start: int, stop: int, *, writing: bool) -> torch.Tensor:
         r = self._r
-        views = []
-        for i, start, stop in self.spans[k].parts:
-            if writing and r.trained[i].grad is None:
-                self._missing.add(i)
-                r.trained[i].grad = torch.zeros_like(r.trained[i])
-            flat = r.flat_gradient(i)
-            views.append(flat if stop - start == flat.numel() else flat[start:stop])
-        return views
+        if writing and r.trained[i].grad is None:
+            self._missing.add(i)
+            r.trained[i].grad = torch.zeros_like(r.trained[i])
+        flat = r.flat_gradient(i)
+        return flat if stop - start == flat.numel() else flat[start:stop]
 
     def _list_values(self, k: int) -> list[torch.Tensor]:
         """Return the gradients of bucket k, behind the flags if those travel in it.
@@ -270,6 +271,58 @@ class PersistentMean(GradientMean):
 
     def _start_flags(self, own: torch.Tensor) -> Request[list[Any]]:
         return self._persistent.flags.start([own])
+
+
+@final
+class GroupedMean(GradientMean):
+    """A compressed average over NCCL, in which a group of buckets leaves with the last of them."""
+
+    def __init__(
+        self, buckets: GradientBuckets, s: State, factor: float, *, blocking: bool, early: bool
+    ) -> None:
+        super().__init__(buckets, s, factor, blocking=blocking, early=early)
+        self._by_last_bucket = {
+            max(members, key=buckets.order.index): (members, group)
+            for members, group in buckets.get_groups(self._comm).items()
+        }
+
+    def _list_gradients(self, group: CompressedGroup, *, writing: bool) -> list[torch.Tensor]:
+        """Return the gradients of a group, shaped like its views; see :meth:`_parts`."""
+        trained = self._r.trained
+        gradients = []
+        for (i, start, stop), view in zip(group.span.parts, group.views, strict=True):
+            gradient = trained[i].grad
+            if gradient is None or gradient.layout != torch.strided or gradient.shape != view.shape:
+                flat = self._part(i, start, stop, writing=writing)
+                gradient = flat.as_strided(view.shape, view.stride())
+            gradients.append(gradient)
+        return gradients
+
+    def start(self, k: int) -> Request[Any]:
+        """Start the means of bucket k's group, unless it has a later bucket."""
+        if k not in self._by_last_bucket:
+            return Request(self._comm, (), lambda _: None)
+        members, group = self._by_last_bucket[k]
+        # A missing gradient is not set to zeros while the backward pass may still produce it.
+        copy_all(group.views, self._list_gradients(group, writing=not self._early))
+        z = group.flat
+        if self._error is not None:
+            z = group.span.read(self._error)
+            torch.add(group.span.read(self._s.error), group.flat, alpha=self._factor, out=z)
+        errors = [self._mean_error[j] for j in members]
+        return group.start(self._record_sum(z), errors, [*map(self._first_draw, members)])
+
+    def apply(self, k: int, result: Any) -> None:
+        """Copy the means of the group that bucket k has started to the gradients."""
+        if result is None:
+            return
+        members, group = self._by_last_bucket[k]
+        if self._factor != 1.0:
+            group.flat.div_(self._factor)
+        copy_all(self._list_gradients(group, writing=True), group.views)
+        if self._error is not None:
+            group.span.write(self._error, result[1])
+            self._mean_error[members.start : members.stop] = result[2]
 
 
 def _count(parts: list[torch.Tensor]) -> list[int]:

@@ -7,17 +7,18 @@ from typing import Any, final
 
 import torch
 
+from dectool._utils._work import CODEC_LAUNCHES, count_mean_kernels
 from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.compression import Cast
 from dectool.errors import UnsupportedOperation
 from dectool.optim._params._checksums import ChangeGuard
-from dectool.optim._params._spans import split_by_tensors
+from dectool.optim._params._spans import USUAL, BucketSpan, group_spans, split_by_tensors
 from dectool.optim._pipeline._adoption import MeanMemory
 from dectool.optim._pipeline._exchange import FlatModel
-from dectool.optim._pipeline._gradient_mean import GradientMean, PersistentMean
+from dectool.optim._pipeline._gradient_mean import GradientMean, GroupedMean, PersistentMean
 from dectool.optim._pipeline._mean import MeanOptions
-from dectool.optim._pipeline._persistent import PersistentBuckets
+from dectool.optim._pipeline._persistent import CompressedGroup, PersistentBuckets
 
 
 @final
@@ -76,6 +77,8 @@ class GradientBuckets:
         # Memory that is reused across steps: for gathering gradients, and for direct NCCL calls.
         self.scratch: dict[Any, torch.Tensor] = {}
         self._persistent: PersistentBuckets | None = None
+        self._groups: dict[range, CompressedGroup] = {}
+        self._group_spans: dict[range, BucketSpan] | None = None
         # The class that performs an average; the first average chooses it.
         self._kind: type[GradientMean] | None = None
         how = self.how
@@ -120,6 +123,37 @@ class GradientBuckets:
             self._persistent = PersistentBuckets(r, comm, spans, self.how, fused=self.fused)
         return self._persistent
 
+    @property
+    def groups(self) -> dict[range, BucketSpan]:
+        """The buckets that a :class:`GroupedMean` sends together; none unless it serves these.
+
+        Automatic buckets form groups of up to a quarter of the model, so that the first gradients
+        leave early in the backward pass.
+        """
+        if self._group_spans is None:
+            r = self.r
+            most = min(r.x.nbytes // 4, USUAL) if self._most == "auto" else 0
+            is_served = not self.whole and CompressedGroup.serves(r, self.comm, self.how)
+            self._group_spans = group_spans(r.x, self.spans, most) if is_served else {}
+        return self._group_spans
+
+    def _share_launches(self) -> None:
+        """Tell a simulated GPU, which times each bucket, of the launches that groups save."""
+        C = self.how.compressor
+        if C is None or not (self.comm._clock.virtual and self.groups):
+            return
+        if (name := C.name.partition(":")[0]) in CODEC_LAUNCHES:
+            kernels = count_mean_kernels(name, feedback=self.how.error_feedback)
+            self.comm._clock.spend("shared launch", kernels * (len(self.spans) - len(self.groups)))
+
+    def get_groups(self, comm: Communicator) -> dict[range, CompressedGroup]:
+        """Return the memory of a :class:`GroupedMean`."""
+        if not self._groups:
+            for members, span in self.groups.items():
+                sizes = [self.spans[k].numel for k in members]
+                self._groups[members] = CompressedGroup(self.r, comm, span, sizes, self.how)
+        return self._groups
+
     def _begin(self) -> None:
         """Reset what is known of the gradients, for the next average."""
         # The backward passes since the last average.
@@ -141,10 +175,13 @@ class GradientBuckets:
         ``early`` tells whether its buckets start during the backward pass.
         """
         if self._mean is None:
-            # Decided once per layout: buckets that NCCL can all-reduce directly are reused.
+            # Decided once per layout: buckets that go directly to NCCL are reused.
             if self._kind is None:
                 fits = bool(self.spans) and PersistentBuckets.fits(self.r, self.comm, self.how)
                 self._kind = PersistentMean if fits else GradientMean
+                if not self.whole and CompressedGroup.fits(self.r, self.comm, self.how):
+                    self._kind = GroupedMean
+            self._share_launches()
             blocking = self.whole or not self._concurrent
             self._mean = self._kind(self, s, self.factor, blocking=blocking, early=early)
         return self._mean
@@ -252,6 +289,7 @@ class GradientBuckets:
             # The abandoned transfers still use this memory.
             self.scratch = {}
             self._persistent = None
+            self._groups = {}
         self._begin()
 
     def average(self, s: State | None = None) -> State:

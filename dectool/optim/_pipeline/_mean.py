@@ -133,17 +133,22 @@ class Mean(Exchange):
         """Return ``x`` and ``parts`` of bucket k for ``_stages.mean``."""
         return self.read(k), None
 
-    def start(self, k: int) -> Request[Any]:
-        """Start the mean of bucket k; with error feedback, that of its values plus their errors.
+    def _first_draw(self, k: int) -> int:
+        """Return the number of bucket k's first call of a random compressor, new in each step.
 
-        ``draws`` numbers the calls of a random compressor, so that each gets new random numbers.
         With error feedback a bucket takes n + 1 numbers, for n ranks.
         """
+        if self._error is None:
+            return self._k * len(self.spans) + k
+        return int(self._s.draws) + k * (self._comm.size + 1)
+
+    def start(self, k: int) -> Request[Any]:
+        """Start the mean of bucket k; with error feedback, that of its values plus their errors."""
         comm = self._comm
         how = self._how
         span = self.spans[k]
+        draws = self._first_draw(k)
         if self._error is None:
-            draws = self._k * len(self.spans) + k
             # With `parts`, the values are sent from those tensors, and x only receives the mean.
             x, parts = self.borrow(k)
             return _stages.mean(
@@ -157,7 +162,7 @@ class Mean(Exchange):
             z,
             self._mean_error[k],
             how.compressor,
-            self._s.draws + k * (comm.size + 1),
+            draws,
             hierarchical=how.algorithm in ("auto", "hierarchical"),
             blocking=self.blocking,
             # The ranks that were alive when this error arose; apply() notes them on the tensor.

@@ -1,4 +1,4 @@
-"""Gradient buckets for NCCL's own all-reduce, whose memory, views and calls are made once.
+"""Gradient buckets for NCCL's own collectives, whose memory, views and calls are made once.
 
 A GPU can finish a step sooner than Python derives them, and would then wait for the host.
 """
@@ -12,6 +12,7 @@ import torch
 
 from dectool._utils._torch_compat import copy_all
 from dectool.communicator import Communicator, Request
+from dectool.communicator.arrays._devices import resident_with
 from dectool.compression import Cast
 from dectool.optim._params._parameters import view_like
 from dectool.optim._params._spans import BucketSpan
@@ -117,3 +118,72 @@ class PersistentBuckets:
             is_plain_sum = type(C) is Cast and dtypes <= {torch.float32, getattr(torch, C.dtype)}
         is_one_call = is_plain_sum and how.algorithm == "auto" and not how.error_feedback
         return is_one_call and has_native_collectives(r, comm)
+
+
+@final
+class CompressedGroup:
+    """Adjacent buckets whose compressed means share their launches and transfers.
+
+    Args:
+        r: The replica.
+        comm: The ranks to average over.
+        span: The elements of all the buckets.
+        sizes: The number of elements of each.
+        how: The reduction, which must be one that :meth:`fits`.
+
+    Attributes:
+        span: The argument.
+        flat: Holds the gradients, and then their means.
+        views: Its part for each parameter, in that one's shape if it is all of it.
+        start: See :func:`._stages.prepare_compressed_mean`.
+    """
+
+    def __init__(
+        self,
+        r: FlatModel,
+        comm: Communicator,
+        span: BucketSpan,
+        sizes: Sequence[int],
+        how: MeanOptions,
+    ) -> None:
+        """Allocate the memory of the gradients, and prepare their mean."""
+        assert how.compressor is not None
+        self.span = span
+        parameters = [r.trained[part.parameter] for part in span.parts]
+        self.flat = parameters[0].new_empty(span.numel, dtype=_sent_as(parameters[0].dtype, how))
+        parts = self.flat.split_with_sizes([stop - start for _, start, stop in span.parts])
+        self.views = [
+            view_like(part, p) if part.numel() == p.numel() else part
+            for part, p in zip(parts, parameters, strict=True)
+        ]
+        self.start = _stages.prepare_compressed_mean(
+            comm, self.flat, sizes, how.compressor, feedback=how.error_feedback
+        )
+
+    @staticmethod
+    def serves(r: FlatModel, comm: Communicator, how: MeanOptions) -> bool:
+        """Return whether the mean is flat and has kernels, as far as the options tell."""
+        C = how.compressor
+        # NCCL itself can sum a cast without error feedback.
+        if C is None or (isinstance(C, Cast) and not how.error_feedback):
+            return False
+        is_flat = comm._operations.placement is None or how.algorithm == "flat"
+        return is_flat and _list_dtypes(r, how) <= {*C.device_dtypes}
+
+    @staticmethod
+    def fits(r: FlatModel, comm: Communicator, how: MeanOptions) -> bool:
+        """Return whether it :meth:`serves`, and these GPUs can run it; all ranks ask together."""
+        return (
+            CompressedGroup.serves(r, comm, how)
+            and has_native_collectives(r, comm)
+            and bool(resident_with(how.compressor))
+        )
+
+
+def _sent_as(dtype: torch.dtype, how: MeanOptions) -> torch.dtype:
+    """Return the dtype that the compressor gets: errors are kept in at least float32."""
+    return torch.promote_types(dtype, torch.float32) if how.error_feedback else dtype
+
+
+def _list_dtypes(r: FlatModel, how: MeanOptions) -> set[str]:
+    return {str(_sent_as(x.dtype, how)).removeprefix("torch.") for x in r.x.flats}

@@ -11,11 +11,20 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+import torch
+
 from dectool.communicator import _surviving
 from dectool.communicator._request import Request
 from dectool.communicator.arrays._arrays import close_array
 from dectool.communicator.arrays._buckets import Buckets
-from dectool.communicator.arrays._devices import MOVED, SUMMED, are_on_device, resident_with
+from dectool.communicator.arrays._devices import (
+    MOVED,
+    SUMMED,
+    MeanSpec,
+    OnDevice,
+    are_on_device,
+    resident_with,
+)
 from dectool.communicator.arrays._joined import Joined
 from dectool.communicator.arrays._packing import (
     Borrowed,
@@ -27,7 +36,8 @@ from dectool.communicator.arrays._packing import (
     unpack,
 )
 from dectool.communicator.operations import ByMessages, _error_feedback, _hierarchical
-from dectool.communicator.operations._coded_collectives import compressed_allreduce
+from dectool.communicator.operations._coded_collectives import ALLREDUCE, compressed_allreduce
+from dectool.communicator.operations._rounds import blocks
 
 if TYPE_CHECKING:
     from dectool.communicator._communicator import Communicator
@@ -72,6 +82,51 @@ def prepare_sum(comm: Communicator, x: Any) -> Callable[[], Request[list[Any]]]:
     buffers, layout = comm._allreduce_argument(x, "sum", "auto", None)
     start = comm._operations.prepare_native_sum(buffers, layout)
     return lambda: Request(comm, [start()], lambda _: [x])
+
+
+def prepare_compressed_mean(
+    comm: Communicator, x: Any, sizes: Sequence[int], C: Compressor, *, feedback: bool
+) -> Callable[[Any, Sequence[Any], Sequence[int]], Request[list[Any]]]:
+    """Return a function that starts the flat, compressed means of several buckets over NCCL.
+
+    The buckets have these ``sizes``, and follow each other in ``x``, which receives the means. The
+    function takes their values ``z``, and each one's ``mean_error`` and ``draws``. Its results are
+    those of :func:`mean`, or of :func:`mean_with_feedback` with a list of the means' errors.
+    """
+    ops = comm._operations
+    n = comm.size
+    out: Any
+    (out,), layout = ops.pack_resident(x, resident_with(C))
+    cuts = [tuple(blocks(size + feedback * (-size % n), n).tolist()) for size in sizes]
+    specs = tuple(
+        MeanSpec(C, out.dtype, size, cut, comm.rank, n, feedback)
+        for size, cut in zip(sizes, cuts, strict=True)
+    )
+    widths = [cut[1] for cut in cuts]  # with error feedback, a bucket's blocks are equal
+    enqueue = ops.prepare_native_mean(specs, out, layout)
+
+    def start(z: Any, mean_errors: Sequence[Any], draws: Sequence[int]) -> Request[list[Any]]:
+        generators = []
+        for first in draws:
+            comm._exchanges.add_operation()
+            if not feedback:
+                _, number = comm._calls(first)
+                generators += [ops.clock.rng(ALLREDUCE, number)] * (n + 1) if C.uses_rng else []
+            elif C.uses_rng:
+                generators += [ops.clock.rng("compression", first + k) for k in range(n + 1)]
+        if not feedback:
+            return Request(comm, [enqueue([out] * 3, generators)], lambda _: [x])
+        errors = [
+            error if error is not None and error.shape == (width,) else x.new_zeros(width)
+            for error, width in zip(mean_errors, widths, strict=True)
+        ]
+        previous = torch.cat(errors).to(x.dtype)
+        y = torch.empty_like(previous)
+        parts = y.split_with_sizes(widths)
+        given = [OnDevice(one, out.dtype, out.package) for one in (z, y, previous)]
+        return Request(comm, [enqueue(given, generators)], lambda _: [x, z, parts])
+
+    return start
 
 
 def mean_with_feedback(
