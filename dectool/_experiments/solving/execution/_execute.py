@@ -1,8 +1,8 @@
 """Runs the program of a solve on the fastest path that gives each rank its own result.
 
-On "stacked", the :data:`PATHS` that apply are tried from the top. One that cannot go on raises
-:class:`NotVectorized`, and the run starts over on the next. Other backends run "per rank";
-"sim" first tries all ranks at once if its only faults are lost messages.
+On "stacked", ``run_at_once`` and then ``fall_back`` try the :data:`PATHS` that apply. One that
+cannot go on raises :class:`NotVectorized`, and the run starts over on the next. Other backends run
+"per rank"; "sim" first tries all ranks at once if its only faults are lost messages.
 """
 
 from __future__ import annotations
