@@ -69,6 +69,40 @@ def study(
         ArgumentError: An argument is invalid, or cannot be sent to another process.
         DectoolError: That of the first run, if all are refused.
 
+    Note:
+        The fingerprint of a run covers its values, and your functions, classes and variables that
+        it refers to. It does not cover data files that ``experiment`` opens, installed packages,
+        environment variables, or modules loaded with ``importlib``. If ``experiment`` changes a
+        variable outside itself, the study warns and stops storing. A ``functools.cache`` is emptied
+        if its function or that function's globals have changed.
+
+        Final iterates above 256 KiB stay in ``directory``; tables and plots do not read them.
+        ``save`` and a pickle include them. Tasks that share a study keep them in memory.
+
+    Note:
+        Worker processes get your modules as they are in the calling process, including a constant
+        that you have set, and not an edit that you have yet to reload. If a definition cannot be
+        sent, the study warns and runs in the calling process. The workers of an ``executor`` get
+        changed constants and functions, but not arrays or other values that a module computes. If
+        the study uses one that differs there, it warns and stores nothing.
+
+    Note:
+        A study calls ``experiment`` once per run. :func:`dectool.compare` sees the arguments, and
+        gets bitwise identical records from less work:
+
+        - One run serves all seeds if it draws no random numbers, and has no ``faults`` and no
+          problem or ``x0`` per seed.
+        - Runs that differ in the seed, or in swept floats or schedules, share their calls of
+          ``step``. This needs the backend "stacked". It excludes ``channel``, ``duration``, a
+          function as ``stop``, metrics of the state, neural networks, ``vectorized = True``,
+          ``allgather``, and compressed or hierarchical collectives. If ``step`` needs a swept value
+          as a Python number, as in ``if``, only the seeds are joined.
+
+        Runs stay separate if the joint run does not reproduce the first one, if your code changes
+        variables outside its state, and with ``executor``, ``device``, ``checkpoint`` or
+        ``resume``. Each process joins its own runs, so ``processes=1`` is fastest for a comparison
+        of a few seconds.
+
     Example:
         >>> import dectool
         >>> from dectool import algorithms, problems

@@ -219,14 +219,16 @@ class Algorithm(abc.ABC):
             "conjugate", otherwise ``solve`` raises.
         composite: Whether it minimizes f + r, where r is a regularizer shared by all ranks and
             accessed through ``grad.prox_regularizer``.
-        asynchronous: Whether ranks step at their own pace, which only "sim" and "mpi" support.
+        asynchronous: Whether ranks step at their own pace, which "stacked" does not support.
         waits: Whether a step may wait for a step of another rank. Then all ranks must take the same
             number of steps, also in a run with a ``duration``.
         evenly: Whether a step evaluates the same number of gradients on every rank, as required by
             a training loop with the same number of batches per rank.
         resumable: Whether a run can resume from the state; false if values are pending in windows.
+            Of the asynchronous built-in algorithms, only ``RandomizedGossip``, ``BroadcastGossip``,
+            ``BlockingSwarmSGD`` and ``AsynchronousADMM`` can.
         may_rest: Whether a constant step size of 0 is allowed, which performs only the averaging. A
-            schedule may always return 0.
+            schedule may always return 0, but a method that divides by the step size then raises.
         vectorized: Whether "stacked" may pass plain arrays with one row per rank, such as x of
             shape (n, d), without any check. The code must then use only elementwise operations and
             operations along the last axis, as all built-in algorithms do. Only ``comm.rng`` then
@@ -238,6 +240,20 @@ class Algorithm(abc.ABC):
             Plans and studies of training then group it with the gossip strategies.
         shards, needs_whole: Whether it can train a model that FSDP shards, or why not; see
             :class:`dectool.optim.Traits`.
+
+    Note:
+        After a crash, with a ``missing`` policy, the built-in algorithms behave as follows:
+
+        - ``DGD``, ``ATC`` and ``CTA`` converge as if the crashed ranks had never existed.
+        - ``SGP``, ``SubgradientPush``, ``OSGP`` and ``AsynchronousGradientPush`` send no share to
+          ranks that are known to be unavailable, and solve the survivors' problem.
+        - So do ``ADPSGD``, ``SwarmSGD``, ``BoundedStaleness`` and ``AsynchronousADMM``, and
+          ``NewestModelAverage`` if it has a ``horizon``.
+        - ``EXTRA``, exact diffusion and gradient tracking, including ``PushDIGing`` and ``AB``,
+          retain the crashed ranks' gradients, so their limit is biased.
+        - In ``AsynchronousRelaySGD``, a crash partitions the tree, and the sums that were relayed
+          through the crashed rank are retained.
+        - Methods with a compressed neighbor average, such as ``CHOCO`` and ``LEAD``, raise.
     """
 
     needs: ClassVar[Needs] = Needs()

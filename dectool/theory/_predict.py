@@ -135,6 +135,10 @@ def predict(
     A step that is not affine, as with a projection, a clip or a regularizer, runs from ``x0`` until
     it comes to rest. The prediction is that limit and the rate of the Jacobian there.
 
+    Whether a step is affine is tested on random states and, for your own code, on states along the
+    run. A nonlinearity that acts only between those states is missed, whereas
+    :func:`dectool.theory.compare` checks every record.
+
     Args:
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables.

@@ -106,6 +106,9 @@ def tune(
     A step with a compressor or a draw has no predicted rate, so with ``problem`` it is tuned for
     the rate that is proved for the problem's class.
 
+    The search is for a fixed W; ``proof.changing_graph_rate`` of the result is the rate if W
+    changes in every step.
+
     A short run checks the result. If the values that are best near a problem's optimum do not
     converge from its starting point, they are moved toward ones that do.
 

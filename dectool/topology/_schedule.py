@@ -31,6 +31,14 @@ _CACHED = 64
 class Schedule:
     """A time-varying topology: step k averages with ``at(k)``.
 
+    A schedule advances with every step, including local steps. A window keeps the graph of its
+    creation, so open it on a connected graph.
+
+    ``solve`` and the training wrappers warn if the graphs that a run has used do not connect its
+    ranks. They do not judge a run whose steps also use collectives or explicit peers, or that is
+    too short for its schedule. In training, rank 0 checks every 200 steps, and when a program that
+    dectool has started returns.
+
     Args:
         make: Function of the step k >= 0 that returns a Topology. It must depend only on k, so that
             any step can be requested, in any order, by every rank. In a run, the generators that

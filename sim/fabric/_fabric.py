@@ -87,6 +87,11 @@ class Fabric(NetworkModel):
     the opposite half of the cluster. A crash frees the bandwidth of the rank's outgoing messages; a
     message that is lost for another reason still occupies its route.
 
+    There is no TCP slow start, acknowledgment traffic, queueing delay or bias toward short round
+    trips, and switches do not reduce data. If nodes differ in size, ``comm.local_size`` is 1, as on
+    "mpi", and ``Hierarchical`` and ``PerNode`` treat each rank as a node. The simulation slows down
+    when hundreds of unsynchronized flows share one link.
+
     Args:
         nodes: Number of nodes; default: as the lists or ``sites`` imply, else 1.
         ranks_per_node: Ranks on each node.
@@ -231,6 +236,10 @@ class Fabric(NetworkModel):
     @classmethod
     def preset(cls, name: str, **changes: Any) -> Fabric:
         """Return one of :meth:`presets`, with the arguments in ``changes`` replaced.
+
+        The GPU presets default to 2 nodes of 8 ranks. Rates are effective, and latencies are
+        assumed, except between the regions of "cloud-regions". Select those with
+        ``sites=["Oregon", "Frankfurt"]``.
 
         Raises:
             ArgumentError: The name is unknown, or a change is invalid.

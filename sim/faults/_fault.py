@@ -19,6 +19,8 @@ class Steps:
     in other programs, the iterations of :meth:`Communicator.steps`. :class:`Crash` and
     :class:`SlowPeriod` count the steps of their rank. Everything else, including a restart, happens
     when the first rank has completed that many. The steps of several distributed optimizers add up.
+    Ranks that pause for ``min_workers`` take no steps, so a restart that they wait for must be in
+    seconds.
 
     Args:
         count: The number of steps, at least 1.
@@ -43,7 +45,11 @@ class Steps:
 
 
 class Fault(abc.ABC):
-    """Base class of faults to inject into a simulated run; see ``run(..., faults=[...])``."""
+    """Base class of faults to inject into a simulated run; see ``run(..., faults=[...])``.
+
+    Faults apply to ranks and pairs of ranks, not to the physical links of a fabric. A random fault
+    on one link or rank does not depend on what the others do.
+    """
 
     def __post_init__(self) -> None:
         """Check the arguments."""

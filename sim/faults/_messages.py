@@ -148,7 +148,8 @@ class Partition(Fault):
 class RandomLinkDown(Fault):
     """Links fail and recover at random, after exponentially distributed times.
 
-    Links fail independently of each other; the two directions of one fail together.
+    Links fail independently of each other; the two directions of one fail together. A loss can
+    still be one-directional, because ranks send at different times.
 
     Args:
         mean_up: Mean time between a recovery and the next failure [s].

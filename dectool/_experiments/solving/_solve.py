@@ -77,7 +77,8 @@ def solve(
         steps: Total number of steps per rank, including those completed before ``resume``.
         duration: Time to run [s], instead of ``steps``: virtual time in a simulation, wall-clock
             time on "mpi". If ``algorithm.waits`` is false, each rank takes as many steps as it
-            can. Otherwise the run ends with the last step that all ranks complete in that time.
+            can. Otherwise the run ends with the last step that all ranks complete in that time. On
+            real processes, each of its steps then takes as long as its slowest rank.
         backend: "stacked" (fast, synchronous), "sim" (discrete-event simulation), "sim-processes"
             (the same with a process per rank), "mpi" (real processes), "elastic" (the same without
             MPI), or an open :class:`dectool.Cluster`.
@@ -94,7 +95,9 @@ def solve(
             default: zero. The run warns if its steps have neither.
         faults: Faults to inject, on "sim" or "sim-processes"; see :func:`dectool.run`. Metrics are
             those of the surviving ranks, relative to their own optimum. A rank that restarts begins
-            at its initial point, and joins at the next step that no rank has begun.
+            at its initial point, and joins at the next step that no rank has begun. Faults cannot
+            be combined with ``resume`` or ``checkpoint``. If the only faults are ``MessageLoss``
+            and ``missing`` is "self", a synchronous algorithm stays vectorized.
         detection: Failure detection delay [s]; see :func:`dectool.run`.
         missing: Policy for lost messages in neighbor averages: "error", "renormalize" or "self".
         channel: A function ``(x, source, dest, step)`` that returns what rank ``dest`` receives
@@ -222,6 +225,9 @@ def solve(
         - Barriers, fences, locks and ``split`` are not altered. bfloat16 and meta tensors raise
           ``UnsupportedOperation``, as does a hierarchical average in a run that continues without
           lost ranks.
+        - Bytes and simulated times remain those of the honest messages.
+        - Neighbor operations and ``allreduce`` stay on "stacked" if the function only computes its
+          result and draws from ``rng``. Otherwise the run takes "sim", with the same results.
 
     Example:
         >>> import dectool

@@ -58,7 +58,9 @@ def from_functions(
     given, or one value per row.
 
     NumPy functions without side effects are called once for all ranks, if the shards or minibatches
-    are small and have equal shapes. The results are bitwise those of one call per rank.
+    are small and have equal shapes. The results are bitwise those of one call per rank. A function
+    is called for each rank if it draws random numbers, branches on a rank's values, or uses objects
+    other than numbers, arrays, tuples, dicts and functions.
 
     If ``data`` is a function, a process calls it once for each rank that it runs, before the first
     step: on "mpi" and "elastic" for its own rank, and in a simulation for all. Real processes thus

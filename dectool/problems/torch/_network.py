@@ -60,6 +60,10 @@ class Network(FiniteSum):
     every backend, and after a resume. Other calls of the oracle, such as ``grad.full(x)``, repeat
     theirs within a step. Dropout draws other masks on a GPU than on the CPU.
 
+    The model must be float32 or float64, and map one tensor to another. With BatchNorm, dropout or
+    augmentation, the ranks' gradients are computed one after the other. "accuracy" is recorded only
+    for integer labels.
+
     **Datasets.** A dataset is read once, unless it draws random numbers or does not fit into
     memory. Then each rank reads its own minibatches, in its own process, and
     ``history.about["dataset"]`` says so. The constructor keeps one fixed draw of up to 2048 such

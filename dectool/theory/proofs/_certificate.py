@@ -339,6 +339,25 @@ class Certificate:
         system: The algorithm as a linear system, with the names and units of the signals.
         windows: The coefficients of the inequalities, for each step of the period.
         unknowns: ``P``, ``Q``, ``weights`` and the multipliers, for each step of the period.
+
+    Example:
+        Evaluate V on a run, in the simplest case: ``memory`` is 0, and there are no ``bands``.
+
+        >>> import numpy as np, dectool
+        >>> from dectool import algorithms, problems, theory, topology
+        >>> method, ring = algorithms.DIGing(lr=0.02), topology.ring(5)
+        >>> certificate = theory.certify(method, topology=ring, mu=1, L=10).certificate
+        >>> step, unknowns = certificate.system.period[0], certificate.unknowns[0]
+        >>> problem = problems.Quadratic(h=np.linspace(1, 10, 5)[:, None], b=np.eye(5, 1))
+        >>> limit = theory.fixed_point(method, problem, ring).state
+        >>> def lyapunov(X, state):
+        ...     s = np.array([(state[f] - limit[f]) / u for f, u in zip(step.fields, step.units)])
+        ...     mean = np.broadcast_to(s.mean(axis=1, keepdims=True), s.shape)
+        ...     forms = (mean, unknowns.P), (s - mean, unknowns.Q[0])
+        ...     return sum(np.einsum("aid,ab,bid", part, matrix, part) for part, matrix in forms)
+        >>> run = dectool.solve(method, problem, topology=ring, steps=100, metrics={"V": lyapunov})
+        >>> certificate.memory, bool(np.all(run["V"][1:] <= certificate.rate**2 * run["V"][:-1]))
+        (0, True)
     """
 
     rate: float

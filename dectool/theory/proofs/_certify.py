@@ -97,6 +97,51 @@ def certify(
         ArgumentTypeError: An argument has the wrong type.
         MissingDependencyError: CVXPY is not installed, and μ is positive.
 
+    Note:
+        A doubly stochastic topology or schedule stands for all matrices with its eigenvalues or its
+        ρ. If that class has no proof, or the step reads ``comm.topology`` or ``comm.size``, the
+        proof is for the given graphs only. For gradient tracking, they may have this many ranks:
+
+        - 256 if they are symmetric and commute, as one fixed symmetric W does;
+        - about 32 for one-peer exponential graphs, which are circulant;
+        - about 12 for any other graph, and fewer on a schedule.
+
+        Near these limits the rate can be loose. The rate of a push-sum method is asymptotic: it is
+        proved at the limit of the weights, and is no faster than they converge. The limit of a
+        biased method with a period, such as local SGD, is a cycle.
+
+    Note:
+        Operators and random draws have these conditions:
+
+        - A compressor acts on one vector, through ``comm.compress`` or ``neighbor_allreduce``. Its
+          constants are those for ``problem.dim``, or without a problem the worst of many lengths.
+        - Shared draws, ``random() < p`` or ``integers(count)``, have at most 16 outcomes per step.
+        - A coin on each rank may decide one vector; further vectors count as delayed.
+        - All values of a delay must lead to the same averages.
+        - No ``number`` of ``comm.rng`` may be used twice with one purpose.
+        - A rate needs a state that no draw changes, and in which every compressor's input is zero.
+          QSGD has none, and gets only a floor. A method that compresses x itself gets neither.
+
+        With compressors, regularizers or delays, ``proof.slowest.rate`` is attained by a linear
+        member of their class, so a real run can be faster.
+
+    Note:
+        Special first steps and the period are found from a ``PeriodicAlgorithm``, ``grad.step % H``
+        or a count in the state. The step is assumed to depend only on its arguments, and to be the
+        same for every length of x. Coefficients that cancel to 1e-12 count as canceling exactly.
+        There is no proof in these cases:
+
+        - The coefficients do not repeat within 600 steps.
+        - The worst compressor or regularizer of the class prevents contraction, as with a small
+          top-k, or NIDS with a constraint.
+        - A part of the state grows geometrically, even if it cancels in exact arithmetic.
+        - The step can reach a value whose state cannot be read, such as an iterator or a clock.
+        - The gradients of ``problem`` contradict its ``mu_min`` and ``L_max``.
+        - The step has more than 80 vectors and calls. Up to 400 consecutive rounds of gossip count
+          as one call.
+        - The graph changes or is directed, and its ranks hold more than 20,000 vectors. The time
+          grows with the cube of that number.
+
     Example:
         >>> from dectool import algorithms, topology
         >>> proof = certify(algorithms.EXTRA(lr=0.1), topology=topology.ring(5), mu=1, L=10)

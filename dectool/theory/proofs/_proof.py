@@ -93,7 +93,8 @@ class Proof:
         It covers the noise of ``problem.with_noise``, and the bias from the problem's
         heterogeneity. It is computed at the first use, and verified without the solver. A method
         that never rests, such as QSGD, can have a floor and no rate. Minibatches are not covered.
-        If a method never averages its iterates, all ranks must start at the same point.
+        If a method never averages its iterates, all ranks must start at the same point. Without
+        noise, a proof that has a rate neither prints nor saves its floor.
         """
         if self._find_floor is not None and self.exact and not self._is_noisy:
             return 0.0
@@ -182,6 +183,20 @@ class Proof:
 
         The script has the rate, floor or bound that ``print(proof)`` states, the recursion, and
         the Lyapunov matrices. It needs no packages. The write is atomic. See :doc:`/proofs`.
+
+        The script exits with status 1 if an inequality fails, or if its data has a field that the
+        check does not read. It does not verify these assumptions:
+
+        - The recursion is your code. Each coefficient is a fraction within rounding error of the
+          code's float.
+        - Your topology is in the class of matrices. Its computed eigenvalues are rounded outward.
+        - The limit of a biased method exists.
+        - A compressor has the constants that it declares.
+        - Push-sum weights have converged.
+
+        A proof on given graphs is checked on all ranks at once, so the number of ranks times the
+        number of state vectors, gradients and other operators of a step must not exceed 400. A
+        proof whose coefficients cancel only up to rounding fails the check.
 
         Raises:
             UnsupportedOperation: There is no proof, or it is too large, or it fails the exact
