@@ -199,6 +199,34 @@ def compare(
         Exception: That of the baseline's first training run, if it fails in all its settings.
         KeyboardInterrupt: For training, its attribute ``comparison`` has the finished runs, if any.
 
+    Notes:
+        These rules apply to studies of training.
+
+        - The seed replaces ``{seed}`` in a script's arguments. Without that placeholder, it shifts
+          the values that the script passes to ``torch.manual_seed``, ``numpy.random.seed`` and
+          ``random.seed``. A script's time and bytes count from its first backward pass, and include
+          its evaluation and checkpoints.
+        - A strategy that ends worse is tried at 1.25 to 8 times the length, while it is still
+          faster than the baseline. Options such as ``--lr_decay_iters`` grow with the length if
+          they have the same value. At equal time, a strategy that comes close to the baseline at
+          your own length is judged there too.
+        - A script writes to ``runs/NAME/files/`` in the study's directory, and its output goes to
+          ``runs/NAME/rank-0.log``. All runs share absolute paths, paths outside the current
+          directory, hidden directories and those with over 1,000 entries. Native code or a
+          subprocess that overwrites an existing file changes the original. A cache under a relative
+          path is filled again in each run.
+        - A stored run is reused until its settings, your code, or a file that a script has opened
+          from Python changes. Upgrades of other packages, and changes of the files that a function
+          opens, are not noticed. Use a new directory for runs of dectool 0.3 or 0.4 whose script
+          uses FSDP, reduces its own gradients or divides the optimizer's step.
+        - A synchronous run is timed on other networks from its log. It is trained again with
+          faults, another placement, ``bucket_bytes="auto"`` or a test for completion; if a function
+          reads ``comm.now()`` or ``comm.bytes_sent``; and if a script acts on the clock, sleeps,
+          uses a store, spawns its ranks, has timed loader workers, or gets another compute model.
+          tqdm, ``logging`` and similar libraries are trusted only to display the time.
+        - With ``as_model``, the script's own collectives are scaled too, and its evaluation takes
+          no time.
+
     Example:
         >>> import dectool
         >>> from dectool import algorithms, problems, topology

@@ -77,6 +77,62 @@ class Elastic(BaseCluster):
     Raises:
         ArgumentError: An argument is invalid.
 
+    Notes:
+        **Connections**
+
+        - Each machine needs its own ``address``. Machines that share a public address need etcd and
+          separate ``ports``. Choose ports outside the range for outgoing connections, which is
+          32768-60999 on Linux. NAT that changes port numbers does not work.
+        - With ``min_workers``, training begins without the missing sites after six collective
+          timeouts.
+        - A connection that is reset is opened again, and repeats what was lost. A port that refuses
+          connections counts as a dead rank, even if a firewall is the cause.
+        - Arrays of 128 KiB or more use the TCP streams. A link must carry 32 KiB per peer within
+          ``gossip_timeout``. TLS needs the GIL for every 16 KiB, so pure Python code slows it down.
+        - A rank needs five file descriptors per peer and four per stream, and raises its soft limit
+          to 10,240. Messages for a frozen peer queue up until it counts as lost.
+        - Collectives use a GPU transport only in a group on one machine that cannot lose a rank: a
+          node under ``PerNode``, a sharded worker, or any group with ``missing="error"``.
+        - The keys of a dict in a message must be numbers, strings or tuples of them.
+
+        **Ending**
+
+        - A rank whose program ends alone leaves, and is not restarted. Under strategies that use
+          only windows, it serves the others until they finish.
+        - An exception fails the run if every member raises, if none has completed a step, or after
+          the last step. If the mean gradient is not finite, all ranks skip the step, and raise an
+          exception after ten such steps in a row.
+        - A run has finished when its members end together. It is unfinished if they were stopped,
+          or if one ended after an exception or SIGTERM and the others took no further step. It is
+          also unfinished if a script ends without rank 0; the lowest survivor then writes
+          ``rank-N.pt``, with the keys "model", "optimizer" and "step".
+        - The store is needed when a collective loses a member, or gossip loses half of them. One
+          that returns without the run's keys counts as lost.
+        - A site that starts after its run in etcd has finished exits with 0 if some site took part
+          with the same command, and else with an error. So each new job needs a new name in
+          ``join``.
+
+        **Checkpoints**
+
+        - The interval's checkpoint is copied to host memory, and written in the background. After a
+          signal, the step and the save must fit into ``shutdown_timeout``, or the previous
+          checkpoint stays. Nothing is saved inside a step or ``join()``, or with PyTorch's own DDP.
+        - A resumed run is bitwise identical, except that strategies on windows lose their messages
+          in flight, and the last update of registered objects and buffers may be repeated after an
+          exception. The last saved iteration is repeated dry, so logs may lack its rows.
+        - A script's own checkpoint is used instead if it is at least as new and includes the
+          optimizer. Resuming an epoch from one without the optimizer is an error.
+        - The two newest checkpoints are kept. A finished run is moved to ``NAME.ID`` when its
+          command runs again, and its last checkpoint is never deleted.
+        - If a rank's file is missing or damaged, the run continues as with another number of
+          workers. If no file of a step is intact, it uses the step before. A checkpoint that it
+          passes over is kept as ``unused-step-...``.
+        - If only absent sites hold the checkpoint, the run waits for them. A late site with a later
+          step joins the others at their step, unless they have begun anew; it then needs
+          ``resume=False``.
+        - A rank that restarts with edited code does not rejoin. If only a variable that the program
+          reads has changed, the run resumes with a warning.
+
     Example:
         >>> import dectool
         >>> site = dectool.Elastic(join="a:29400", slots=range(8, 16))

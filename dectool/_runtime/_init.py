@@ -53,6 +53,9 @@ def init(
     it also sets torchrun's variables, so that ``torch.distributed`` finds the same ranks. All
     GPUs of the node stay visible, and that of the local rank becomes the current one.
 
+    On the elastic backend, a rank that is left out or raises an exception restarts itself, except
+    that the host of the store stays out after an exception.
+
     Args:
         topology: Topology of neighbor operations, or a function of the world size that returns it,
             such as ``topology.one_peer_exponential``. Default: that of ``dectool run``, or a ring.

@@ -174,6 +174,25 @@ def run(
         BackendError: A process died, or could not be started.
         Exception: Any exception raised by ``program``, with a note that names the rank.
 
+    Notes:
+        SIGINT, SIGTERM, SIGHUP, SIGUSR1 and SIGUSR2 stop ranks that are processes at the end of a
+        step, or outside a step at their next communication; see :doc:`/fault_tolerance`.
+
+        - Signals are forwarded only from the main thread, and not a SIGINT, SIGUSR1 or SIGUSR2 for
+          which the caller has a handler. After Ctrl-C this function raises ``KeyboardInterrupt``; a
+          second Ctrl-C kills the ranks at once.
+        - A program's own handler decides what its signal does, and gets Ctrl-C as SIGTERM. The
+          deadline of 30 s does not apply to a scheduler's warning that the program handles.
+        - If a scheduler signals every process, the workers of a ``DataLoader`` survive, and other
+          children do not. Have it warn with SIGUSR1, since SIGUSR2 becomes SIGTERM under Open MPI
+          and on other hosts. Under Open MPI, signal only the driver.
+        - With PyTorch's own DDP, the ranks take up to one more step. On GPUs, MPI ranks agree where
+          to stop, or stop alone after 15 s. That agreement needs ``MPI_THREAD_MULTIPLE``, and does
+          not cover a process group that the program creates.
+        - Under ``mpiexec``, ``srun`` or torchrun, the launcher has the deadline, and SIGINT raises
+          ``KeyboardInterrupt`` in MPI ranks. A script that calls :func:`init` on MPI keeps Python's
+          default handlers.
+
     Example:
         >>> import numpy as np, dectool
         >>> from dectool import topology

@@ -48,6 +48,10 @@ def status(
 
     The exit status is 0 if all slots train or the run has finished, 1 if not, and 2 if the run
     cannot be read. It needs the run's DECTOOL_TOKEN, and changes nothing.
+
+    With --json, "state" is training, finished, degraded (only some ranks train), waiting or down.
+    Only etcd reports a finished run, and a run with --missing error counts no steps. On the store's
+    own host behind NAT, add --backend elastic:address=PUBLIC_ADDRESS.
     """
     site = parse_site(backend, join)
     from dectool.backends.elastic._status import read_status

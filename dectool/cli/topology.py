@@ -84,7 +84,11 @@ def topology(
     as_json: options.Json = False,
     debug: options.Debug = False,
 ) -> None:
-    """Compare topologies and mixing weights on N ranks (16 unless set by -n or the name)."""
+    """Compare topologies and mixing weights on N ranks (16 unless set by -n or the name).
+
+    For a schedule, the degree is the maximum over the rounds, and the other columns are means.
+    --table also saves edges, rho, the second-largest eigenvalue modulus slem, and lambda_min.
+    """
     check_target("--plot", plot)
     check_table("--table", table)
     if numbers < 0:

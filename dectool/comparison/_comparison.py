@@ -229,6 +229,12 @@ class Comparison:
         A training run has diverged if a loss ends as NaN, as infinity, or above twice its first
         value.
 
+        **The verdict** is also to switch if a strategy ends better in about the same time, provided
+        that it took more steps or that the baseline is tuned. With a target, every seed must reach
+        it and end there or better; a strategy has "not reached" it if at least half of its seeds
+        miss it. The confidence in the quality holds for one strategy at one length, so among many,
+        one is more likely to pass by chance.
+
         Args:
             metric: The column to rank by; default: that of :meth:`plot`.
             target: The value to reach; default: that given to :func:`dectool.compare`. Without

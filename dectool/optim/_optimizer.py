@@ -57,7 +57,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     Forwarded methods that update the parameters, such as SAM's ``first_step``, bypass the strategy.
 
     If FSDP2 shards the parameters, the ranks of its mesh form one worker, and the strategy runs
-    between the workers; see :doc:`/sharding`.
+    between the workers; see :doc:`/scripts`.
 
     If ``run`` was given a schedule, step k uses graph k. In a simulation each backward pass takes
     one computation of the compute model; that time passes when the gradients are used.
@@ -92,6 +92,22 @@ class DistributedOptimizer(torch.optim.Optimizer):
         ArgumentTypeError: An argument, or the dtype of a parameter, is not supported.
         ContractError: Ranks have different models.
         UnsupportedOperation: The optimizer or the algorithm cannot take part in a training loop.
+
+    Notes:
+        - For 16-bit parameters, the strategy's state is float32, so periodic strategies send
+          float32.
+        - In a simulation, ``torch.autograd.grad`` takes time only inside ``comm.computing()``.
+        - An algorithm's x follows the order of the parameter groups; ``grad.layers(x)`` returns
+          views of it by name. Algorithms that normalize their input, such as QAdam, take the
+          learning rate from their own ``lr``.
+        - A scheduler changes an algorithm whose state keeps earlier gradients, such as momentum,
+          since those keep the old learning rate. It does not harm EXTRA, D2, CHOCO or RelaySGD.
+        - A rank cannot rejoin if the others take no further step. While they are inside
+          :meth:`join`, it waits. If all ranks of a simulation were lost, the first to restart
+          continues from its own state, and the others rejoin it.
+        - Under FSDP, the strategy adds about 2 copies of a rank's shards with ``LocalSGD``, 3 with
+          ``AllReduce``, 4 with ``DiLoCo`` and 6 with ``EagerDiLoCo``. A checkpoint of :func:`save`
+          then resumes only with the same ranks and mesh.
 
     Example:
         >>> import torch, dectool
@@ -298,11 +314,19 @@ class DistributedOptimizer(torch.optim.Optimizer):
         and every :func:`loader` without this call; pass a loader or a second distributed optimizer
         to :func:`save` by keyword.
 
+        A rank that skips iterations to rejoin also moves the global random generators, ``comm.rng``
+        and registered generators. One that began the loop in the same state as the peer's continues
+        as the peer's. Any other is seeded from the seed, the rank and the step.
+
+        A restarted rank also gets the state of a ``GradScaler``, and copies of the model among the
+        program's variables that have a ``state_dict``. It does not get the strategy's local state,
+        such as error feedback. What it gets takes precedence over any checkpoint that the program
+        loads.
+
         Args:
             **objects: Objects with ``state_dict`` and ``load_state_dict``, such as an EMA; tensors,
                 arrays, dicts, lists, deques, sets and dataclasses that are not frozen, which are
-                restored in place; and random generators, which continue as described in
-                :doc:`/reference/elastic`.
+                restored in place; and random generators.
 
         Raises:
             ArgumentTypeError: An object cannot be restored in place, such as a number.

@@ -39,7 +39,7 @@ class Traits(NamedTuple):
             treats each element by itself, so sharding does not change the result. With "blocks", it
             treats groups of elements together, and forms them within the shard. With "rows", it
             also needs whole rows of each matrix, which FSDP1's flat parameters lack. With ``None``,
-            it is refused. See :doc:`/sharding`. On shards, ``r.trained`` holds the rank's shards,
+            it is refused. See :doc:`/scripts`. On shards, ``r.trained`` holds the rank's shards,
             which may be empty, and ``r.comm`` connects the ranks that hold the same shards.
             Decisions for the whole worker must not depend on a shard's values, on timing, or on
             ``r.comm.rng`` without ``shared=True``. A custom algorithm sets a class attribute

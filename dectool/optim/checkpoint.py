@@ -49,6 +49,10 @@ def save(path: str | os.PathLike[str], optimizer: DistributedOptimizer, **others
     and all ranks warn instead of saving. Diverged means a new NaN in the model or the optimizer's
     state, or a new infinity in a trained parameter.
 
+    A save needs space for the old and the new checkpoint, and only one job may use a directory at a
+    time. Where the file system cannot rename files, they are overwritten in place, which is not
+    atomic.
+
     Args:
         path: Directory, created if necessary. A checkpoint in it is replaced; other files stay.
         optimizer: The distributed optimizer.
@@ -190,6 +194,10 @@ def load(
     of registered generators, are then not restored.
 
     After a simulated crash, a rank that has no file starts from the mean model of those that saved.
+
+    If ranks resume on other nodes with local disks, each receives its files from a rank that has
+    them. With another world size, a :func:`loader` continues at the same fraction of the epoch, and
+    may repeat or skip samples of that epoch.
 
     Args:
         path: The directory that was passed to :func:`save`, or that of an elastic run.

@@ -154,6 +154,38 @@ def plan(
         ArgumentTypeError: An argument has the wrong type.
         MissingDependencyError: PyTorch is not installed.
 
+    Notes:
+        **The advice** prefers the exact all-reduce, then the all-reduce in 8 or 16 bits, and then
+        periodic strategies with the shortest round and the mildest compressor. Low-rank gradients,
+        gossip and asynchrony must be 25% faster than all of these. Published runs of DiLoCo end at
+        a slightly higher loss, and 1% of loss costs about 27% more tokens.
+
+        **A range** combines one factor for computation and one for communication:
+
+        - 0.8 to 1.35 for computation from a GPU's name, or from a step of another model or on fewer
+          GPUs than a node has;
+        - 0.85 to 1.18 from a measured step with another batch or recipe;
+        - 0.97 to 1.05 (assumed) from a measured step like the planned one;
+        - 0.9 to 1.45 for communication at nominal rates;
+        - 0.95 to 1.15 after a calibration, which is assumed to apply once more for each doubling or
+          halving of its size, up to five;
+        - 0.5 to 2 for the preset "cloud-regions".
+
+        **Limits**
+
+        - A calibration is scaled to other sizes as the library's algorithm implies, without
+          congestion. Two nodes are a special case for NCCL, so measure four or more.
+        - Memory leaves out the allocator's fragments and the temporaries of custom strategies.
+        - Tensor, pipeline and expert parallelism, offloaded or quantized weights and FP8 are not
+          modeled. Mixtures of experts with fused kernels and expert parallelism can need a third of
+          the planned memory, and the experts of a Hugging Face model escape autocast.
+        - Strategies are timed as dectool implements them. The elastic backend's copies and
+          encryption are stated, but not added. Goodput leaves out replays, and the votes of over 8
+          nodes.
+        - Stragglers, jitter, different GPUs, asynchronous or custom strategies, irregular
+          topologies and several switches or sites make the planner simulate every rank, which takes
+          longer.
+
     Example:
         Two nodes exchange 102 MB per step at 1 Gbit/s:
 

@@ -89,6 +89,120 @@ def run_script(
         ContractError: The strategy has no effect, or a framework has fallen back to one process.
         Exception: Any exception of the script, with notes that name the rank and the line.
 
+    Notes:
+        **Processes and groups**
+
+        - With ``torch.multiprocessing.spawn``, all ranks run the code before the call, and only the
+          first runs the code after it. All get the first rank's arguments; tensors and queues among
+          them are shared, which needs one node. Lightning's ``Fabric`` may start the ranks too, but
+          ``multiprocessing.Process`` may not.
+        - A rank's children are forked, except on macOS. A spawned child of a script without a main
+          guard gets its definitions by value, so the globals that they use must be picklable.
+        - The process group lacks ``split_group``, ``shrink_group`` and ``get_backend_impl``. Its
+          ``timeout`` replaces the run's, but only extends that of a run that survives losses, and a
+          simulation ignores it. On real GPUs, the script keeps its own NCCL group.
+        - Collectives in other threads pass through the job's store, which keeps their data until
+          the run ends. They are slow for large tensors, take no simulated time, and are not in the
+          report. They never match a call in a peer's main thread, and raise an error once a rank or
+          a message was lost.
+        - Except on MPI, a script may use mpi4py only to read its rank and size.
+        - A strategy replaces a DDP communication hook. ``"ddp"`` means ``AllReduce`` unless it runs
+          on MPI without options, FSDP or an import of dectool. Unused parameters need
+          ``find_unused_parameters=True`` only on MPI, if their gradients are sparse, or if they
+          differ between ranks and the backward pass has other collectives.
+        - PyTorch's ``replicate`` keeps its buffers local. It supports no tensor parallelism, and
+          layers under ``fully_shard`` only if the strategy averages gradients. That of
+          ``replicate_with_fsdp`` follows FSDP's rules, with one rank per worker by default.
+
+        **The simulated clock and the virtual GPU**
+
+        - ``time.sleep`` advances the clock without waiting. The workers of a ``DataLoader`` take
+          their measured time, and other threads take none. ``time.process_time`` and the timeouts
+          of threads, queues and sockets stay real.
+        - ``torch.cuda`` reports an 80 GB A100 or the simulated GPU, and the memory of the process.
+          Events read the simulated clock, ``torch.compile`` runs eagerly, and
+          ``torch.cuda.manual_seed`` has no effect. Memory pools, custom allocators and
+          ``ExternalStream`` are not emulated.
+        - Tensors report the CPU as their device, so one that the script forgets to move raises no
+          error. ``.cuda()`` returns the tensor itself, and ``.cpu()`` a copy.
+
+        **Scripts without DDP**
+
+        - An all-reduce of gradients stays within the worker, and a sum is multiplied by the number
+          of workers. Other all-reduces involve all ranks. Gradients are not traced through NumPy,
+          Python numbers, ``torch.autograd.grad`` or custom kernels.
+        - In the methods of an optimizer from outside ``torch.optim``, the rank and the world size
+          describe the worker, so each worker holds the whole optimizer state.
+        - Buffers, and parameters whose gradients the first step leaves unreduced, stay local.
+        - Under "allreduce", the script's own reduction runs unchanged, unless the run must survive
+          faults. Other strategies on gradients average them at the start of ``step()``, after any
+          clipping. A worker of several ranks does not survive faults.
+        - A line that sends the model to other workers in every step is an error, which is detected
+          only in the first 32 steps.
+
+        **FSDP**
+
+        - Worker 0's weights are broadcast in the first forward pass that trains. With HSDP, an
+          earlier evaluation can see each worker's own weights, unless FSDP1 has
+          ``sync_module_states=True``.
+        - Clipping and ``GradScaler`` see the mean gradient under "allreduce", and otherwise that of
+          their worker. With FSDP1, "allreduce" does not overlap, and copies the shards twice per
+          step.
+        - Parameters that FSDP ignores stay local, and ``set_requires_all_reduce(False)`` stops the
+          communication between workers. Meshes with different replicate dimensions are not
+          supported.
+        - Within a round, only ``load_state_dict`` counts as loading weights. A worker that skips a
+          step must call ``zero_grad()`` before the script's next collective.
+        - A sharded checkpoint has the strategy's state and the other workers under the keys
+          ``dectool.v1.*``; with Adam and DiLoCo, that makes five models per worker. Without a
+          shared disk, merge the sites' directories before you load it. A checkpoint of dectool 0.4
+          must be resumed and saved again before ``dcp_to_torch_save`` can read it.
+        - Workers rejoin only on the elastic backend, where they compute their dry steps in full,
+          and get a moving average of the weights only if it is registered. FSDP's collectives
+          between machines pass through host memory there, and the run's checkpoint resumes only
+          with the same ranks per worker.
+
+        **Checks**
+
+        - ``--check`` lets a gradient differ by 1% of its norm and an update by 10%, or in 16 bits
+          by 10% and 50%. It does not cover code that its steps do not reach. Writes to the caches
+          of PyTorch, Triton and Hugging Face are real, and so are those of other programs and
+          native libraries to files that it has not copied. It copies up to 10,000 entries and 256
+          MiB, without files above 4 MiB, hidden directories and those with over 1,000 entries.
+        - The checks of every run compare only wrapped or sharded models, and on real GPUs only at
+          the end. They skip ignored tensors, buffers that each rank keeps, initial models with
+          ``init_sync=False``, and saved copies of the weights that do not come from
+          ``state_dict()``. The check of rounds after a resume needs an optimizer that counts its
+          steps, such as Adam.
+        - Unequal step counts are reported as a deadlock, or as a warning if every round was
+          complete. Ranks that wait with equal counts, or in the script's own NCCL collective, end
+          at a timeout.
+
+        **Replay after a restart**
+
+        - The others wait up to a minute for the last dry steps; a rank that is further behind stays
+          out. Earlier dry steps reuse an output of the model and a batch of a ``DataLoader``, but
+          every batch of an ``IterableDataset`` or an evaluation is loaded.
+        - A broadcast or scatter of up to 1 MiB repeats what the run has sent. With
+          ``missing="error"``, all ranks replay together, and their collectives are real.
+        - Dry values can reach other ranks through ``send``, the collectives of ``comm`` and
+          unregistered sums. They enter no curve or report, but the script's own log may get the
+          last dry loss.
+        - Writes are real for files that are created before the model is first called, caches, lock
+          files, ``tempfile``, calls with ``dir_fd``, and descriptors that ``os.open`` has opened
+          for appending before training. An open log keeps its earlier rows, and a truncated
+          checkpoint is hidden.
+        - Of the earlier versions of a replaced file, the oldest and the two newest stay, unless the
+          disk is full. The script's own directory listings omit them.
+        - A sampler that shares the global generator with dropout may shuffle the current epoch
+          differently after a resume, and augmentation in a loader's processes draws other numbers.
+          A log that the script opens with "w" before its first step is truncated.
+        - ``Trainer`` and Lightning skip batches instead, without running hooks or restoring the
+          global generators on a rejoin. They replay if a parameter group was added or the framework
+          lacks the private methods of the tested version; Lightning also with manual optimization,
+          ``dataloader_iter``, a loader with a ``state_dict``, or ``StochasticWeightAveraging``.
+          ``Trainer`` leaves incomplete checkpoints for the steps that rank 0 has missed.
+
     Example:
         >>> import dectool
         >>> report = dectool.run_script(

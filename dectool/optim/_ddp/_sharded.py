@@ -164,7 +164,7 @@ class ShardedTraining:
         # Warnings about an object that a restarted rank did not get end with this advice.
         get_registry(workers.peers).advice = (
             "call optimizer.register(name=...) with it, for which the optimizer of an FSDP model "
-            "must be a dectool.optim.DistributedOptimizer (see docs/sharding.md)"
+            "must be a dectool.optim.DistributedOptimizer (see docs/scripts.md)"
         )
         get_recovery(workers.peers, strategy, workers)  # a restarted rank waits for a peer here
 

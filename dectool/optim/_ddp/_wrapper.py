@@ -99,6 +99,26 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
             parameters that the script overwrites, from master weights or by an optimizer that
             divides them among the ranks, such as ``ZeroRedundancyOptimizer``.
 
+    Notes:
+        **Buffers** are never broadcast in an evaluation, so a rank may evaluate alone, under
+        ``no_grad()`` or after ``eval()``. ``AllReduce`` and ``PowerSGD`` broadcast them before each
+        training pass. Running statistics, and all buffers inside ``join()``, are broadcast after
+        the backward pass instead, so a model with both kinds has two broadcasts per step. On GPUs
+        and in elastic runs, a script that communicates between a forward pass and its backward pass
+        must call ``train()`` on all ranks or on none.
+
+        **Optimizers.** ``DeMo``, ``OneBitAdam`` and ``QAdam`` replace the optimizer's step, and
+        accept only the class that they name. With a periodic strategy, Lookahead's period must be a
+        multiple of the round. With gossip or a periodic strategy, schedule-free optimizers and
+        MADGRAD let the replicas drift apart, and ``ZeroRedundancyOptimizer`` works only under
+        ``dectool run``. A step inside the backward pass is postponed to the end of the pass, so it
+        saves no memory, ``AllReduce`` does not overlap, and each optimizer has its own instance of
+        the strategy.
+
+        **torch.distributed.checkpoint** stores only rank 0's model. It keeps the strategy's state
+        only through ``get_state_dict``, and ``flatten_optimizer_state_dict=True`` works only with a
+        stateless all-reduce.
+
     Example:
         >>> import torch, dectool
         >>> from dectool import optim

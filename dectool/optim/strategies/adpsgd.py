@@ -31,6 +31,8 @@ class ADPSGD(OnWindow):
     which the gradient was taken; others may have averaged with it since. Averages are atomic. It is
     :class:`dectool.algorithms.ADPSGD`. One model goes each way per step.
 
+    The error of a compressor also moves parameters that have no gradient.
+
     Args:
         compressor: A contractive compressor C or its name, such as ``"minmax8"``, ``"sign"`` or
             ``"topk:0.01"``. The ranks move toward each other by C((xⱼ - xᵢ) / 2), which preserves

@@ -31,6 +31,8 @@ class AsynchronousLocalSGD(Periodic[RoundState]):
     window; updates are atomic, and no rank waits for another's round. The topology is not used.
     Each rank sends and receives one model per round.
 
+    The global model is lost with rank 0, so the strategy warns if that rank may fail.
+
     Args:
         every: Local steps H per round.
         lr: Outer learning rate γ.

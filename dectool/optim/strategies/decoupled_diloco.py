@@ -47,6 +47,9 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
     topology is not used. Each rank sends 2(n-1)/n models per round; with a quorum, it sends one and
     receives one.
 
+    With a quorum, a run in which rank 0 may fail raises an error. With another ``every`` for each
+    rank, the strategy survives crashes, but no other fault.
+
     Args:
         every: Local steps per round: one value, or one per rank.
         quorum: K, less than the world size; by default, a round waits for all ranks.

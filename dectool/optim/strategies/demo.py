@@ -47,6 +47,9 @@ class DeMo(Strategy[_DeMoState]):
     topology is not used. Each rank sends 6 bytes per kept entry to every other rank. If ranks are
     lost, the mean is over the survivors; a rank that joins starts with :math:`\delta_i = 0`.
 
+    Under FSDP, the default tiles stay the same if a tensor's first dimension is a multiple of 64
+    times the ranks per worker. Otherwise they may be much smaller, which means more traffic.
+
     Args:
         keep: Entries k kept per block.
         chunk: Longest side of a block; sides divide those of the weight.

@@ -32,6 +32,8 @@ class Hierarchical(Strategy):
     with g ranks on each node. The ranks of a node share the work between nodes: together they send
     one model per neighboring node and step.
 
+    A node fails and restarts as a whole.
+
     Args:
         topology: Topology or schedule of the nodes, not of the ranks; default: a ring.
         compressor: A low-error compressor for the messages between nodes, or its name. A node keeps

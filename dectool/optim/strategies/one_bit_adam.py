@@ -48,10 +48,16 @@ class OneBitAdam(FrozenAdam):
     - Entries whose gradient was zero throughout the warm-up get weight decay only. DeepSpeed needs
       an ``exp_avg_mask`` for them.
 
+    The overlap needs ``sync="backward"`` or the DDP wrapper, a backward pass on all ranks, and the
+    memory of one more model. If a gradient is missing or changes before the step, the momentum is
+    sent again, and the next step does not overlap. So there is no overlap with clipping, a
+    ``GradScaler``, or accumulation outside of ``no_sync()``. Nor is there any under
+    :class:`PerNode`, in a run that survives failures, or for a model of up to 16 MiB.
+
     Args:
         warmup: Steps of uncompressed Adam; the paper uses 15 to 25% of all steps.
         overlap: Whether the momentum is sent during the backward pass, where that gives the same
-            result; see :doc:`/training`.
+            result.
 
     References:
         H. Tang et al., 1-bit Adam: Communication efficient large-scale training with Adam's

@@ -32,6 +32,8 @@ class OverlapSGP(OnWindow):
     schedule, such as ``topology.one_peer_exponential(n)``, the default of the authors' code. Each
     rank sends one model per out-neighbor and step.
 
+    The error of a compressor also moves parameters that have no gradient.
+
     Args:
         delay: Maximum staleness τ of a message, in steps.
         compressor: A compressor with a relative error below 10%, such as ``"minmax8"``.

@@ -32,6 +32,9 @@ class PerNode(Strategy):
     node runs the strategy with the other nodes' first ranks, and broadcasts the result within its
     node. Traffic between nodes is therefore independent of the number of ranks per node.
 
+    One connection carries all of that traffic, which is slow where each connection is rate-limited,
+    as between cloud regions. A node fails and restarts as a whole.
+
     Args:
         between: Strategy or algorithm between nodes, such as ``DiLoCo()``.
         topology: Topology or schedule of the nodes, not of the ranks; default: a ring.

@@ -37,12 +37,18 @@ class QAdam(FrozenAdam):
     by default uses the last gradient of the warm-up, its weight decay is decoupled, and entries
     whose gradient was zero throughout the warm-up get weight decay only.
 
+    The overlap needs ``sync="backward"`` or the DDP wrapper, a backward pass on all ranks, and the
+    memory of one more model. If a gradient is missing or changes before the step, the momentum is
+    sent again, and the next step does not overlap. So there is no overlap with clipping, a
+    ``GradScaler``, or accumulation outside of ``no_sync()``. Nor is there any under
+    :class:`PerNode`, in a run that survives failures, or for a model of up to 4 MiB.
+
     Args:
         warmup: Steps of uncompressed AdamW.
         compressor: C, of fixed size and low error, or its name.
         drop_last: Whether the last step of the warm-up ignores its gradient, as in BAGUA.
         overlap: Whether the momentum is sent during the backward pass, where that gives the same
-            result; see :doc:`/training`.
+            result.
 
     References:
         S. Gan et al., BAGUA: Scaling up distributed learning with system relaxations, PVLDB

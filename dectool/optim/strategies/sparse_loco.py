@@ -67,6 +67,9 @@ class SparseLoCo(Periodic[_SparseState]):
     accepts an odd ``keep`` and convolution kernels (one row per output channel), and does not
     entropy-code the indices.
 
+    Under FSDP, the default tiles stay the same if a tensor's first dimension is a multiple of 64
+    times the ranks per worker. Otherwise they may be much smaller, which means more traffic.
+
     Args:
         every: Local steps H per round.
         keep: Entries kept per tile.

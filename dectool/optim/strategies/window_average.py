@@ -30,6 +30,8 @@ class WindowAverage(Strategy):
     no other rank. :class:`ATC` (adapt-then-combine) is the synchronous form. Each rank sends one
     model per neighbor and step.
 
+    The error of a compressor also moves parameters that have no gradient.
+
     Args:
         compressor: A compressor with a relative error below 10%, such as ``"minmax8"``.
             The average adds Σⱼ Wᵢⱼ (C(xⱼ) - C(xᵢ)) to xᵢ, so steps below the compressor's
