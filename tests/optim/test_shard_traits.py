@@ -40,7 +40,7 @@ def test_every_shipped_strategy_runs_on_shards_or_says_why_not():
 
 
 def test_the_manual_lists_what_each_strategy_declares():
-    page = (Path(__file__).parents[2] / "docs" / "sharding.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/script_runtime.md").read_text()
     listed = dict.fromkeys(re.findall(r"^\| `([A-Z]\w+)` \|", page, re.MULTILINE))
     for needs, names in re.findall(r"^\| (elements|blocks|rows) \| (.*?) \|", page, re.MULTILINE):
         listed |= dict.fromkeys(re.findall(r"\w+", names), needs)
