@@ -176,6 +176,9 @@ def assert_same(run, history, way):
     for name, column in history.records.items():
         if way == "resumed" and name == "time":  # it is the sum of two clocks
             np.testing.assert_allclose(run.records[name], column, 1e-12)
+        elif way == "resumed" and name == "spread":
+            blank = np.isnan(run.records[name]).sum()  # those from before an edit of its module
+            np.testing.assert_array_equal(run.records[name][blank:], column[blank:])
         else:
             np.testing.assert_array_equal(run.records[name], column, name)
     assert way == "resumed" or np.array_equal(run.x, history.x)
@@ -212,6 +215,7 @@ def run_session(seed):
     counts = Counter()
     with open_session(seed) as session, warnings.catch_warnings(action="error"):
         warnings.filterwarnings("ignore", ".* so the study runs in this one")
+        warnings.filterwarnings("ignore", ".*(at step 0 although resume=|earlier values are NaN)")
         way = ("stored", "resumed", "stored", "resumed", "plain")[seed % 5]
         for kind in ["nothing", *session.random.sample(EDITS, 7)]:
             session.edit(kind)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import warnings
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -316,7 +317,8 @@ def test_compare_passes_the_channel_to_every_run(tmp_path) -> None:
     options = {"topology": GRAPH, "steps": 2}
     files = {"checkpoint": tmp_path, "resume": tmp_path, "checkpoint_every": 2, "processes": 1}
     for channel in None, noisy, biased:
-        (run,) = dectool.compare([method], problem, channel=channel, **options, **files)
+        with pytest.warns(RuntimeWarning, match="channel changed") if channel else nullcontext():
+            (run,) = dectool.compare([method], problem, channel=channel, **options, **files)
         expected = dectool.solve(method, problem, channel=channel, **options)
         np.testing.assert_array_equal(run.records["objective"], expected["objective"])
     with pytest.raises(ArgumentTypeError, match="channel is 3"):

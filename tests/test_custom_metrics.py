@@ -119,7 +119,8 @@ def test_compare_continues_after_a_change_of_what_it_records(tmp_path, separate)
 
     run(8, metrics={"kept": np.sum, "edited": lambda X: 1.0}, stop={"gap": 1e-30})
     metrics = {"kept": np.sum, "edited": lambda X: 2.0}
-    records = run(12, metrics=metrics, stop={"distance": 0.0}, record_every=2)
+    with pytest.warns(RuntimeWarning, match="metric 'edited', or code that it uses, has changed"):
+        records = run(12, metrics=metrics, stop={"distance": 0.0}, record_every=2)
     assert records["step"].tolist() == [*range(9), 10, 12]
     assert np.isfinite(records["kept"]).all()
     np.testing.assert_array_equal(records["edited"], [np.nan] * 9 + [2.0] * 2)

@@ -7,6 +7,7 @@ import multiprocessing
 import sys
 import warnings
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -179,6 +180,7 @@ def compare(algorithm, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*(at step 0 although resume=|earlier values are NaN)")
 @pytest.mark.parametrize("way", ["stored", "resumed"])
 def test_a_study_equals_the_loop_after_every_kind_of_edit(way):
     with open_session(0) as session:
@@ -265,7 +267,8 @@ def test_a_checkpoint_of_version_0_5_continues_only_on_its_network(tmp_path, lat
     options = {"topology": topology.ring(4), "seed": 0}
     key = next(_checkpoints._list_earlier_keys(run, (algorithm, QUADRATIC), options))
     history.save(file.with_stem(file.stem[:-16] + key[:12]))
-    run = compare(algorithm, networks={"wan": sim.AlphaBeta(latency)}, steps=8, **files)
+    with nullcontext() if resumes else pytest.warns(RuntimeWarning, match="network changed"):
+        run = compare(algorithm, networks={"wan": sim.AlphaBeta(latency)}, steps=8, **files)
     assert (run.records["gap"][0] == 7.0, run.records["time"][-1]) == (resumes, 8 * latency)
 
 

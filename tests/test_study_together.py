@@ -32,7 +32,6 @@ def solves(monkeypatch):
         return dectool.solve(*args, **options)
 
     monkeypatch.setattr(_algorithms, "solve", solve)
-    monkeypatch.setattr(_joint_run, "_GRACE", math.inf)
     return seeds
 
 

@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.solving.arguments._stop import Stop
 from dectool._experiments.studies._compare_arguments import CompareArguments
 from dectool._runtime._pool import BaseCluster
@@ -141,7 +142,7 @@ def compare(
             ``tf32``, ``compile``, ``fused_attention``, ``fused_loss``, ``reduce_dtype``, ``lora``
             and ``optimizer``. With ``shard``, each rank stands for a node of that many GPUs; "node"
             means 8.
-        faults: Faults to inject in every run ("sim" only); see :func:`dectool.solve`.
+        faults: Faults to inject in every simulated run; see :func:`dectool.solve`.
         detection: Failure detection delay [s]; see :func:`dectool.run`.
         missing: Policy for lost messages in neighbor averages: "error", "renormalize" or "self".
         channel: A function that alters the messages of every run on a problem; see
@@ -237,13 +238,14 @@ def compare(
         [('DGD', False), ('EXTRA', True)]
     """
     given = CompareArguments(locals())
-    if equal is not None or _is_training(problem, duration if steps is None else steps):
-        from dectool._experiments._compare_training import compare_training
+    with UsersTraceback():
+        if equal is not None or _is_training(problem, duration if steps is None else steps):
+            from dectool._experiments._compare_training import compare_training
 
-        return compare_training(algorithms, problem, given)
-    from dectool._experiments.studies._algorithms import compare_algorithms
+            return compare_training(algorithms, problem, given)
+        from dectool._experiments.studies._algorithms import compare_algorithms
 
-    return compare_algorithms(algorithms, problem, given)
+        return compare_algorithms(algorithms, problem, given)
 
 
 def _is_training(problem: Any, steps: float | None) -> bool:

@@ -11,7 +11,6 @@ from functools import partial
 from numbers import Real
 from typing import TYPE_CHECKING, Any
 
-from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._arguments import (
     Sweep,
     check_seeds,
@@ -68,8 +67,7 @@ def compare_training(
     study = replace(
         study, seeds=check_seeds(seeds), execution=given.execution, is_adaptive=is_adaptive
     )
-    with UsersTraceback():
-        return _train(study, places, settings, judging, given.large, execute or type(study).run)
+    return _train(study, places, settings, judging, given.large, execute or type(study).run)
 
 
 def _check_arguments(subject: Any, given: CompareArguments) -> None:

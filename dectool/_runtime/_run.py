@@ -136,7 +136,7 @@ def run(
             "mpi", which uses the real network.
         compute: Model of the duration of a ``with comm.computing():`` block; default: zero. On
             "mpi", the rank sleeps for this duration after the block.
-        faults: Faults to inject ("sim" only), such as ``[dectool.sim.MessageLoss(0.1),
+        faults: Faults to inject in a simulation, such as ``[dectool.sim.MessageLoss(0.1),
             dectool.sim.Crash(rank=3, at=1.5)]``, or the report of an elastic run to reproduce.
         detection: Failure detection delay [s], measured from when a lost message would have arrived
             or its sender crashed.

@@ -16,6 +16,7 @@ from typing import Any, final
 import typer
 
 import dectool
+from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments._compare_training import compare_training
 from dectool._experiments.studies._arguments import filled
 from dectool._experiments.studies._compare_arguments import CompareArguments
@@ -98,7 +99,9 @@ class StudyRequest:
         execute = functools.partial(_probe.run_probe, limits or _probe.QUICK)
         call = inspect.signature(dectool.compare).bind(strategies, **self._collect_arguments("sim"))
         call.apply_defaults()
-        return compare_training(strategies, self.subject, CompareArguments(call.arguments), execute)
+        given = CompareArguments(call.arguments)
+        with UsersTraceback():
+            return compare_training(strategies, self.subject, given, execute)
 
     def _try_probe(self, run: Callable[[], Comparison]) -> Comparison | None:
         """Run a probe, and print how long DDP waits; a failure is left for the study to report."""

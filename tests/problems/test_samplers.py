@@ -133,9 +133,11 @@ def test_stored_runs_of_another_sampler_are_not_reused(options, tmp_path):
 def test_a_resumed_study_uses_the_sampler_of_its_checkpoints_for_all_runs(tmp_path):
     compare(steps=2, seeds=[1], sampler="legacy", checkpoint=tmp_path, checkpoint_every=2)
     assert compare(resume=tmp_path) == compare(sampler="legacy")
-    assert compare(resume=tmp_path, sampler="philox") == compare()
+    with pytest.warns(RuntimeWarning, match="sampler changed"):
+        assert compare(resume=tmp_path, sampler="philox") == compare()
     compare(steps=2, seeds=[0], checkpoint=tmp_path, checkpoint_every=2)
-    assert compare(resume=tmp_path) == compare()
+    with pytest.warns(RuntimeWarning, match="sampler changed"):
+        assert compare(resume=tmp_path) == compare()
 
 
 @pytest.mark.parametrize("call", [solve, compare])

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.solving.arguments._checkpoint import (
     get_keys,
     nodes_of,
@@ -70,7 +69,7 @@ class Run:
         begin = partial(start, n=request.problem.size, topology=request.schedule, **settings)
         quiet = np.errstate(over="ignore", invalid="ignore")  # an overflow is a divergence
         frees_gpu = nullcontext() if request.device is None else closing(request.device)
-        with frees_gpu, UsersTraceback(), KeepRecords(self._recorders), quiet:
+        with frees_gpu, KeepRecords(self._recorders), quiet:
             new_recorder = partial(self._create_recorder, advance)
             return execute(self._program, request.backend, begin, new_recorder)
 

@@ -9,15 +9,14 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._display._progress import progress_bar
+from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.solving._options import Options
 from dectool._experiments.solving.arguments._stop import Stop
 from dectool._runtime._pool import TIMEOUT, BaseCluster
 from dectool._runtime._run import DETECTION
 from dectool.fault_report import FaultReport
 from dectool.history import History
-from dectool.metrics import (
-    Metrics,
-)
+from dectool.metrics import Metrics
 from dectool.problems import Problem
 from dectool.topology import Schedule, Topology
 
@@ -245,6 +244,6 @@ def solve(
     request = Request(algorithm, problem, options)
     run = Run(request)
     unit = "steps" if duration is None else "records"
-    with progress_bar(progress, algorithm.name, request.steps, unit) as advance:
+    with UsersTraceback(), progress_bar(progress, algorithm.name, request.steps, unit) as advance:
         conclusion = run.execute(advance)
     return run.finish(conclusion)

@@ -14,7 +14,6 @@ from typing import Any
 
 import numpy as np
 
-from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.solving._options import Options
 from dectool._experiments.solving._request import check_numbers
 from dectool._experiments.solving._solve import solve
@@ -90,8 +89,7 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
     # The options are part of the key of a stored run, so those that are not given are left out.
     options |= {name: value for name, value in given.if_given.items() if value is not None}
     grid = places, check_seeds(seeds), check_sweep(given["sweep"])
-    with UsersTraceback():
-        return _solve_all(algorithms, problem, *grid, given["tolerance"], options, execution)
+    return _solve_all(algorithms, problem, *grid, given["tolerance"], options, execution)
 
 
 def _solve_all(

@@ -1,1 +1,3 @@
 """The checks of the arguments of :func:`dectool.solve`, one module for each topic."""
+
+__all__: list[str] = []

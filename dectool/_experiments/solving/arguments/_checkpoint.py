@@ -172,9 +172,13 @@ def blank_redefined(
     if "distance" in changed:
         changed |= {*AGAINST_OPTIMUM, "objective"} - ({*replaced} - changed)
     before = history.about.get("keys", {}).get("metrics", {})
-    changed |= {
-        name for name, key in keys.get("metrics", {}).items() if before.get(name, key) != key
-    }
+    for name, key in keys.get("metrics", {}).items():
+        if before.get(name, key) != key:
+            changed.add(name)
+            warn(
+                f"the metric {name!r}, or code that it uses, has changed since the checkpoint, so "
+                "its earlier values are NaN; omit resume= to record it from step 0"
+            )
     if not changed:
         return history
     blanked = copy.copy(history)

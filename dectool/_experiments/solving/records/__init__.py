@@ -1,1 +1,3 @@
 """The recorder, which turns the reports of the ranks into a history."""
+
+__all__: list[str] = []
