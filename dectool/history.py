@@ -240,6 +240,14 @@ class History(ColumnTable):
         The write is atomic: the data goes to a temporary file, which is then renamed. For a CSV
         file of the records, use ``history.to_pandas().to_csv(path)``.
 
+        Besides the entries in :doc:`/reference/file_formats`, the file has:
+
+        - in ``head``: "format", "status", "about", "faults", the state's fields that are not arrays
+          ("nested_state"), and the states of the random generators ("streams");
+        - ``nested/N``: the arrays to which those last two refer;
+        - ``previous``: only if a signal's checkpoint lies between two regular records, the iterates
+          of the earlier one.
+
         Raises:
             ArgumentTypeError: The state holds an object that only pickle could store.
         """

@@ -2,6 +2,24 @@
 
 Start with `_device.py` (interface), `_streams.py` (ordering) and `_links.py` (transports).
 `_visibility.py` lists the GPUs of a process, and `_choice.py` selects its device.
+
+These details complete :doc:`/gpus`:
+
+- All ranks must make the same choice between the transports "nccl" and "torch". If ranks share
+  GPUs, both connect those with the same index on their GPU. "torch" needs rank 0's host name.
+- The order of operations is compared at the first use of each shape, and at the end of the run.
+  Before NCCL 2.26, or without ``NCCL_LAUNCH_ORDER_IMPLICIT=1``, all transfers share one stream.
+- Of several wrapped models in one backward pass, only the first overlaps with it. If the first
+  other collective in a backward pass comes after the first step, that step must reach the same
+  parameters on all ranks. After three steps, writes to ``.grad.data`` are checked every 100 steps.
+- ``minmax8`` and ``topk`` also have kernels for float64; ``qsgd`` with Elias coding has none.
+  Kernels are compiled by NVRTC at first use, and cached in ``~/.cache/dectool``. On AMD GPUs, or if
+  that fails, PyTorch's operators replace those of ``minmax8`` and the casts.
+- A compressed all-reduce cuts its shards differently from the simulator, except in the step of an
+  algorithm. ``deterministic=True`` does not preserve the payloads of NaNs. In a run that survives
+  failures, the messages of ``SparseLoCo`` pass through host memory.
+- Replays of a CUDA graph have no timeout, and do not increment the step or message counters.
+- After an abort, a rank that reaches no operation within 10 s prints the error and exits.
 """
 
 from dectool.backends.devices._choice import own_device

@@ -93,6 +93,35 @@ class Communicator:
     Args:
         operations: The backend's operations; :func:`dectool.run` creates them.
         settings: Settings of the run, with the default topology.
+
+    Note:
+        On "sim", each rank has its own copy of the objects that the program refers to, and of the
+        variables that it assigns through ``global`` or ``nonlocal``. PyTorch modes, output streams,
+        warning filters, the working directory and the environment are private too.
+
+        - Read-only arrays are shared, as are lists and dicts that hold no copied object. Items that
+          ranks add to those usually reach the caller.
+        - Copies share their memory until a rank writes to them. Read a list of shards as
+          ``shards[comm.rank]``: a rank that iterates over the list, passes it on or keeps it in an
+          attribute needs a small object for each shard.
+        - Waiting for communication in another thread, or inside ``torch.func.grad`` or ``vmap``,
+          raises ``BackendError``.
+
+    Note:
+        With GPU arrays (see :doc:`/gpus`), a rank uses the GPU of the first array that it
+        communicates. The first transfer between two ranks blocks until both have issued it, even in
+        a non-blocking operation. On a rank that receives nothing, so does the first transfer of
+        each shape. These always pass through host memory:
+
+        - ``send``, ``recv`` and ``exchange``, since NCCL has no tags, and ``pair_gossip`` until
+          another operation has connected the ranks;
+        - reductions other than floating-point sums and means;
+        - containers with most of their bytes on the CPU, or with any CPU array if they are
+          compressed;
+        - compressed messages of ``neighbor_alltoall``;
+        - ``ihierarchical_neighbor_allreduce``, and other non-blocking collectives unless NCCL
+          connects all ranks;
+        - windows, except within a node with CuPy, where they use CUDA IPC.
     """
 
     def __init__(self, operations: Operations, settings: Settings | None = None) -> None:
@@ -276,7 +305,8 @@ class Communicator:
         """Return ``function(rank)``, a value that differs between ranks.
 
         With ``"stacked"`` the function is called for every rank and its arrays are stacked, so a
-        program that uses this instead of ``if comm.rank == ...`` runs on every backend.
+        program that uses this instead of ``if comm.rank == ...`` runs on every backend. A matrix
+        product of stacked arrays can round differently from one product per rank.
 
         Example:
             >>> import numpy as np, dectool
@@ -448,7 +478,8 @@ class Communicator:
         The result is deterministic and bitwise identical on every backend: terms, including this
         rank's own, are summed left to right in ascending rank order starting from +0.0, and each
         product of weight and value is rounded before it is added. Half-precision inputs are
-        accumulated in float32.
+        accumulated in float32. A value that ``dst_weights`` scales is rounded to its own dtype
+        before it is sent.
 
         With a compressor C the neighbors receive C(x), decompressed, and a rank's own term stays
         exact: :math:`x_i^+ = W_{ii} x_i + \sum_{j \ne i} W_{ij} C(x_j)`. If ``x`` is a payload from
@@ -1129,6 +1160,9 @@ class Communicator:
     def allgather(self, x: Any) -> Any:
         """Return the values of all ranks, with a new leading axis over ranks.
 
+        As in :meth:`broadcast`, each remote array reaches a node once, and the node's ranks share
+        that traffic.
+
         Args:
             x: An array, or a container of arrays, with the same shape and dtype on all ranks.
 
@@ -1393,6 +1427,11 @@ class Communicator:
 
         With ``"stacked"`` draws have a leading rank axis and equal what each rank's own generator
         draws on the other backends.
+
+        :func:`dectool.solve` also finds the generators that an algorithm, a problem or a channel
+        refers to. It gives each rank and each metric its own stream, and leaves your object as it
+        was. A list of generators, or one that the step creates, ignores the seed and causes a
+        warning. Generators inside other libraries are not found.
 
         Args:
             purpose: Name of the random stream, such as "minibatch". Streams are independent.

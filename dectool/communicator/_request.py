@@ -39,6 +39,9 @@ class Request(Generic[T]):
     Returned by every operation whose name starts with ``i``. The result can be read any number of
     times.
 
+    In a multi-node MPI job, a progress thread advances the operation while the program computes. On
+    a single host, it advances only while the program waits in a dectool operation.
+
     Example:
         >>> import numpy as np, dectool
         >>> from dectool import topology

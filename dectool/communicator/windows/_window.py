@@ -59,6 +59,11 @@ class Window:
     the time its request arrives, and acknowledgments take no time. With push-sum, the simulator
     raises a ``WindowError`` if mass is not conserved up to rounding.
 
+    On MPI, neighbors on one node write to each other's windows in shared memory. Between nodes, a
+    progress thread on the owner serves requests. If the MPI library lacks ``MPI_THREAD_MULTIPLE``,
+    requests wait for the owner's next blocking call. On GPUs, each call waits for the device,
+    except in built-in strategies and in algorithms that are used as strategies.
+
     A window keeps its topology when ``comm.topology`` changes, because removing an edge would
     orphan the content of its slot.
 
