@@ -1,7 +1,7 @@
 """Validation loss of the strategies on the transformer and the text of ``examples/train_lm.py``.
 
 This is a training function for ``dectool compare``, which spares each run the start of a script.
-The commands are in ``docs/benchmarks.md``.
+The commands are in ``benchmarks/README.md``.
 
 The byte-level model has 2 layers, and trains with AdamW on 8 x 32 bytes per rank and step. The text
 is 800 kB of the documentation and source code that come with Python, NetworkX, NumPy and SciPy, so

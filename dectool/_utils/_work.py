@@ -10,7 +10,7 @@ DEPTHWISE = "depthwise convolutions"
 FUSED = 0.35
 """Share of the other operators' traffic and kernels that remains under ``torch.compile``.
 
-It gives about the speedups that torchtitan and torchtune publish; see docs/accuracy.md.
+It gives about the speedups that torchtitan and torchtune publish; see benchmarks/README.md.
 """
 
 

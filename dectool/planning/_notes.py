@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dectool.planning._simulation import Scenario
 
 _CPU_PER_BYTE = 5e-9
-"""CPU time of a large mean with TLS per byte sent [s/byte]; see docs/benchmarks.md."""
+"""CPU time of a large mean with TLS per byte sent [s/byte]; see benchmarks/README.md."""
 
 
 def _failures(scenario: Scenario) -> Iterator[str]:

@@ -42,7 +42,7 @@ OTHER_MODEL = MODELED._replace(basis="a step of another model; time the planned 
 
 NOMINAL = Errors(0.9, 1.45, "published clusters, planned from the nominal rates of their links")
 CALIBRATED = Errors(0.95, 1.15, "calibrated clusters")
-"""See "Published results" and "Calibration from logs" in docs/accuracy.md."""
+"""See "Published results" and "Calibration from logs" in benchmarks/README.md."""
 
 
 CLOUD = Errors(0.5, 2.0, "the spread of the rates between cloud regions; measure your own links")

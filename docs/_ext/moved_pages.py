@@ -8,9 +8,7 @@ from typing import Any
 from sphinx.application import Sphinx
 
 MOVED: dict[str, str] = {
-    "checkpoints": "fault_tolerance#saving-and-resuming",
-    "planning": "comparing#planning-a-training-run",
-    "sharding": "scripts#sharded-models-fsdp",
+    "accuracy": "benchmarks#simulated-against-real-time",
 }
 """The page, with an optional anchor, that has the contents of each removed one."""
 

@@ -45,7 +45,7 @@ class GPU(ComputeModel):
     memory traffic over the effective bandwidth. The host issues operators ahead of the device,
     which waits for it if they are small. The host waits for the device once per pass. Compression
     and sums queue on the same device, and 16-bit values are timed as reduced in 16 bits. See
-    :doc:`/accuracy` for the sources of the presets' constants, and for the error.
+    ``benchmarks/README.md`` for the sources of the presets' constants, and for the error.
 
     As the ``compute`` of a run, it times the operators of :func:`dectool.optim.count_flops`, or a
     plain FLOP count at the fastest rate.

@@ -59,8 +59,7 @@ class SparseLoCo(Periodic[_SparseState]):
     part of the published method.
 
     With the defaults, a rank sends each entry once in 64 rounds on average, while its error fades
-    within about 20. For a run of only some dozen rounds, raise ``keep`` to 512; see
-    :doc:`/benchmarks`.
+    within about 20. For a run of only some dozen rounds, raise ``keep`` to 512.
 
     The sides of a tile shrink to divisors of the weight's sides, and vectors are cut into runs of
     at most 64 elements, so such tensors are compressed less. Unlike the authors' code, this one
