@@ -9,6 +9,9 @@ from sphinx.application import Sphinx
 
 MOVED: dict[str, str] = {
     "accuracy": "benchmarks#simulated-against-real-time",
+    "checkpoints": "fault_tolerance#saving-and-resuming",
+    "planning": "comparing#planning-a-training-run",
+    "sharding": "scripts#sharded-models-fsdp",
 }
 """The page, with an optional anchor, that has the contents of each removed one."""
 
