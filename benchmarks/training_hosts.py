@@ -8,11 +8,12 @@ while it computes, so its rounds follow each other, between rounds without commu
 The baseline is DDP with float32 gradients, buckets of 4 MB and ``gradient_as_bucket_view=True``.
 ``AWC`` sends to one neighbor per step, on the one-peer exponential graph.
 
-    python -m benchmarks.training_hosts
+    python -m benchmarks.training_hosts [--batch 64]
 """
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import time
 from collections.abc import Callable
@@ -35,42 +36,42 @@ WAYS = {
     "AWC, 8 bits": (optim.AWC("minmax8"), 1, BATCH),
     "AWC, 16 bits": (optim.AWC("cast:bfloat16"), 1, BATCH),
     "AWC": (optim.AWC(), 1, BATCH),
+    "DDP, 16 bits": (DDP(hook="fp16"), 1, BATCH),
     "DiLoCo, every 20 steps": (optim.DiLoCo(EVERY), EVERY, LARGE),
 }
 """Strategy, steps of a round, and batch size."""
 
 
-def program(comm: Any, address: str, rounds: int) -> dict[str, float]:
-    """Return the median time of a step of each way [s]."""
+def program(comm: Any, address: str, rounds: int, size: int) -> dict[str, float]:
+    """Return the median time of a step of each way with this batch size [s]."""
     import torch
 
     torch.set_num_threads(1)
     torch.distributed.init_process_group(
         "gloo", init_method=f"tcp://{address}:29511", rank=comm.rank, world_size=comm.size
     )
-    ways: dict[str, tuple[Any, int, int]] = {
-        f"alone, {BATCH}": (None, 1, BATCH),
-        f"alone, {LARGE}": (None, EVERY, LARGE),
-        f"DDP, {BATCH}": (DDP(), 1, BATCH),
-        f"DDP, {LARGE}": (DDP(), 1, LARGE),
-        **WAYS,
+    ways: dict[str, tuple[Any, int]] = {
+        "alone": (None, EVERY if size == LARGE else 1),
+        "DDP": (DDP(), 1),
+        **{name: (way, every) for name, (way, every, own) in WAYS.items() if own == size},
     }
-    steps = {name: step_with(way, comm, mlp) for name, (way, _, _) in ways.items()}
-    batches = {size: images(size) for size in (BATCH, LARGE)}
+    steps = {name: step_with(way, comm, mlp) for name, (way, _) in ways.items()}
+    batch = images(size)
     found: dict[str, list[float]] = {name: [] for name in ways}
     for turn in range(-1, rounds):
         spent = dict.fromkeys(ways, 0.0)
-        for step, (name, (_, every, size)) in itertools.product(range(EVERY), ways.items()):
+        for step, (name, (_, every)) in itertools.product(range(EVERY), ways.items()):
             if step < every:
                 comm.barrier()
                 start = time.perf_counter()
-                steps[name](*batches[size])
+                steps[name](*batch)
                 spent[name] += comm.allreduce(time.perf_counter() - start, "max") / every
         if turn >= 0:
             for name, seconds in spent.items():
                 found[name].append(seconds)
     torch.distributed.destroy_process_group()
-    found |= overlapping(comm, steps[f"alone, {LARGE}"], batches[LARGE])
+    if size == LARGE:
+        found |= overlapping(comm, steps["alone"], batch)
     return {name: median(seconds) for name, seconds in found.items()}
 
 
@@ -98,31 +99,30 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
     if reason is not None:
         return [], [f"not measured: {reason}"]
     rows = []
-    for label, (rate, rounds, least) in RATES.items():
+    sizes = PARSER.parse_args().batch
+    for size, (link, (rate, rounds, least)) in itertools.product(sizes, RATES.items()):
+        label = f"{link}, batch {size}"
         tell(label)
         with Lab(HOSTS, rate=rate, mtu=9000) as lab:
             found = dectool.run(
                 program,
                 backend="mpi",
                 topology=topology.one_peer_exponential(HOSTS),
-                args=(lab.addresses[0], rounds),
+                args=(lab.addresses[0], rounds, size),
                 hosts=lab.addresses,
                 launcher=lab.launcher,
                 env={**lab.variables, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0"},
             ).values[0]
         ms = {name: 1e3 * seconds for name, seconds in found.items()}
-        for name, (_, _, size) in WAYS.items():
-            case, ddp, alone = (
-                f"{label}, batch {size}: {name}",
-                ms[f"DDP, {size}"],
-                ms[f"alone, {size}"],
-            )
+        for name in filter(ms.__contains__, WAYS):
+            case, ddp, alone = f"{label}: {name}", ms["DDP"], ms["alone"]
             most = 1 / least if "8 bits" in name else None
             rows.append(compare(f"{case}; DDP", ms[name], ddp, ratio_at_most=most))
             most = 1.1 if "DiLoCo" in name and rate > 1e8 else None
             rows.append(compare(f"{case}; alone", ms[name], alone, ratio_at_most=most))
-        case = f"{label}, batch {LARGE}: eager DiLoCo, every {EVERY} steps; alone"
-        rows.append(compare(case, ms["eager"], ms["around eager"]))
+        if size == LARGE:
+            case = f"{label}: eager DiLoCo, every {EVERY} steps; alone"
+            rows.append(compare(case, ms["eager"], ms["around eager"]))
     return rows, [
         f"{HOSTS} hosts with one process each on the cores of this machine; each sends to one "
         "neighbor, DDP to all.",
@@ -130,5 +130,8 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
     ]
 
 
+PARSER = argparse.ArgumentParser(description=__doc__)
+PARSER.add_argument("--batch", type=int, nargs="+", choices=[BATCH, LARGE], default=[BATCH, LARGE])
+
 if __name__ == "__main__":
-    main("A training step of four hosts", measure, unit="ms")
+    main("A training step of four hosts", measure, unit="ms", parser=PARSER)

@@ -58,7 +58,7 @@ if TYPE_CHECKING:  # for editors; __getattr__ imports them when a program runs
     )
 del TYPE_CHECKING
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 __all__ = [
     "Cluster",

@@ -170,7 +170,7 @@ class Links:
         """
         memory = self._session.arrays.memory
         used = [buffer for _, buffers in (*sends, *receives) for buffer in buffers]
-        with self.calling(what, used) as (connection, branch), connection.group():
+        with self._calling(what, used) as (connection, branch), connection.group():
             for call, ends in ((connection.send, sends), (connection.receive, receives)):
                 for rank, buffers in ends:
                     for buffer in buffers:
@@ -198,7 +198,7 @@ class Links:
 
         def launch() -> Branch:
             with (
-                self.calling(what, used) as (connection, branch),
+                self._calling(what, used) as (connection, branch),
                 connection.group() if len(calls) > 1 else nullcontext(),
             ):
                 for call, out, x in regions:
@@ -208,7 +208,7 @@ class Links:
         return launch
 
     @contextmanager
-    def calling(
+    def _calling(
         self, what: str, used: Sequence[OnDevice]
     ) -> Iterator[tuple[DeviceConnection, Branch]]:
         """Yield the connection and a side stream that keeps ``used`` alive, under the watchdog."""

@@ -288,7 +288,7 @@ class DeviceMessages:
 
         def start(given: Sequence[OnDevice], generators: Sequence[Any]) -> MPIReceipt:
             checks = record_in_ledger()
-            with self.links.calling(what, (out, *given)) as (connection, branch):
+            with self.links._calling(what, (out, *given)) as (connection, branch):
                 plan, tables = arrays.plan_mean(specs, out.package)
                 slot = plan.slot_bytes
                 room = arrays.allocate_workspace(2 * n * slot + plan.workspace_bytes, out)
