@@ -110,6 +110,19 @@ def test_a_distance_of_variables_in_the_state_can_diverge(factor):
     assert history.status == "diverged"
 
 
+def test_leaving_a_start_at_the_minimizer_is_no_divergence():
+    pulls = np.random.default_rng(0).normal(size=(4, 3))
+    problem = problems.from_functions(
+        lambda x, a, c: a * np.sum(1 - np.cos(x)) + c @ x,
+        [*zip([1.0, 1.0, 1.0, -1.0], pulls - pulls.mean(0), strict=True)],
+        shape=3,
+        grad=lambda x, a, c: a * np.sin(x) + c,
+    )
+    history = dectool.solve(algorithms.EXTRA(0.02), problem, topology=RING.lazy(), steps=300)
+    assert history["objective"][-1] > 1e3 * history["grad_norm"][0]
+    assert history.status == "completed"
+
+
 @pytest.mark.parametrize("metrics", [{}, {"distance": np.linalg.norm}])
 def test_leaving_a_tiny_start_is_no_divergence(metrics):
     method = Iterated(lambda x: x + 0.03 * (x - x**3))

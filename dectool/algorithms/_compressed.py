@@ -105,8 +105,9 @@ def plain_compressor(who: str, given: Any) -> Compressor:
     made = compression.get(given) if isinstance(given, str) else given
     if isinstance(made, compression.StatefulCompressor):
         raise ArgumentTypeError(
-            f"{who}: compressor {made.name} is stateful, but the algorithm keeps its own state; "
-            f"pass the wrapped compressor, {made.wire.name}"
+            f"{who}: compressor {made.name} is stateful, but an algorithm keeps its own state; "
+            f"pass the wrapped compressor, {made.wire.name}, to one that has that kind of state, "
+            "such as EFSGD for error feedback"
         )
     if not isinstance(made, Compressor):
         raise ArgumentTypeError(

@@ -205,7 +205,7 @@ def _show(faults: _Faults, backends: dict[str, str | None], works: bool) -> None
         out.print(f"libfabric: {fabric}", soft_wrap=True)
     broken = [p for p, wrong in faults.items() if wrong]
     if broken:
-        out.print("To install, run in the dectool checkout:")
+        out.print("To install, run in the dectool checkout, or add the extra to your wheel or URL:")
     for remedy in dict.fromkeys(package.remedy for package in broken):
         brings = ", ".join(p.name for p in broken if p.remedy == remedy)
         out.print(f"{remedy}    # {brings}", soft_wrap=True)

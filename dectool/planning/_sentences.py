@@ -78,7 +78,8 @@ def instruct(plan: Plan, scenario: Scenario) -> list[str]:
     if not commands:
         return ["To use it:", f"  {plan.advice.code}"]
     if not _advice.spans_sites(scenario):
-        hosts = " and hosts, as a:8,b:8" * (len(scenario.fabric.node_sizes) > 1)
+        sizes = scenario.fabric.node_sizes
+        hosts = f" and hosts, as a:{sizes[0]},b:{sizes[1]}" if len(sizes) > 1 else ""
         return [f"To start it, with your own script{hosts}:", f"  {commands['']}"]
     lines = [f"  {host}$ {command}" for host, command in commands.items()]
     if len(lines) > _MOST_HOSTS:

@@ -319,3 +319,9 @@ def test_what_nobody_knows_of_a_network():
         algorithms.EXTRA.for_problem(p, topology.ring(N))
     with pytest.raises(ArgumentError, match="no known L"):
         problems.Composite(p, problems.L1(0.1))
+
+
+def test_a_list_of_shards_warns_that_it_is_read_as_samples():
+    shards = [(torch.ones(5, 3), torch.ones(5, 1))] * 4
+    with pytest.warns(RuntimeWarning, match="one sample for each rank"):
+        problems.Network(nn.Linear(3, 1), shards, nn.functional.mse_loss, n=4)

@@ -25,7 +25,8 @@ class AllReduce(Strategy[State]):
     .. math:: x^{k+1} = \mathrm{step}\Big(x^k, \frac1n \sum_j \nabla f_j(x^k)\Big)
 
     Works with any optimizer; the topology is not used. Each rank sends 2(n-1)/n times the model per
-    step. With ``sync="backward"``, gradients are sent in buckets during the backward pass, and with
+    step, or more for a small model, whose all-reduce takes fewer rounds instead.
+    With ``sync="backward"``, gradients are sent in buckets during the backward pass, and with
     several ranks per node they are reduced within the node first. A compressor applies to each
     bucket, and only between nodes.
 

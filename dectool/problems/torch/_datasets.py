@@ -50,7 +50,7 @@ def opened(dataset: Any, dtype: DTypeLike = np.float32) -> tuple[Dataset[Any], b
         raise ArgumentTypeError(
             f"dataset is a {type(dataset).__name__}, whose samples cannot be indexed for "
             "sharding; pass a map-style dataset (with __len__ and __getitem__), or a tuple of "
-            "arrays"
+            "arrays; its __getitem__ may read each sample from disk"
         )
     return dataset, type(dataset) is TensorDataset
 

@@ -12,6 +12,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from dectool._device_arrays._placement import find_span, is_device_array, metric_device
 from dectool._utils._optional import require
+from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import enter_point
@@ -141,6 +142,11 @@ class Network(FiniteSum):
             raise ArgumentTypeError(
                 f"loss is {loss!r}; expected a function of outputs and targets, such as "
                 "torch.nn.functional.mse_loss"
+            )
+        if isinstance(dataset, list) and len(dataset) == n:
+            warn(
+                f"dataset is a list of {n} items, which are read as one sample for each rank; if "
+                "they are shards, concatenate them and pass each one's indices in partition="
             )
         self._copies = Copies(
             check_and_copy_model(model), loss or torch.nn.functional.cross_entropy

@@ -97,6 +97,9 @@ def find_growth(columns: _Columns, first: float, early: float, last: float) -> s
     has_grown = has_grown or last == math.inf
     # Without a gradient, a run that leaves a tiny start looks like one that blows up.
     is_settling = gradient[-1] < gradient[0] if name == "objective" else not last > FAR
+    if name == "objective" and columns[name][0] == 0.0 and not last > FAR:
+        # A start at the minimizer has no scale, and the ranks leave it before they return.
+        is_settling = gradient[-1] < gradient[: max(1, len(gradient) // 2)].max()
     if not (has_risen and has_grown) or is_settling:
         return None
     return (
