@@ -35,7 +35,7 @@ _MOVES = (
     ("integrations.script", "integrations.script.study", "_facts _length _metrics _pairs _study"),
     ("sim", "planning", "_mirror"),
     ("sim", "_utils", "_code"),
-    ("_runtime", "communicator", "_generators _reach"),
+    ("_runtime", "_user_code", "_generators"),
 )
 
 CURRENT_PATHS = {

@@ -1,6 +1,7 @@
 """A step that is not affine is predicted at the limit of its run, or refused with the reason."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import numpy as np
@@ -287,7 +288,9 @@ def test_a_window_in_a_transient_confirms_nothing(steps):
     )
     method = algorithms.DGD(lr=0.05)
     prediction = theory.predict(method, trapped, RING, x0=[30.0])
-    history = dectool.solve(method, trapped, topology=RING, steps=steps, x0=[30.0])
+    # The well is deeper than the given optimum, which a run that reaches it reports.
+    with pytest.warns(RuntimeWarning, match="no minimizer") if steps > 40 else nullcontext():
+        history = dectool.solve(method, trapped, topology=RING, steps=steps, x0=[30.0])
     agreement = theory.compare(history, prediction)
     assert agreement.outcome == "inconclusive"
     assert "where the linearization does not hold" in agreement.reason

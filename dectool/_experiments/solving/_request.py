@@ -23,7 +23,11 @@ from dectool._experiments.solving.arguments._duration import check_duration, che
 from dectool._experiments.solving.arguments._no_problem import stand_in
 from dectool._experiments.solving.arguments._optimum import find_optimum
 from dectool._experiments.solving.arguments._oracle import check_oracle
-from dectool._experiments.solving.arguments._record_interval import advise_interval, usual_interval
+from dectool._experiments.solving.arguments._record_interval import (
+    advise_interval,
+    check_numbers,
+    usual_interval,
+)
 from dectool._experiments.solving.arguments._shards import is_local, load_shards
 from dectool._experiments.solving.arguments._stop import stop_rule
 from dectool._experiments.solving.execution._placement import Placement
@@ -36,7 +40,6 @@ from dectool.algorithms import Algorithm, check_needs
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.metrics import _list_replaced, _select_measured, check_metrics
 from dectool.problems import Problem
-from dectool.problems._oracle import check_batch_size
 from dectool.problems._samplers import check_sampler
 from dectool.topology import Schedule, as_schedule, ring
 from dectool.topology.io._argument import convert_topology
@@ -183,14 +186,3 @@ def _check_schedule(algorithm: Any, problem: Any, topology: Any) -> Schedule:
             f"{problem.size}; build both for the same number of ranks"
         )
     return schedule
-
-
-def check_numbers(problem: Problem, steps: Any, record_every: Any, batch_size: Any) -> None:
-    """Check the number of steps, of steps between records, and of samples.
-
-    Raises:
-        ArgumentError: One of the values is invalid.
-    """
-    check_int("steps", steps, 0, type_error=ArgumentError)
-    check_int("record_every", record_every, 1, type_error=ArgumentError)
-    check_batch_size(problem, batch_size)

@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 
 from dectool._experiments.solving._options import Options
-from dectool._experiments.solving._request import check_numbers
 from dectool._experiments.solving._solve import solve
 from dectool._experiments.solving.arguments._among import check_among, judged_by
 from dectool._experiments.solving.arguments._channel import UsersChannel
@@ -23,7 +22,11 @@ from dectool._experiments.solving.arguments._checkpoint import check_checkpoint
 from dectool._experiments.solving.arguments._device import MissingDeviceError, check_device
 from dectool._experiments.solving.arguments._no_problem import stand_in
 from dectool._experiments.solving.arguments._optimum import find_optimum
-from dectool._experiments.solving.arguments._record_interval import advise_interval, usual_interval
+from dectool._experiments.solving.arguments._record_interval import (
+    advise_interval,
+    check_numbers,
+    usual_interval,
+)
 from dectool._experiments.solving.arguments._start import starting_points
 from dectool._experiments.solving.arguments._stop import check_limits, stop_rule
 from dectool._experiments.studies._arguments import (

@@ -1,12 +1,15 @@
-"""The default number of steps between records, and advice where it is too small."""
+"""The number of steps between records: its check, its default, and advice where it is too small."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
+from dectool._utils._checks import check_int
 from dectool._utils._warnings import advise
+from dectool.errors import ArgumentError
 from dectool.problems import Problem
+from dectool.problems._oracle import check_batch_size
 
 _COSTLY_RECORDS = 50
 """Default number of records for a problem on which they are expensive."""
@@ -16,6 +19,17 @@ _LEAST_RATIO = 10
 """Samples that a record reads for each one that a step reads, from which records dominate."""
 _LEAST_SAMPLES = 2 * 10**7
 """Samples that all records read, from which they take seconds."""
+
+
+def check_numbers(problem: Problem, steps: Any, record_every: Any, batch_size: Any) -> None:
+    """Check the number of steps, of steps between records, and of samples.
+
+    Raises:
+        ArgumentError: One of the values is invalid.
+    """
+    check_int("steps", steps, 0, type_error=ArgumentError)
+    check_int("record_every", record_every, 1, type_error=ArgumentError)
+    check_batch_size(problem, batch_size)
 
 
 def usual_interval(problem: Any, steps: Any) -> int:
