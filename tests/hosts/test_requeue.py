@@ -30,6 +30,7 @@ def test_a_run_survives_two_time_limits(slurm, monkeypatch):  # noqa: F811
     tracking = find_block("README.md", "python", "class Tracking").partition("\n\nmine,")[0]
     (folder / "tracking.py").write_text(tracking)
     script = find_block("docs/mpi.md", "python", "load_shard")
+    script += "from tracking import Tracking\nhistory = run(Tracking(lr=0.03))\n"
     script = script.replace("64", str(RANKS)).replace("2000", str(DIM)).replace("100_000", "5000")
     # Slurm's shortest time limit is a minute, and 5000 such steps outlast two of them.
     slowed = 'compute=dectool.sim.Constant(0.05), backend="mpi"'
