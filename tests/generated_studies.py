@@ -13,7 +13,9 @@ import tempfile
 import warnings
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 
@@ -83,6 +85,7 @@ class Session:
         self.methods = importlib.import_module(self.name)
         self.options = {"steps": 12, "record_every": 2}
         self.rates = [0.02, 0.06]
+        self.reached = {}  # the step and the status of each run's checkpoint
         self.scope = {"__name__": "__main__", "methods": self.methods, "OPTIONS": self.options}
         self.scope.update(np=np, dectool=dectool, problems=problems)
         exec(CELL.format(factor=1.0), self.scope)
@@ -163,12 +166,30 @@ class Session:
             for lr in self.rates:
                 histories = [self.scope["experiment"](kind, seed, n, lr) for seed in seeds]
                 runs = result.select(algorithm=name, n=n, lr=lr)
+                if way == "resumed":
+                    histories = [*map(partial(self.continue_past_stop, kind), runs, histories)]
                 for run, history in zip(runs, histories, strict=True):
                     assert_same(run, history, way)
                 scores[lr] = score(histories, self.options.get("stop", {}).get("distance", target))
             for run in best.select(algorithm=name, n=n):
                 np.testing.assert_allclose(scores[run.settings["lr"]], min(scores.values()), 1e-12)
         return len(result)
+
+    def continue_past_stop(self, kind, run, history):
+        """Return the loop's history, with the steps of a checkpoint from before ``stop``."""
+        key = run.algorithm, run.seed, run.settings["n"], run.settings["lr"]
+        step, status = self.reached.get(key, (-1, ""))
+        end = self.reached[key] = run.records["step"][-1], run.status
+        if history.status != "stopped" or history.step > step or end == (history.step, "stopped"):
+            return history
+        limit = self.options["stop"]["distance"]
+        first = step if status == "stopped" else step + 1
+
+        def stop(record):
+            return record["step"] >= first and record["distance"] <= limit
+
+        with mock.patch.dict(self.options, stop=stop):
+            return self.scope["experiment"](kind, *key[1:])
 
 
 def assert_same(run, history, way):
