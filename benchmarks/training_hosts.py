@@ -77,6 +77,11 @@ def program(comm: Any, address: str, rounds: int, size: int) -> dict[str, float]
 
 def overlapping(comm: Any, alone: Callable[..., None], batch: Any) -> dict[str, list[float]]:
     """Return the mean time of a step in rounds of eager DiLoCo, and in those around them [s]."""
+    import torch
+
+    # After three rounds on one batch, steps compute with subnormal numbers, and take up to five
+    # times as long on an Intel CPU, which would pass for a cost of communication.
+    torch.set_flush_denormal(True)
 
     def rounds(step: Callable[..., None], count: int) -> list[float]:
         found = []
