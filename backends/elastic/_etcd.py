@@ -170,10 +170,8 @@ class Etcd:
                 start_thread(ask, unasked.pop(0))
             seconds_left = max(0.0, deadline - time.monotonic())
             try:
-                # After a refusal, a silent member is not worth the whole timeout.
-                member, answer = answers.get(
-                    timeout=head_start if unasked or refusal else seconds_left
-                )
+                # Also after a refusal, which may be the fault of that member alone.
+                member, answer = answers.get(timeout=head_start if unasked else seconds_left)
             except queue.Empty:
                 if unasked:
                     continue

@@ -253,6 +253,18 @@ def test_only_passing_errors_are_retried(status, body, is_retried):
             server.shutdown()
 
 
+def test_a_slow_member_suffices_after_another_has_refused(monkeypatch):
+    def call(self, member, path, request):
+        if member[0] == "refusing":
+            raise _etcd.RefusalError("etcd refuses")
+        time.sleep(0.1)
+        return {"header": {}, "responses": [{}]}
+
+    monkeypatch.setattr(_etcd, "_HEAD_START", 0.001)
+    monkeypatch.setattr(_etcd.Etcd, "_call", call)
+    assert Keys(parse_join("etcd://refusing,slow/a"), None, 60.0, 0.0).get(RUN) is None
+
+
 @pytest.mark.parametrize(
     "join", ["etcds://me:sesame@a/run", "etcd://me:sesame/@a/run", "sesame@a:1"]
 )
