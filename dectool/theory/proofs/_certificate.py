@@ -380,6 +380,9 @@ class Certificate:
             positive = [[(np.eye(len(M)), -M, np.eye(len(M)))] for M in now.list_positive()]
             if not all(map(_is_negative, matrices + positive)):
                 return False
+            # An antisymmetric part of R would use (R6), whether or not W is symmetric.
+            if not all(np.array_equal(R, R.T) for band in now.R for R in band):
+                return False
             multipliers = np.concatenate([now.functions, now.weights, then.weights])
             if (multipliers < 0).any() or not (values < -_ROUNDING * multipliers.sum()).all():
                 return False

@@ -176,6 +176,16 @@ def test_a_certificate_with_any_part_changed_does_not_verify():
         ).verify()
 
 
+def test_a_certificate_for_directed_graphs_needs_a_symmetric_multiplier():
+    # The antisymmetric part of R would act as the S of (R6), which needs a symmetric W.
+    certificate = certify(algorithms.DIGing(lr=0.01), topology.exponential(8)).certificate
+    (unknowns,) = certificate.unknowns
+    ((R,),) = unknowns.R
+    skewed = unknowns._replace(R=((R + 1e-12 * np.array([[0, 1], [-1, 0]]),),))
+    assert certificate.verify()
+    assert not dataclasses.replace(certificate, unknowns=(skewed,)).verify()
+
+
 def test_constants_come_from_the_local_functions_of_a_problem():
     problem = problems.Quadratic(h=np.linspace(1, 10, 5)[:, None], b=np.ones((5, 1)))
     proof = theory.certify(algorithms.NIDS(lr=0.19), topology=RING, problem=problem)
