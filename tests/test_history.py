@@ -66,6 +66,14 @@ def test_unknown_column(history):
         history["gpa"]
 
 
+def test_a_cost_has_its_short_name_unless_a_metric_has_that(history):
+    assert history["rounds"] is history["communication_rounds"]
+    assert history["seconds"] is history["time"]
+    records = history.records | {"rounds": -history["step"]}
+    own = dectool.History(records, history.state, history.x0, history.status, history.about)
+    assert own["rounds"][-1] == -30
+
+
 def test_first(history):
     limit = history["gap"][12]
     found = history.first(gap=limit)

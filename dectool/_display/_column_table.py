@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from dectool._display._html import table_of
+from dectool._utils._columns import ALIASES
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
@@ -32,11 +33,13 @@ class ColumnTable:
         return len(self["step"])
 
     def __getitem__(self, column: _UsualColumn | str) -> Column:
-        """Return one column.
+        """Return one column; as in plots, "steps", "seconds" and "rounds" name those costs.
 
         Raises:
             ArgumentError: The column is unknown. The message suggests similar names.
         """
+        if column not in self.records and ALIASES.get(column) in self.records:
+            column = ALIASES[column]
         self._check_column(column, self.records)
         return self.records[column]
 
