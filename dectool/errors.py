@@ -1,13 +1,14 @@
-"""The exceptions of dectool.
+"""The exceptions and warnings of dectool.
 
-Each derives from :class:`DectoolError` and, where Python has a matching built-in, from that too,
-so ``except ValueError`` keeps working. Every message is one positional argument that names the
-caller or argument, the value it got, and a remedy.
+Each exception derives from :class:`DectoolError` and, where Python has a matching built-in, from
+that too, so ``except ValueError`` keeps working. Every message is one positional argument that
+names the caller or argument, the value it got, and a remedy.
 """
 
 from __future__ import annotations
 
 __all__ = [
+    "AdviceWarning",
     "ArgumentError",
     "ArgumentTypeError",
     "BackendError",
@@ -79,3 +80,11 @@ class BackendError(DectoolError, RuntimeError):
 
 class MissingDependencyError(DectoolError, ImportError):
     """An optional dependency is missing; the message includes the ``pip install`` command."""
+
+
+class AdviceWarning(RuntimeWarning):
+    """The results are correct, but an argument is slow, wasteful or has no effect.
+
+    Hide these with ``warnings.simplefilter("ignore", dectool.errors.AdviceWarning)``. A warning
+    that a result may be wrong is a plain ``RuntimeWarning``.
+    """

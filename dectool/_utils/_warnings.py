@@ -7,15 +7,24 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import final
 
 from dectool._utils._code import is_dectool
+from dectool.errors import AdviceWarning
 
 adviser: ContextVar[Callable[[str], None] | None] = ContextVar("adviser", default=None)
 """Takes the advice of runs whose other warnings are collected until they end."""
 
 
+@final
+class Advice(str):
+    """The text of an :class:`AdviceWarning`, among messages that are collected for later."""
+
+    __slots__ = ()
+
+
 def warn(text: str, *, always: bool = False) -> None:
-    """Issue a ``RuntimeWarning`` at the innermost line outside dectool that has led here.
+    """Issue a ``RuntimeWarning``, or :class:`Advice`, at the innermost line outside dectool.
 
     Python shows a text once for each line; with ``always``, it is shown at every call.
     """
@@ -28,12 +37,13 @@ def warn(text: str, *, always: bool = False) -> None:
     names = frame.f_globals
     registry = None if always else names.setdefault("__warningregistry__", {})
     place = frame.f_code.co_filename, frame.f_lineno, names.get("__name__", "<string>")
-    warnings.warn_explicit(text, RuntimeWarning, *place, registry)
+    category = AdviceWarning if isinstance(text, Advice) else RuntimeWarning
+    warnings.warn_explicit(str(text), category, *place, registry)
 
 
 def advise(text: str) -> None:
-    """Warn now, also in a run whose other warnings are collected."""
-    (adviser.get() or warn)(text)
+    """Give advice now, also in a run whose other warnings are collected."""
+    (adviser.get() or warn)(Advice(text))
 
 
 @contextmanager
