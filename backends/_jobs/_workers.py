@@ -34,12 +34,12 @@ from dectool._utils._processes import build_command, exit_like_an_interpreter
 from dectool._utils._script_patches import RECORDED_WARNINGS
 from dectool._utils._system import IS_WINDOWS, MOST_CONNECTIONS, adopt_connection, share_connection
 from dectool._utils._unpickling import unpickle, unpickle_result
-from dectool._utils._warnings import advise, adviser
+from dectool._utils._warnings import Advice, advise, adviser, get_category
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
 from dectool.backends._jobs._pack import pack_code, unpack_code
 from dectool.communicator._supervision import RunStoppedError, Supervisor
-from dectool.errors import BackendError
+from dectool.errors import AdviceWarning, BackendError
 
 Job = Callable[[], Any]
 Results = Generator[tuple[int, Job], None, None]
@@ -65,7 +65,7 @@ class _JobResult(NamedTuple):
     def unwrap(self) -> Any:
         """Repeat the job's warnings, and return its value or raise its exception."""
         for text in self.warned:
-            warnings.warn(text, RuntimeWarning, stacklevel=4)
+            warnings.warn(text, get_category(text), stacklevel=4)
         if self.error is not None:
             raise self.error from self.cause
         return self.value
@@ -375,6 +375,8 @@ def record_runtime_warnings() -> Iterator[list[str]]:
     def record(message: Warning | str, category: type[Warning], *where: Any, **more: Any) -> None:
         if os.getpid() == pid and category is RuntimeWarning:
             texts.append(str(message))
+        elif os.getpid() == pid and category is AdviceWarning:
+            texts.append(Advice(message))
         else:
             show(message, category, *where, **more)
 

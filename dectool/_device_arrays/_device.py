@@ -17,6 +17,7 @@ from dectool._device_arrays._dtypes import PYTHON_NUMBERS, TORCH_DTYPES
 from dectool._device_arrays._generator import DeviceGenerator
 from dectool._device_arrays._mirrors import copy_to_device
 from dectool._device_arrays._placement import current_device, map_arrays
+from dectool._utils._warnings import Advice
 
 _T = TypeVar("_T")
 
@@ -164,7 +165,7 @@ class ArrayDevice:
         line = _find_users_line()
         if line not in self._noted:
             self._noted.add(line)
-            self._warn(f"{line}: {message}")
+            self._warn(Advice(f"{line}: {message}"))
 
 
 def _upload_bytes(place: torch.device, data: bytes, dtype: Any, shape: Any) -> torch.Tensor:

@@ -5,9 +5,12 @@ The private data of libraries and of dectool, such as their caches, are left out
 
 from __future__ import annotations
 
+import io
 import itertools
+import operator
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from types import (
     BuiltinMethodType,
@@ -54,13 +57,21 @@ Snapshot = dict[int, Holder]
 
 
 def take_snapshot(root: Any) -> Snapshot:
-    """Return the objects that ``root``, named ``self``, can reach, by their ids.
+    """Return the objects that ``root``, named ``self``, can reach, by their ids."""
+    return _read_all(walk(root, _is_watched).values(), _read_contents)
 
-    Functions come last, so that a module's variable has the module's name, as in ``tally.n``.
-    """
-    found = sorted(walk(root, _is_watched).values(), key=lambda r: type(r.value) is FunctionType)
+
+def take_problem_snapshot(roots: Mapping[str, Any]) -> Snapshot:
+    """Return a snapshot of named objects that includes problems and the positions of iterators."""
+    walks = [walk(root, _may_hold_position, name) for name, root in roots.items()]
+    return _read_all([reached for found in walks for reached in found.values()], _read_position)
+
+
+def _read_all(objects: Iterable[Reached], read: Callable[[Any], dict[Any, Any]]) -> Snapshot:
+    # Functions come last, so that a module's variable has the module's name, as in `tally.n`.
+    found = sorted(objects, key=lambda reached: type(reached.value) is FunctionType)
     return {
-        id(reached.value): Holder(reached, _read_contents(reached.value))
+        id(reached.value): Holder(reached, read(reached.value))
         for reached in found
         if reached.key != "__dict__"  # its object has these contents
     }
@@ -120,6 +131,41 @@ def _is_watched(value: Any, referent: Any) -> bool:
     return issubclass(kind, _CONTAINERS) or kind in _WRAPPERS or _has_users_attributes(value)
 
 
+def _is_users_problem(kind: type) -> bool:
+    return hasattr(kind, "_has_own_code") and not is_builtin(kind)
+
+
+def _may_hold_position(value: Any, referent: Any) -> bool:
+    kind = type(value)
+    if type(referent) in _SCALARS:
+        return False
+    if _is_users_problem(value if issubclass(kind, type) else kind):
+        return True
+    if hasattr(kind, "_has_own_code"):  # the user may have assigned its methods
+        return referent is vars(value) and callable(referent.get("grad"))
+    is_wrapper = issubclass(kind, Iterator) and not hasattr(value, "__dict__")
+    return is_wrapper or _is_watched(value, referent)
+
+
+def _read_position(value: Any) -> dict[Any, Any]:
+    """Return the contents of an object; for an iterator, values that change when it advances."""
+    kind = type(value)
+    if _is_users_problem(value if issubclass(kind, type) else kind):
+        return _read_attributes(value)
+    if not issubclass(kind, Iterator) or kind is itertools.count or _has_users_attributes(value):
+        return _read_contents(value)
+    if kind is GeneratorType:
+        frame = value.gi_frame
+        return {} if frame is None else dict(enumerate([frame.f_lasti, *frame.f_locals.values()]))
+    if issubclass(kind, io.IOBase):
+        with suppress(OSError, ValueError):  # a pipe, a closed file, or one that next() has read
+            return {0: value.tell()}
+        return {}
+    if hasattr(value, "__dict__"):  # that of a DataLoader counts its batches
+        return dict(enumerate(vars(value).values()))
+    return {0: operator.length_hint(value)}
+
+
 def _read_contents(value: Any) -> dict[Any, Any]:
     kind = type(value)  # isinstance would take a batched value for an array or a list
     if kind is FunctionType:
@@ -134,8 +180,10 @@ def _read_contents(value: Any) -> dict[Any, Any]:
         return dict(itertools.islice(value.items(), _LARGEST))
     if issubclass(kind, _CONTAINERS):
         return dict(itertools.islice(enumerate(value), max(0, len(value) - _LARGEST), None))
-    if not _has_users_attributes(value):
-        return {}
+    return _read_attributes(value) if _has_users_attributes(value) else {}
+
+
+def _read_attributes(value: Any) -> dict[str, Any]:
     found = read_slots(value) | {**getattr(value, "__dict__", {})}
     return {name: one for name, one in found.items() if name == "__call__" or name[:2] != "__"}
 

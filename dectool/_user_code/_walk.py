@@ -45,13 +45,15 @@ class Reached(NamedTuple):
     key: Any
 
 
-def walk(root: Any, follows: Callable[[Any, Any], bool] | None = None) -> dict[int, Reached]:
+def walk(
+    root: Any, follows: Callable[[Any, Any], bool] | None = None, name: str = "self"
+) -> dict[int, Reached]:
     """Return the objects that ``root`` refers to, itself included, by their ids.
 
-    ``follows(value, referent)`` says which references count; default: all.
+    ``follows(value, referent)`` says which references count; default: all. ``name`` is the root's.
     """
     found: dict[int, Reached] = {}
-    first: list[Reached] = [Reached(root, None, "self")]
+    first: list[Reached] = [Reached(root, None, name)]
     further: list[Reached] = []
     while first or further:
         if id((reached := (first or further).pop()).value) not in found:

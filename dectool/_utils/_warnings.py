@@ -23,6 +23,11 @@ class Advice(str):
     __slots__ = ()
 
 
+def get_category(text: str) -> type[RuntimeWarning]:
+    """Return the class of a message's warning."""
+    return AdviceWarning if isinstance(text, Advice) else RuntimeWarning
+
+
 def warn(text: str, *, always: bool = False) -> None:
     """Issue a ``RuntimeWarning``, or :class:`Advice`, at the innermost line outside dectool.
 
@@ -37,8 +42,7 @@ def warn(text: str, *, always: bool = False) -> None:
     names = frame.f_globals
     registry = None if always else names.setdefault("__warningregistry__", {})
     place = frame.f_code.co_filename, frame.f_lineno, names.get("__name__", "<string>")
-    category = AdviceWarning if isinstance(text, Advice) else RuntimeWarning
-    warnings.warn_explicit(str(text), category, *place, registry)
+    warnings.warn_explicit(str(text), get_category(text), *place, registry)
 
 
 def advise(text: str) -> None:

@@ -17,6 +17,7 @@ import numpy as np
 
 from dectool._io._containers import SUPPORTED, rebuild, take_apart
 from dectool._io._json import from_json
+from dectool._utils._warnings import Advice
 from dectool.algorithms._algorithm import State, _state
 from dectool.communicator import Window
 from dectool.errors import ArgumentTypeError
@@ -36,7 +37,7 @@ def describe_widening(name: str, start: Any, x: Any) -> str:
     """Return the warning for iterates of dtype ``x`` that began with ``start``, if one is due."""
     if start != "float32" or x != "float64":
         return ""
-    return (
+    return Advice(
         f"{name} {WIDENED}, which doubles their memory and traffic. "
         "A NumPy scalar or a float64 array in the step does that; write float(np.sqrt(t)) for a "
         "scalar, and np.zeros_like(x) or array.astype(x.dtype) for an array"

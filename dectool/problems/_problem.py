@@ -563,6 +563,11 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         """The problem that has the data; ``self`` unless it wraps another."""
         return self
 
+    def _get_gradient_parts(self, rank: int) -> dict[str, Any]:
+        """Return the user's objects from which a rank's gradient is computed, by name."""
+        del rank
+        return {"self": self}
+
     def _get_layer_shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shapes of the consecutive parts of x, by name."""
         return {"x": self.shape}

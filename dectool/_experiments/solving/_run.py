@@ -23,6 +23,7 @@ from dectool._experiments.solving.execution._program import Program
 from dectool._experiments.solving.records._interrupt import KeepRecords
 from dectool._experiments.solving.records._recorder import Conclusion, HistoryRecorder
 from dectool._experiments.solving.records._shard_meter import Measurement
+from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool._experiments.solving.records._timer import RecordTimer
 from dectool._runtime._run import start
 from dectool._user_code._effects import is_stateless
@@ -119,7 +120,12 @@ class Run:
                 request.faults, options.detection, options.missing, options.network
             )
         measurement = Measurement(
-            self._measured, self._judged, request.optimum, bool(request.metrics), expected
+            self._measured,
+            self._judged,
+            request.optimum,
+            bool(request.metrics),
+            expected,
+            options.check,
         )
         return Program(
             algorithm,
@@ -171,6 +177,9 @@ class Run:
             *request.metrics.values(),
         ]
         common = program.common_duration
+        first = 0 if request.among is None else request.among[0]
+        evaluates = self._measured is self._problem and program.measurement is None
+        effects = SideEffectCheck(self._problem, first, evaluates=evaluates)
         recorder = HistoryRecorder(
             self._measured,
             program.steps,
@@ -196,6 +205,7 @@ class Run:
             expects_compute=options.compute is not None and algorithm.uses_gradient,
             device=request.device,
             defers=not self._problem._has_own_code or all(map(is_stateless, code)),
+            effects=effects if options.check else None,
         )
         recorder.advance = advance
         self._recorders.append(recorder)

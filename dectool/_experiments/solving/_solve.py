@@ -149,15 +149,16 @@ def solve(
             the check, so they may stop late, and their further steps are discarded.
         check: Whether to raise if the topology or the local functions violate the algorithm's
             assumptions, and to warn if a resumed run has other settings, if the tasks of an MPI job
-            have built different runs, or if the graphs that the run has used do not connect its
-            ranks.
+            have built different runs, if the graphs that the run has used do not connect its ranks,
+            or if a record changes an object that your gradient holds, such as an iterator.
         progress: Whether to show a progress bar; default: on a terminal and in a notebook.
         resume: A history of the same algorithm and problem to resume from, or the path of a saved
             history or checkpoint. The iterates are bitwise identical to those of an uninterrupted
             run, on any backend, and agree up to rounding on another device. All clocks continue
             from the last record. If it is the same path as ``checkpoint``, one call serves every
             job: the run starts if the file does not exist yet, and a finished run takes no more
-            steps. In a job of ``mpiexec`` or ``srun``, all ranks must see the file.
+            steps. A new metric is NaN in the earlier records, except the last one of a finished
+            run. In a job of ``mpiexec`` or ``srun``, all ranks must see the file.
         checkpoint: A file to which state and records are written during the run, so that a killed
             run can be resumed; for a directory, ``checkpoint.npz`` inside it. The file is replaced
             atomically and loads like any history, with status "unfinished" until the run ends. A

@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import hashlib
-import json
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -21,7 +20,7 @@ from dectool._experiments.solving.arguments._shards import loads_shards
 from dectool._experiments.studies._effects import watch_effects
 from dectool._experiments.studies._execution import Outcome
 from dectool._experiments.studies._joint_run import JointRun, Member
-from dectool._experiments.studies._solves import record_warnings, summarize
+from dectool._experiments.studies._solves import read_warnings, record_warnings, summarize
 from dectool._utils._batched import NotVectorized
 from dectool._utils._fallbacks import note_hidden
 from dectool._utils._origin import is_builtin, is_vectorized
@@ -92,7 +91,7 @@ class _Group:
             self._shares_seeds = _are_equal(records, outcome.get("records", {}))
             yield from self._finish(twins[0], outcome, is_repeatable=True)
         # The members of a joint run have one dtype, so a warning about that holds for all.
-        warned = json.loads(self._reference.get("warned", "[]"))
+        warned = read_warnings(self._reference)
         if records and effects.is_pure and all(WIDENED in text for text in warned):
             if self._shares_seeds:
                 yield from self._join([same[0] for same in _split(self._left.values(), _name_twin)])
@@ -174,9 +173,7 @@ class _Group:
             for member, history in reversed(ended):
                 if member is not self._first:
                     history.records = {name: history[name] for name in self._reference["records"]}
-                    outcome = summarize(
-                        history, member.tolerance, json.loads(self._reference["warned"])
-                    )
+                    outcome = summarize(history, member.tolerance, read_warnings(self._reference))
                     yield from self._finish(member, outcome, is_repeatable=effects.is_repeatable)
             going = [own.member for own in run.records if not (own.status or own.is_huge)]
             if len(going) == len(joined):

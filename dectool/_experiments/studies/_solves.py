@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
-from dectool._utils._warnings import advise_once, warn
+from dectool._utils._warnings import Advice, advise_once, warn
 from dectool.backends._jobs._workers import record_runtime_warnings
 from dectool.comparison import Run
 from dectool.history import History
@@ -34,14 +34,23 @@ def record_warnings() -> Iterator[list[str]]:
 
 def summarize(history: History, limits: Mapping[str, float], warned: Sequence[str]) -> Outcome:
     """Return the outcome of a history, which has converged where it meets some limits."""
+    advice = [text for text in dict.fromkeys(warned) if isinstance(text, Advice)]
     return {
         "status": history.status,
         "rate": history.rate(),
         "reached": history.first(**limits) if limits else None,
         "records": history.records,
         "warned": json.dumps([*dict.fromkeys(warned)]),
+        **({"advice": json.dumps(advice)} if advice else {}),
         **{name: json.dumps(history.about[name]) for name in _NOTED if name in history.about},
     }
+
+
+def read_warnings(outcome: Outcome) -> list[str]:
+    """Return the warnings that :func:`summarize` has put into an outcome."""
+    advice = json.loads(outcome.get("advice", "[]"))
+    texts = json.loads(outcome.get("warned", "[]"))
+    return [Advice(text) if text in advice else text for text in texts]
 
 
 def run_solves(
@@ -66,7 +75,7 @@ def run_solves(
             warn(text)
 
     def finish(run: Run, outcome: Outcome) -> Run:
-        for text in json.loads(outcome.get("warned", "[]")):
+        for text in read_warnings(outcome):
             is_shown.setdefault(text, False)
         if not may_have_threads:
             show_warnings()
@@ -84,4 +93,4 @@ def run_solves(
         runs = execution.run(trials, finish, parts, failed)
     show_warnings()
     about = {"replaced": sorted(replaced), "untimed": [*map(list, sorted(untimed))]}
-    return runs, sorted(is_shown), {name: value for name, value in about.items() if value}
+    return runs, sorted(map(str, is_shown)), {name: value for name, value in about.items() if value}

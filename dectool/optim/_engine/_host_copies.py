@@ -9,6 +9,7 @@ import warnings
 
 from dectool.communicator.arrays._devices import resident_with
 from dectool.compression import BlockTopK, get
+from dectool.errors import AdviceWarning
 from dectool.optim._replica import Replica
 from dectool.optim.strategies.atc import ATC
 from dectool.optim.strategies.awc import AWC
@@ -53,6 +54,6 @@ def warn_of_host_copies(strategy: object, r: Replica) -> None:
     warnings.warn(
         f"{what} runs on the CPU, so each exchange copies the model from the GPU and back; to stay "
         f"on the GPU, use {fix}",
-        RuntimeWarning,
+        AdviceWarning,
         stacklevel=3,
     )

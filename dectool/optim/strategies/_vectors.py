@@ -11,6 +11,7 @@ import torch
 from dectool._device_arrays._device import ArrayDevice
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._io._containers import map_items
+from dectool._utils._warnings import get_category
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._params import _flat
 from dectool.optim._params._parameters import dtype_name
@@ -28,7 +29,7 @@ def use_arrays(r: Replica, *, on_host: bool) -> None:
 
 
 def _warn(message: str) -> None:
-    warnings.warn(message, RuntimeWarning, stacklevel=1)  # the message names the user's line
+    warnings.warn(message, get_category(message), stacklevel=1)  # it names the user's line
 
 
 def warn_once(r: Replica, kind: str, message: str) -> None:

@@ -228,6 +228,12 @@ class FromFunctions(FiniteSum):
     def _has_curvature(self) -> bool:
         return self._constants is not None
 
+    def _get_gradient_parts(self, rank: int) -> dict[str, Any]:
+        shard = self._shards[rank]
+        if self._loss._grad is None:
+            return {"loss": self._loss._function, "data": shard}
+        return {"grad": self._loss._grad, "data": shard}
+
     def _explain_cpu_only(self) -> str:
         if not self._loss.takes_tensors and any(map(sparse.issparse, _leaves(self._shards[0]))):
             return f"the data of {self.name} is sparse; pass it as dense arrays, A.toarray()"

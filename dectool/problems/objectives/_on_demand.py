@@ -159,6 +159,12 @@ class OnDemand(FiniteSum):
     def _count_largest(self) -> int:
         return self._loader.largest or super()._count_largest()
 
+    def _get_gradient_parts(self, rank: int) -> dict[str, Any]:
+        if rank not in self._loader.shards:
+            return {}
+        part, (within,) = self._select([rank])
+        return part._get_gradient_parts(within)
+
     def _explain_cpu_only(self) -> str:
         return next(filter(None, (part._explain_cpu_only() for part in self._list_parts())), "")
 

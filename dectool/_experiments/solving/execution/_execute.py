@@ -35,7 +35,7 @@ from dectool._user_code._walk import find_reachable
 from dectool._utils._batched import PER_RANK, NotVectorized
 from dectool._utils._fallbacks import note_hidden
 from dectool._utils._origin import is_builtin, is_vectorized
-from dectool._utils._warnings import warn
+from dectool._utils._warnings import Advice, warn
 from dectool.communicator._generators import global_states, set_global_states
 
 if TYPE_CHECKING:
@@ -165,6 +165,8 @@ class _Run:
         program, algorithm = self._program, self._program.algorithm
         reason, fix = explain(self.who, stop), stop.args[1]
         is_product = is_mixing_product(stop, program.problem.size)
+        if not is_product:  # otherwise the step may mix coordinates instead of ranks
+            reason = Advice(reason)
         if fix == USE_RNG and program.generators.unseeded:
             reason = ""
         elif fix and not is_product:  # otherwise it may be a mistake, which the ranks will raise

@@ -28,10 +28,11 @@ from dectool._experiments.solving.records._interrupt import attach_history
 from dectool._experiments.solving.records._mean_count import MeanCount
 from dectool._experiments.solving.records._meter import Meter, join_columns
 from dectool._experiments.solving.records._report import Report
+from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool._experiments.solving.records._timer import RecordTimer
 from dectool._io._atomic import remove_drafts
 from dectool._utils._columns import has_negative_gap
-from dectool._utils._warnings import warn
+from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import State
 from dectool.algorithms._states import describe_widening, encode, gather, snapshot
 from dectool.communicator import Observation
@@ -96,6 +97,7 @@ class HistoryRecorder:
         expects_compute: Whether the steps should take the time of a compute model.
         device: The device of the run, on which a metric may evaluate a model.
         defers: Whether nothing changes the problem during the run; see :class:`Meter`.
+        effects: Checks that the records of this process leave the user's gradient alone.
     """
 
     problem: Problem
@@ -117,6 +119,7 @@ class HistoryRecorder:
     expects_compute: bool
     device: SolveDevice | None
     defers: bool
+    effects: SideEffectCheck | None
 
     def __post_init__(self) -> None:
         problem, resume = self.problem, self.resume
@@ -245,7 +248,11 @@ class HistoryRecorder:
             if judged is not None:
                 self._meter.judge_by(judged)
             x = _gather_iterates(observation) if "x" in reports[0].state else None
-            self._take(step, costs, x, judged, observation)
+            take = partial(self._take, step, costs, x, judged, observation)
+            if self.effects is not None and self.effects.is_active:
+                self.effects.watch(take)
+            else:
+                take()
         self._last = observation
         self._reported = len(self._costs)
         if reports[0].summary is not None and observation.time > _LONG_RUN:
@@ -292,7 +299,8 @@ class HistoryRecorder:
         if self.metrics:
             own = dict.fromkeys(self.metrics, math.nan)
             if nonfinite is None and judged is not None:
-                own = self._streams.call(partial(self._measure_own, x, observation, judged.mask))
+                state = _gather_state(observation) if self._of_state and observation else {}
+                own = self._streams.call(partial(self._measure_own, x, state, judged.mask))
             self._own.append(own)
         if not self.optimum and 2 * step <= self.steps:
             self._early.append(norm)
@@ -333,6 +341,9 @@ class HistoryRecorder:
         messages = dict.fromkeys(text for report in reports for text in report.warnings)
         for x in (report.state["x"] for report in reports if "x" in report.state):
             messages[describe_widening(self.about["algorithm"], self.start.dtype, x.dtype)] = None
+        messages |= dict.fromkeys(report.summary.warning for report in reports if report.summary)
+        if self.effects is not None:
+            messages[self.effects.warning] = None
         new = [message for message in messages if message and message not in self._warned]
         self._warned.update(new)
         return new
@@ -348,9 +359,8 @@ class HistoryRecorder:
         return self._survivors.get(ranks)
 
     def _measure_own(
-        self, x: _Array, observation: Observation | None, mask: _Array | None
+        self, x: _Array, state: dict[str, Any], mask: _Array | None
     ) -> dict[str, float]:
-        state = _gather_state(observation) if self._of_state and observation else {}
         of_iterates: dict[str, Any] = {
             name: partial(_call_with_state, function, state) if name in self._of_state else function
             for name, function in self.metrics.items()
@@ -360,6 +370,17 @@ class HistoryRecorder:
             return measure_own(of_iterates, x.reshape(-1, *self.problem.shape), mask)
         finally:
             metric_device.reset(token)
+
+    def _fill_last_record(self, history: History) -> None:
+        """Evaluate the metrics that the last record of a finished run lacks, on its state."""
+        missing = [name for name in self.metrics if math.isnan(history.last.get(name, math.nan))]
+        if not missing:
+            return
+        measure = partial(self._measure_own, history.state["x"], history.state, self.among.mask)
+        values = self._streams.call(measure)
+        for name in missing:
+            column = history.records.setdefault(name, np.full(len(history), math.nan))
+            column[-1] = values[name]
 
     def _diverged(self) -> str | None:
         """Describe the end of a run, if it has diverged."""
@@ -443,14 +464,17 @@ class HistoryRecorder:
         reports = [] if self._last is None else _reports(self._last)[0]
         graphs = [used for report in reports for used in report.graphs]
         history = self._history(self._status)
+        if self._last is None:
+            self._fill_last_record(history)
         work = {kind for report in reports for kind in report.work}
         has_stepped = history.step > (0 if self.resume is None else self.resume.step)
         if self.expects_compute and has_stepped and "computation" not in work:
-            messages.append(
+            advice = Advice(
                 f"compute={self.about['compute']} has had no effect, because "
                 f"{self.about['algorithm']} has not called grad; put the work of a step into "
                 "`with comm.computing():`"
             )
+            messages.append(advice)
         if self.optimum and "gap" not in self.metrics and has_negative_gap(history.records):
             messages.append(
                 f"the gap falls to {np.nanmin(history['gap']):.3g}, so the optimum of "

@@ -16,6 +16,7 @@ import numpy as np
 from dectool._device_arrays._placement import current_device, to_host
 from dectool._experiments.solving._streams import SideStreams
 from dectool._experiments.solving.records._divergence import Scales
+from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator.altered._access import unaltered
 from dectool.metrics import AGAINST_OPTIMUM, _find_worst, _list_origins
@@ -39,13 +40,15 @@ class Measurement(NamedTuple):
         optimum: Whether to measure against their optimum.
         needs_iterates: Whether the user's metrics need all iterates in one process anyway.
         expected: The objective at which a resumed run has ended, if the ranks are to check it.
+        checks_effects: Whether to check that the records leave the user's gradient alone.
     """
 
     problem: Problem
     judged: Judged
     optimum: bool
     needs_iterates: bool
-    expected: float | None = None
+    expected: float | None
+    checks_effects: bool
 
 
 class Summary(NamedTuple):
@@ -57,6 +60,7 @@ class Summary(NamedTuple):
         nonfinite: The first judged rank whose iterate is not finite, if any.
         scales: Those of the local functions, if only the ranks can compute them.
         previous: At an extra record, this rank's iterate at the regular one before it, (dim,).
+        warning: That of this rank's :class:`SideEffectCheck`.
     """
 
     columns: dict[str, float]
@@ -64,6 +68,7 @@ class Summary(NamedTuple):
     nonfinite: int | None
     scales: Scales | None
     previous: Any = None
+    warning: str = ""
 
 
 def create_side_communicator(comm: Communicator, name: str) -> Communicator:
@@ -104,6 +109,8 @@ class ShardMeter:
         self._optimum = self._upload(self._judged.optimum.ravel()) if measurement.optimum else None
         self._previous = self._upload(previous)
         self._streams = SideStreams(problem, comm._clock.seed, problem.size)
+        self._effects = SideEffectCheck(problem, comm.rank, evaluates=True)
+        self._effects.is_active &= measurement.checks_effects
         self._optimal_value = math.nan
         self._scales: Scales | None = None
         if measurement.optimum and isinstance(problem._source, OnDemand):
@@ -131,6 +138,8 @@ class ShardMeter:
             return _call_on(device, function)
 
     def _evaluate(self, function: Callable[[], Any]) -> Any:
+        if self._effects.is_active:
+            return self._effects.watch(partial(self._streams.call, function))
         return self._streams.call(function) if self._problem._has_own_code else function()
 
     def _measure_optimum(self) -> None:
@@ -204,7 +213,8 @@ class ShardMeter:
         if not judged["is_finite"].all():
             columns["worst_rank"] = nonfinite = int(self._ranks[judged["is_finite"].argmin()])
         columns = {name: np.asarray(value).item() for name, value in columns.items()}
-        return Summary(columns, float(np.linalg.norm(judged["norm"])), nonfinite, self._scales)
+        norm = float(np.linalg.norm(judged["norm"]))
+        return Summary(columns, norm, nonfinite, self._scales, warning=self._effects.warning)
 
 
 def _call_on(device: ArrayDevice | None, function: Callable[[], Any]) -> Any:

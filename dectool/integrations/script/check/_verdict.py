@@ -316,6 +316,6 @@ def _run_here(options: Options, work: Path, n: int, settings: dict[str, Any]) ->
         report = launch(options, n, "sim", dict(settings), last=True)
     ranks = [observed for observed in report._observed if observed]
     for observed in ranks:  # the warnings of a rank are in its output
-        warned += re.findall(r"RuntimeWarning: (.*)", "".join(observed.output.values()))
+        warned += re.findall(r"(?:Runtime|Advice)Warning: (.*)", "".join(observed.output.values()))
     records = [observed.trial for observed in ranks]
     return _FinishedRun(ScriptReport(report.result, report.warnings), records, warned)

@@ -244,7 +244,7 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
             "one that begins with {dir}, not an absolute one or one based on __file__"
         )
     printed = "".join(ranks[0].output.values())  # the warnings of a rank are in its output
-    warned += re.findall(r"RuntimeWarning: (.*)", printed)[:_WARNINGS]
+    warned += re.findall(r"(?:Runtime|Advice)Warning: (.*)", printed)[:_WARNINGS]
     # The inputs, whose digests tell later whether the stored run is outdated.
     read = {path for observed in ranks for path in observed.read} - {*written}
     # A file that was edited during the run may not be the one that it has read.
