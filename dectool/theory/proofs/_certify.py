@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import final
 
 import numpy as np
 
+from dectool._utils._warnings import advise
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -33,6 +35,7 @@ from dectool.theory.proofs._solver import Prover
 from dectool.theory.proofs._symbols import Refusal
 from dectool.theory.proofs._system import LinearSystem
 from dectool.theory.proofs._tracing import extract_system
+from dectool.theory.proofs.sublinear._measured import measure_problem
 from dectool.theory.proofs.sublinear._search import find_theorem
 from dectool.topology import Schedule, Topology
 
@@ -73,13 +76,16 @@ def certify(
     For μ ≤ 0, all ranks start at one point and the matrices are doubly stochastic. Regularizers,
     ``grad.prox``, push-sum, random graphs, a second topology and weight decay are not covered. For
     μ = 0, a biased compressor must not move the mean of the iterates. Variance reduction gets no
-    credit, since nothing relates the noise at two points.
+    credit, since nothing relates the noise at two points. Minibatches must be drawn with
+    replacement, which excludes ``sampler="epochs"``. A step that depends on ``grad.batch_size``
+    gets a bound only for full gradients.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.
         topology: A topology, a periodic schedule, or a random one with few graphs.
-        rho: Instead of a topology: every symmetric W with :math:`\|W - J\|_2 \le \rho`, on any
-            number of ranks.
+        rho: Instead of a topology: every symmetric W with :math:`\|W - J\|_2 \le \rho` and row sums
+            of 1, on any number n of ranks. J has all entries 1/n. W stays fixed in all steps,
+            except for ``proof.changing_graph_rate``.
         mu: Least curvature of each local function: its strong convexity constant, 0 if it is
             convex, or ``-L`` if it is only smooth.
         L: Smoothness constant of each local function.
@@ -96,6 +102,10 @@ def certify(
             out of range.
         ArgumentTypeError: An argument has the wrong type.
         MissingDependencyError: CVXPY is not installed, and μ is positive.
+
+    Warns:
+        AdviceWarning: The solver stalls at a step size below 1e-4 / L, so that the constants of a
+            bound are true, but may be loose.
 
     Note:
         A doubly stochastic topology or schedule stands for all matrices with its eigenvalues or its
@@ -136,7 +146,8 @@ def certify(
           top-k, or NIDS with a constraint.
         - A part of the state grows geometrically, even if it cancels in exact arithmetic.
         - The step can reach a value whose state cannot be read, such as an iterator or a clock.
-        - The gradients of ``problem`` contradict its ``mu_min`` and ``L_max``.
+        - The gradients of ``problem`` contradict its ``mu_min`` and ``L_max``. They are sampled
+          at a few points, so wrong constants can pass.
         - The step has more than 80 vectors and calls. Up to 400 consecutive rounds of gossip count
           as one call.
         - The graph changes or is directed, and its ranks hold more than 20,000 vectors. The time
@@ -209,6 +220,14 @@ def _prove_bound(algorithm: Algorithm, setting: ProblemClass) -> Proof:
         confirm_bound(algorithm, *example, theorem, setting.L)
     except Refusal as refusal:
         return result(f"{refusal.obstacle}: {refusal.detail}")
+    if setting.problem is not None:
+        theorem = replace(theorem, measured=measure_problem(setting.problem, theorem))
+    if theorem.is_loose:
+        advise(
+            f"the bound for {algorithm!r} is true, but its constants may be loose by orders of "
+            "magnitude, because the solver stalls at such a small step size; to see how they "
+            "scale, certify with step sizes above 1e-4 / L"
+        )
     return result(_theorem=theorem)
 
 
@@ -250,7 +269,7 @@ def list_analyses(
     Raises:
         Refusal: No linear system describes the algorithm, or the class has no linear rate.
     """
-    _check_functions(algorithm, setting)
+    _check_functions(algorithm, setting, quick=quick)
     mixing = setting.mixing
     system = extract_system(algorithm, mixing, setting.mu, setting.L, setting.features)
     never_mixes = mixing.changes and mixing.high > 1.0 - 1e-12 and system.mixings == [mixing]
@@ -275,7 +294,7 @@ def list_analyses(
     yield BlockAnalysis(system, mixing.graphs, setting.mu, setting.L, quick=quick)
 
 
-def _check_functions(algorithm: Algorithm, setting: ProblemClass) -> None:
+def _check_functions(algorithm: Algorithm, setting: ProblemClass, *, quick: bool) -> None:
     if setting.features.regularized and not (algorithm.composite and algorithm.uses_gradient):
         raise Refusal(
             "not linear",
@@ -290,7 +309,7 @@ def _check_functions(algorithm: Algorithm, setting: ProblemClass) -> None:
             "l2 penalty",
         )
     if setting.problem is not None:
-        check_constants(setting.problem.smooth, setting.mu, setting.L)
+        check_constants(setting.problem.smooth, setting.mu, setting.L, quick=quick)
 
 
 def _explain_failure(system: LinearSystem) -> str:

@@ -17,9 +17,13 @@ class ConeProgram:
     """Inequalities that must hold by a margin. Their solutions are not verified.
 
     All unknowns are entries of one vector, whose first entry is the margin.
+
+    Attributes:
+        gap: The relative duality gap of the last solve.
     """
 
     def __init__(self, unknowns: dict[Key, Unknown], inequalities: list[Inequality]) -> None:
+        self.gap = math.inf
         self._places: dict[Key, Any] = {}
         positive = []
         self._count = 1
@@ -76,7 +80,7 @@ class ConeProgram:
     ) -> dict[Key, Floats] | None:
         """Maximize an objective while the first row is 1 and any other 0."""
         cones = [Cones(places, A[:, 0] + rate**2 * A[:, 1]) for places, A in self._cones]
-        vector = maximize(objective, cones, np.array(rows), np.eye(len(rows))[0], **ends)
+        vector, self.gap = maximize(objective, cones, np.array(rows), np.eye(len(rows))[0], **ends)
         values = {key: vector[places] for key, places in self._places.items()}
         return values if np.isfinite(vector).all() else None
 

@@ -34,8 +34,11 @@ _SECANTS = 12
 _ROUNDING = 1e-6
 
 
-def check_constants(problem: Problem, mu: float, L: float) -> None:
-    """Refuse a problem whose own gradients have a secant that the constants exclude."""
+def check_constants(problem: Problem, mu: float, L: float, *, quick: bool = False) -> None:
+    """Refuse a problem whose own gradients have a secant that the constants exclude.
+
+    With ``quick``, only a few long secants are tried.
+    """
     if not problem._has_own_code:
         return
     rng = np.random.default_rng(0)
@@ -44,6 +47,10 @@ def check_constants(problem: Problem, mu: float, L: float) -> None:
         for scale in (1e-2, 1.0, 1e2):
             offset, direction = scale * rng.normal(size=(2, *start.shape))
             _check_secants(problem, start + offset, direction, mu, L)
+        # A long secant averages the curvature, which hides ripples as in x^2 + 3 sin(x)^2.
+        for scale in () if quick else np.geomspace(0.1, 30.0, 24):
+            offset, direction = rng.normal(size=(2, *start.shape))
+            _check_secants(problem, start + scale * offset, 0.05 * direction, mu, L)
 
 
 def _check_secants(problem: Problem, X: Floats, direction: Floats, mu: float, L: float) -> None:

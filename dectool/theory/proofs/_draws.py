@@ -192,6 +192,16 @@ def find_strides(sources: list[set[Source]], first: int, period: int) -> dict[St
     return strides
 
 
+def check_distinct(sources: list[set[Source]]) -> None:
+    """Refuse steps of which two request the same generator, given the requests of each."""
+    seen: set[tuple[Stream, int]] = set()
+    for requests in sources:
+        numbered = {(stream, number) for stream, number, _ in requests if number is not None}
+        if repeated := seen & numbered:
+            raise _refuse_repetition(min(repeated)[0])
+        seen |= numbered
+
+
 def _refuse_repetition(stream: Stream) -> Refusal:
     return Refusal(
         "random",

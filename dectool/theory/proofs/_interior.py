@@ -34,8 +34,8 @@ class Cones(NamedTuple):
 
 def maximize(
     b: Floats, cones: list[Cones], E: Floats, f: Floats, *, accuracy: float, least: float
-) -> Floats:
-    """Return the last iterate.
+) -> tuple[Floats, float]:
+    """Return the last iterate, and the last duality gap relative to the objective.
 
     Args:
         b: The objective.
@@ -69,7 +69,7 @@ def maximize(
                 group.X, group.S = group.move(steps)
             y = y + steps[1] * dy
             residuals *= 1.0 - steps
-    return y
+    return y, gap / abs(value) if value else np.inf
 
 
 @final

@@ -21,6 +21,7 @@ _MOST_GRAPHS = 64
 _SAMPLES = 8
 MOST_DENSE = 256
 """Ranks of graphs that enter a proof as matrices."""
+DEFINITION_OF_J = "J is the n by n matrix with all entries 1/n"
 
 
 @final
@@ -130,7 +131,7 @@ def list_random_graphs(schedule: Schedule) -> list[tuple[float, Floats]]:
         raise Refusal(
             "random",
             f"{schedule.name} has no period, and no law that lists its graphs, at most "
-            f"{_MOST_GRAPHS} on {MOST_DENSE} ranks; use topology.random_choice, or pass rho= and "
-            "read changing_graph_rate",
+            f"{_MOST_GRAPHS} on {MOST_DENSE} ranks; use topology.random_choice, or for mu > 0 "
+            "pass rho= and read changing_graph_rate",
         )
     return graphs

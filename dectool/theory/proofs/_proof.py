@@ -29,11 +29,13 @@ from dectool.theory.proofs._certificate import Certificate
 from dectool.theory.proofs._compressors import describe_operators
 from dectool.theory.proofs._export import Script, write_bound
 from dectool.theory.proofs._limit import Limit
-from dectool.theory.proofs._mixing import Mixing, enclose
+from dectool.theory.proofs._mixing import DEFINITION_OF_J, Mixing, enclose
 from dectool.theory.proofs._slowest import SlowestProblem, represent
 from dectool.theory.proofs._system import LinearSystem
 from dectool.theory.proofs.sublinear._theorem import Theorem
 from dectool.topology import Schedule
+
+_MEAN = "is the average of the iterates of the n ranks"
 
 
 @final
@@ -100,9 +102,23 @@ class Proof:
             return 0.0
         return self._floor.value if isinstance(self._floor, Floor) else math.inf
 
+    @property
+    def terms(self) -> dict[str, float]:
+        """The constant of each term of the bound for μ ≤ 0, by its printed name.
+
+        A term that the theorem does not have is left out. Without such a theorem, it is empty.
+
+        Example:
+            >>> from dectool import algorithms, theory
+            >>> proof = theory.certify(algorithms.AllReduceGD(lr=0.1), rho=0, mu=-1, L=1)
+            >>> round(proof.terms["sigma^2 / n"], 2)
+            0.05
+        """
+        return {} if self._theorem is None else self._theorem.terms
+
     def bound(
         self,
-        steps: int,
+        steps: float,
         *,
         gap: float | None = None,
         distance: float | None = None,
@@ -114,13 +130,14 @@ class Proof:
         r"""Evaluate the printed theorem for μ ≤ 0. Values that it does not need are ignored.
 
         Args:
-            steps: The number K of steps.
+            steps: The number K of steps, such as ``10_000`` or ``1e4``.
             gap: :math:`f(x^0) - f^\star`.
             distance: :math:`\|x^0 - x^\star\|`, for μ = 0.
-            noise: σ, whose square bounds the variance of each rank's stochastic gradient.
+            noise: σ, whose square bounds the variance of each rank's stochastic gradient, summed
+                over all d coordinates. For ``problem.with_noise(std)``, it is √d times ``std``.
             heterogeneity: ζ, whose square bounds the variance of the local gradients over the
                 ranks: at the optimum for μ = 0, and else at every point, or at :math:`x^0` if the
-                theorem has only ``zeta0``.
+                theorem has only ``zeta0``. ``problem.heterogeneity`` is ζ² at the optimum.
             n: The number of ranks, if the proof is for ``rho``. By default, the result holds for
                 any number.
             start_norm: :math:`\|x^0\|`, for methods whose replicas start at 0, such as CHOCO. If
@@ -135,15 +152,21 @@ class Proof:
             ArgumentError: A value is negative, the theorem needs one that is missing, or ``n`` is
                 not the size of the proof's topology.
 
+        Warns:
+            RuntimeWarning: The proof was made with ``problem=``, and ``noise`` or ``heterogeneity``
+                is below that problem's, or ``n`` above. For μ < 0, ζ is measured only at the
+                problem's initial point and its optimum. The noise of minibatches is not checked,
+                nor are ``gap``, ``distance`` and ``start_norm``, which depend on your start.
+
         Example:
             >>> from dectool import algorithms, theory
             >>> proof = theory.certify(algorithms.ATC(lr=0.01), rho=0.5, mu=-1, L=1)
             >>> round(proof.bound(10_000, gap=1.0, noise=1.0, heterogeneity=1.0, n=16), 2)
             0.01
         """
-        check_int("steps", steps, 1)
+        steps = _check_count("steps", steps)
         if n is not None:
-            check_int("n", n, 1)
+            n = _check_count("n", n)
         given = {"gap": gap, "distance": distance, "noise": noise, "heterogeneity": heterogeneity}
         values = {
             name: None if value is None else check_scalar(name, value, least=0, finite=False)
@@ -241,7 +264,8 @@ class Proof:
         if self._theorem is not None:
             lines = (f"- {line}" for line in self._theorem.list_assumptions())
             headline = f"{self.algorithm!r} has, as a mean over its first K steps, for every K,"
-            return "\n".join([headline, f"  {self._theorem.write_claim()}", *lines])
+            claim = f"  {self._theorem.write_claim()}"
+            return "\n".join([headline, claim, *lines, f"Here, mean x {_MEAN}."])
         if not self:
             return "\n".join(
                 [f"No {self._missing} for {self.algorithm!r}.", self.reason, *self._state_floor()]
@@ -335,13 +359,15 @@ class Proof:
         system = self.certificate.system
         lines = self._describe_functions(system)
         if not isinstance(self._graphs, Schedule):
-            lines.append(f"on every {Mixing(0.0 - self._graphs, self._graphs).describe()}")
+            lines.append(f"on every {_describe_class(Mixing(0.0 - self._graphs, self._graphs))}")
         elif self._limit.single_rank:
             lines.append("on a single rank")
         elif system.reads_graph:
             lines.append(f"on {self._graphs.name}, whose properties the step reads")
         else:
-            lines.append(f"on {self._graphs.name}, and every {enclose(self._graphs).describe()}")
+            lines.append(
+                f"on {self._graphs.name}, and every {_describe_class(enclose(self._graphs))}"
+            )
         return [*lines, _describe_start(self._limit.common_start)]
 
     def _remarks(self) -> list[str]:
@@ -371,6 +397,7 @@ class Proof:
                 f"**Theorem.** For every K, {name} has",
                 self._theorem.write_formula(),
                 _list_items(self._theorem.list_assumptions()),
+                rf"Here, $\bar x^k$ {_MEAN}.",
             ]
         elif not self:
             parts = [
@@ -425,6 +452,20 @@ def _quote(code: str) -> str:
     fence = "`" * (1 + max(map(len, re.findall("`+", code)), default=0))
     padding = " " * (len(fence) > 1)
     return f"{fence}{padding}{' '.join(code.splitlines())}{padding}{fence}"
+
+
+def _describe_class(mixing: Mixing) -> str:
+    text = mixing.describe()
+    if mixing.symmetric:
+        text += " and row sums of 1"
+    return f"{text}; {DEFINITION_OF_J}" if "W - J" in text else text
+
+
+def _check_count(name: str, value: float) -> int:
+    """Return a positive integer, which may be written as a float such as 1e4."""
+    if isinstance(value, float | np.floating) and value.is_integer():
+        value = int(value)
+    return check_int(name, value, 1)
 
 
 def _describe_start(is_common: bool) -> str:

@@ -14,6 +14,7 @@ import numpy as np
 from dectool.algorithms._states import map_leaves
 from dectool.communicator import Communicator
 from dectool.compression import Compressor, Identity
+from dectool.problems import Oracle
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._compressors import classify
 from dectool.theory.proofs._draws import Draws, TracingGenerator
@@ -54,12 +55,14 @@ class Features(NamedTuple):
         regularized: Whether it has a regularizer.
         noisy: Whether gradients have noise.
         minibatches: Whether the noise of one batch may differ from point to point.
+        counts_warm_up: Whether the claim depends on the first steps, which a rate forgets.
     """
 
     dim: int | None = None
     regularized: bool = False
     noisy: bool = False
     minibatches: bool = False
+    counts_warm_up: bool = False
 
 
 @final
@@ -395,6 +398,19 @@ class TracingCommunicator:
         return map_leaves(receive, x.vector if type(x) is _Payload else x)
 
 
+def refuse_batch_size(*args: Any) -> NoReturn:
+    """Refuse a step that may be another one for each size of the minibatches."""
+    raise Refusal("no proof found", "the step depends on the size of its minibatches")
+
+
+@final
+class _BatchSize:
+    """An unknown ``grad.batch_size``, which can only be passed to ``grad.sample``."""
+
+    __bool__ = __eq__ = __ne__ = __hash__ = __repr__ = refuse_batch_size
+    __class__ = property(refuse_batch_size)  # isinstance reads it
+
+
 @final
 class _Batch:
     """All samples, with their number in the step and their noise at each point."""
@@ -402,6 +418,8 @@ class _Batch:
     def __init__(self) -> None:
         self.index = 0
         self.noise: dict[Hashable, Any] = {}
+
+    indices = size = property(refuse_batch_size)
 
 
 @final
@@ -411,15 +429,40 @@ class TracingOracle:
     Attributes:
         step: The step number.
         has_prox: Whether the algorithm has asked for the proximal step of a regularizer.
+        unused_sizes: The reads of ``batch_size`` that were not passed to ``sample``, by their id.
+            The step may have tested them with ``is None``, which no object can notice.
     """
-
-    batch_size = None
 
     def __init__(self, comm: TracingCommunicator, features: Features) -> None:
         self._comm = comm
         self._features = features
         self.step = comm.clock
         self.has_prox = False
+        self.unused_sizes: dict[int, _BatchSize] = {}
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_") or not hasattr(Oracle, name):
+            raise AttributeError(name)
+        raise Refusal("not linear", f"the step uses grad.{name}")
+
+    @property
+    def batch_size(self) -> _BatchSize | None:
+        """``None`` for full gradients, or else an unknown size."""
+        if not self._features.minibatches:
+            return None
+        size = _BatchSize()
+        self.unused_sizes[id(size)] = size
+        return size
+
+    @batch_size.setter
+    def batch_size(self, size: int | _BatchSize | None) -> None:
+        self._accept_size(size)
+
+    def _accept_size(self, size: int | _BatchSize | None) -> None:
+        if type(size) is _BatchSize:
+            self.unused_sizes.pop(id(size), None)
+        elif size is not None:
+            self.per_sample()
 
     def __call__(self, x: Any, batch: Any = None) -> Any:
         if batch is not None and type(batch) is not _Batch:
@@ -472,10 +515,9 @@ class TracingOracle:
             raise Refusal("not linear", "the step of grad.prox_regularizer is no positive number")
         return self._comm.recording.apply(Operator("prox", 0.5, 0.5, step=float(step)), v)
 
-    def sample(self, size: int | None = None) -> _Batch | None:
+    def sample(self, size: int | _BatchSize | None = None) -> _Batch | None:
         """Return the batch of all samples."""
-        if size is not None:
-            self.per_sample()
+        self._accept_size(size)
         return _Batch() if self._features.noisy else None
 
     def _check_smooth(self) -> None:

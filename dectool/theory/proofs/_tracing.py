@@ -25,7 +25,7 @@ from dectool.algorithms._states import _like, _parts
 from dectool.communicator._generators import global_states, set_global_states
 from dectool.problems import L1, Composite, Quadratic
 from dectool.theory._arguments import Floats
-from dectool.theory.proofs._draws import check_outcomes, find_strides
+from dectool.theory.proofs._draws import check_distinct, check_outcomes, find_strides
 from dectool.theory.proofs._limit import remove_drift
 from dectool.theory.proofs._mixing import Mixing
 from dectool.theory.proofs._operators import Source
@@ -48,6 +48,7 @@ from dectool.theory.proofs._tracer import (
     TracingOracle,
     Vector,
     map_vectors,
+    refuse_batch_size,
 )
 from dectool.theory.proofs._weights import Weight
 from dectool.topology import Schedule, as_schedule, from_matrix
@@ -184,6 +185,10 @@ class _Trace:
         period = tuple(self._steps[first:])
         for _ in range(2 * len(period) if any(self._sources) else 0):
             self._advance()
+        if self._features.counts_warm_up:
+            check_distinct(self._sources)
+        if self._grad.unused_sizes:
+            refuse_batch_size()
         return LinearSystem(
             tuple(self._steps[:first]),
             period,

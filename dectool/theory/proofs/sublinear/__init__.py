@@ -8,7 +8,8 @@ the solver gets their floats, and the check uses them as they are. ``_search.py`
 2. ``_reference.py`` finds the moving point from which ``_exact_window.py`` measures a step.
 3. The solver minimizes the constants of the bound, and ``_exact_theorem.py`` checks and states it.
 
-``_theorem.py`` is the result. The modules ``_exact_*.py`` are part of each saved script.
+``_theorem.py`` is the result, and ``_measured.py`` adds the values of its problem.
+The modules ``_exact_*.py`` are part of each saved script.
 """
 
 __all__: list[str] = []

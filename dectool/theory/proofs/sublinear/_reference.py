@@ -48,8 +48,9 @@ def find_reference(setting: Setting) -> list[Data]:
     if center is None or shift is None:
         raise Refusal(
             "no proof found",
-            "the step does not rest where all gradients are 0; weight decay causes that, and so "
-            "does a compressor that gets x itself instead of a difference",
+            "the step does not rest where all gradients are 0; possible causes are coefficients "
+            "that cancel only up to rounding, such as the irrational ones of accelerated gossip, "
+            "weight decay, and a compressor that gets x itself instead of a difference",
         )
     sums = deviation.list_known_sums()
     zeros = [row for t in period for name in sums for row in deviation.get_sum(t, name)]

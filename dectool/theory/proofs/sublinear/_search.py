@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from decimal import ROUND_CEILING, Context
 from fractions import Fraction
 from itertools import islice
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
@@ -26,6 +27,7 @@ from dectool.theory.proofs._cones import ConeProgram, estimate_seconds
 from dectool.theory.proofs._exact_recursion import Data, ProofError
 from dectool.theory.proofs._export import list_hints, list_unverified
 from dectool.theory.proofs._fractions import spell, to_fraction
+from dectool.theory.proofs._operators import Operator
 from dectool.theory.proofs._problem_class import ProblemClass
 from dectool.theory.proofs._symbols import Refusal
 from dectool.theory.proofs._tracing import extract_system
@@ -42,6 +44,10 @@ _MOST_ROWS = 4000
 _LONGEST_SOLVE = 20.0
 """Nominal time [s] of one solve. It follows from sizes, never from a clock."""
 _MARGIN = 1e-14
+_TINY_STEP = 1e-4
+"""The product lr L below which the margin and the solver's rounding inflate the constants."""
+_STALLED = 0.1
+"""Relative duality gap at which a main constant can be twice its best value."""
 _NEGLIGIBLE = 1e-5
 """A constant this far below its first guess is tried as 0; the exact check decides."""
 _MAIN_TERMS = {
@@ -58,6 +64,21 @@ _OTHER_TERMS = (1, 0.05)
 
 class Infeasible(Refusal):
     """The inequalities cover the algorithm, but have no solution for its hyperparameters."""
+
+
+class _Solution(NamedTuple):
+    """Multipliers that have passed the exact check, and the constants that they prove."""
+
+    multipliers: Data
+    bound: Data
+    is_loose: bool = False
+
+    def score(self) -> float:
+        """Return the logarithm of the product that is minimized."""
+        return sum(
+            _MAIN_TERMS.get(term, _OTHER_TERMS)[1] * math.log(float(constant))
+            for term, constant in self.bound.items()
+        )
 
 
 def find_theorem(algorithm: Algorithm, given: ProblemClass, *, quick: bool = False) -> Theorem:
@@ -80,7 +101,7 @@ def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: boo
             "no proof found",
             "a bound for mu <= 0 needs doubly stochastic matrices, and covers no random graphs",
         )
-    features = given.features._replace(noisy=noisy, minibatches=noisy)
+    features = given.features._replace(noisy=noisy, minibatches=noisy, counts_warm_up=True)
     # The curvatures only scale the signals, and choose the problem of a short real run.
     system = extract_system(algorithm, given.mixing, given.L / 10, given.L, features)
     if not system.uses_gradient:
@@ -103,22 +124,26 @@ def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: boo
             "not verified": list_unverified(algorithm, system, unverified),
         }
         try:
-            certificate, data["claim"]["bound"] = _solve(Setting(data), quick=quick)
+            reference, solution = _solve(Setting(data), quick=quick)
         except ProofError as error:
             failure = Refusal("no proof found", str(error))
         except Infeasible as refusal:
             failure = refusal
         else:
-            lines = [f"on {where}", *describe_operators(system.operators)]
-            return Theorem(data, certificate, tuple(lines), noisy)
+            data["claim"]["bound"] = solution.bound
+            certificate = {"reference": reference, "multipliers": solution.multipliers}
+            calls = (call for step in system.period + system.warm_up for call in step.mixings)
+            operators = (call for call in calls if isinstance(call, Operator))
+            lines = [f"on {where}", *describe_operators(operators)]
+            return Theorem(data, certificate, tuple(lines), noisy, is_loose=solution.is_loose)
     if any(operator.kind == "delay" for operator in system.operators):
         delays = "; a rank's own draw counts as a delay, unless it is a coin for one vector"
         raise type(failure)(failure.obstacle, failure.detail + delays)
     raise failure
 
 
-def _solve(setting: Setting, *, quick: bool) -> tuple[Data, Data]:
-    """Return a certificate and the constants that it proves.
+def _solve(setting: Setting, *, quick: bool) -> tuple[list[Data], _Solution]:
+    """Return the reference, and the best solution of its inequalities.
 
     Raises:
         ProofError: The inequalities cannot be built.
@@ -135,28 +160,50 @@ def _solve(setting: Setting, *, quick: bool) -> tuple[Data, Data]:
     seconds = estimate_seconds(floats.unknowns, floats.inequalities, len(setting.steps))
     if seconds > _LONGEST_SOLVE:
         raise too_large
-
-    def check(values: dict[Key, Floats]) -> tuple[Data, Data] | None:
-        multipliers = {
-            str(key[0]): v.tolist() if v.ndim == 2 else v.item() for key, v in values.items()
-        }
-        try:
-            constants = compute_constants(inequalities, multipliers)
-        except ProofError:
-            return None
-        bound = {term: _round_up(constant) for term, constant in constants.items()}
-        return {"reference": reference, "multipliers": multipliers}, bound
-
-    solutions = floats.improve()
-    if (first := next(map(check, solutions), None)) is None:
+    rounds = 0 if quick else 2 if seconds < _LONGEST_SOLVE / 20 else 1
+    is_tiny = floats.lr < _TINY_STEP and not quick
+    fine = None
+    if is_tiny:
+        # The margin is relative to multipliers of size 1 / lr, and the smallest have the size lr^2.
+        fine = _minimize(inequalities, floats, _MARGIN * (floats.lr / _TINY_STEP) ** 3, rounds=2)
+        if fine is not None and not fine.is_loose:
+            return reference, fine
+    found = [*filter(None, [_minimize(inequalities, floats, _MARGIN, rounds), fine])]
+    if not found:
         raise Infeasible(
             "no proof found",
             "no Lyapunov function of the searched form decreases; that is common with large step "
             "sizes, also of gossip or compression, and theory.tune finds the largest proved one",
         )
-    better = [*islice(solutions, 0 if quick else 2 if seconds < _LONGEST_SOLVE / 20 else 1)]
-    candidates = (variant for values in better[::-1] for variant in floats.list_variants(values))
-    return next(filter(None, map(check, candidates)), first)
+    best = found[0]
+    # Products of different terms cannot be compared.
+    if fine is not None and fine.bound.keys() == best.bound.keys():
+        best = min(found, key=_Solution.score)
+    return reference, best._replace(is_loose=is_tiny)
+
+
+def _minimize(exact: Inequalities, floats: _Floats, margin: float, rounds: int) -> _Solution | None:
+    """Return the last solution that passes the exact check, after some rounds of improvement."""
+    solutions = floats.improve(margin)
+    first = next((_check(exact, values) for values, _ in solutions), None)
+    if first is None:
+        return None
+    for number, (values, gap) in reversed([*enumerate(islice(solutions, rounds), start=1)]):
+        for variant in floats.list_variants(values):
+            if (solution := _check(exact, variant)) is not None:
+                return solution._replace(is_loose=number < rounds or not gap < _STALLED)
+    return first._replace(is_loose=True)
+
+
+def _check(exact: Inequalities, values: dict[Key, Floats]) -> _Solution | None:
+    multipliers = {
+        str(key[0]): v.tolist() if v.ndim == 2 else v.item() for key, v in values.items()
+    }
+    try:
+        constants = compute_constants(exact, multipliers)
+    except ProofError:
+        return None
+    return _Solution(multipliers, {term: _round_up(value) for term, value in constants.items()})
 
 
 def _round_up(constant: Fraction) -> str:
@@ -188,6 +235,7 @@ class _Floats:
                 name = IN_EVERY_STEP.get(term, term) if t < first else term
                 self._terms[name] |= {(key,): float(weight) for key, weight in weights.items()}
         lr = float(measure(end.moved.y[0] for w in exact.windows[first:] for end in w.endings))
+        self.lr = lr
         self._guesses = {term: lr ** _MAIN_TERMS.get(term, _OTHER_TERMS)[0] for term in self._terms}
 
     def _convert_block(self, w: Window, b: int) -> list[Product]:
@@ -221,8 +269,8 @@ class _Floats:
                 by_value[value].append(Product(float(factor) * one, (name,), one))
         self.inequalities += [Inequality(products, diagonal=True) for products in by_value.values()]
 
-    def improve(self) -> Iterator[dict[Key, Floats]]:
-        """Yield multipliers. Each round weighs the constants by their inverses in the last one."""
+    def improve(self, margin: float) -> Iterator[tuple[dict[Key, Floats], float]]:
+        """Yield multipliers and their duality gap. A round divides each constant by its last."""
         program = ConeProgram(self.unknowns, self.inequalities)
         sizes = self._guesses
         while True:
@@ -231,9 +279,9 @@ class _Floats:
                 for term, weights in self._terms.items()
                 for key, weight in weights.items()
             }
-            if (values := program.minimize(costs, _MARGIN)) is None:
+            if (values := program.minimize(costs, margin)) is None:
                 return
-            yield values
+            yield values, program.gap
             sizes = self._measure_terms(values)
 
     def list_variants(self, values: dict[Key, Floats]) -> list[dict[Key, Floats]]:

@@ -7,10 +7,12 @@ import re
 import warnings
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import final
+from typing import NamedTuple, final
 
+from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError
 from dectool.theory.proofs._exact_recursion import Data
+from dectool.theory.proofs._mixing import DEFINITION_OF_J
 from dectool.theory.proofs.sublinear._exact_theorem import define_heterogeneity, write_bound
 
 _TERMS = {
@@ -25,6 +27,22 @@ _TERMS = {
     "zeta^2": ("heterogeneity", r"\zeta^2"),
 }
 """For each term, the argument of ``Proof.bound`` that it needs, and its LaTeX."""
+_UNITS = {
+    "noise": "pass the root of a rank's variance summed over all coordinates, which is "
+    "std * sqrt(dim) for with_noise(std)",
+    "heterogeneity": "pass zeta as the theorem defines it; problem.heterogeneity is its square "
+    "at the optimum",
+}
+_TOLERANCE = 0.005
+"""Relative error of an argument that is rounded to three digits."""
+
+
+class Measured(NamedTuple):
+    """The arguments of ``Proof.bound`` that a problem has. Pickled proofs name this class."""
+
+    n: int
+    noise: float
+    heterogeneity: float
 
 
 @final
@@ -35,19 +53,32 @@ class Theorem:
     Attributes:
         data: The claim, the class and the recursion, as a saved script has them.
         certificate: The reference and the multipliers, likewise.
-        conditions: The assumptions on operators and graphs, in words.
+        conditions: The assumptions on the graphs and then on the operators, in words.
         covers_noise: Whether it holds with stochastic gradients.
+        measured: The values of the proof's problem, if it has one.
+        is_loose: Whether the solver stalled before the smallest constants, at a tiny step size.
     """
 
     data: Data
     certificate: Data
     conditions: tuple[str, ...]
     covers_noise: bool
+    measured: Measured | None = None
+    is_loose: bool = False
 
     @property
     def is_convex(self) -> bool:
         """Whether it bounds f - f*, or else the squared norm of the gradient."""
         return bool(self.data["claim"]["error"] == "value")
+
+    @property
+    def terms(self) -> dict[str, float]:
+        """The constant of each term."""
+        return {term: float(Fraction(text)) for term, text in self.data["claim"]["bound"].items()}
+
+    def needs(self, argument: str) -> bool:
+        """Return whether a term depends on an argument of ``Proof.bound``."""
+        return any(_TERMS[term][0] == argument for term in self.terms)
 
     def evaluate(self, steps: int, n: int | None, **values: float | None) -> float:
         """Return the right side, for the arguments of ``Proof.bound``."""
@@ -59,7 +90,7 @@ class Theorem:
             )
         if values["noise"] and not self.covers_noise:
             return math.inf
-        if values["start_norm"] is None and "|x0|^2 / K" in self.data["claim"]["bound"]:
+        if values["start_norm"] is None and self.needs("start_norm"):
             warnings.warn(
                 "the bound has a term |x0|^2 / K, and this value holds only for x0 = 0; pass "
                 "start_norm=, the norm of x0",
@@ -74,7 +105,28 @@ class Theorem:
                 raise ArgumentError(f"the bound has the term {constant} {term}; pass {name}=")
             size = value if name == "gap" else value * value
             total += float(Fraction(constant)) * size / divisors.get(term[-1], 1)
+        self._compare_with_problem(n, values)
         return total
+
+    def _compare_with_problem(self, n: int | None, values: dict[str, float | None]) -> None:
+        """Warn of arguments that give a smaller bound than those of the proof's problem."""
+        if self.measured is None:
+            return
+        for name, remedy in _UNITS.items():
+            value = values[name] or 0.0
+            least = getattr(self.measured, name)
+            if value >= (1.0 - _TOLERANCE) * least:
+                continue
+            is_excluded = name == "noise" and not self.covers_noise
+            warn(
+                f"{name}={value:.3g} is below the problem's {least:.3g}, so a run on it may exceed "
+                f"this bound; {'the theorem needs full gradients' if is_excluded else remedy}"
+            )
+        if n is not None and n > self.measured.n and "sigma^2 / n" in self.terms:
+            warn(
+                f"n={n} is above the problem's {self.measured.n} ranks, so a run on it may exceed "
+                "this bound; for other sizes, certify with mu= and L= instead of problem="
+            )
 
     def write_claim(self) -> str:
         """Return the inequality as text."""
@@ -98,16 +150,20 @@ class Theorem:
         noise = "with full gradients"
         if not self.covers_noise:
             noise += "; no bound was found for stochastic ones"
-        elif any("sigma" in term for term in self.data["claim"]["bound"]):
+        elif self.needs("noise"):
             noise = (
                 "with gradient noise that has mean 0 given the past, has variance at most sigma^2 "
                 "on each rank, and is independent between ranks, as with minibatches drawn with "
                 "replacement"
             )
+        graphs, *operators = self.conditions
+        if "ranks" not in self.data["class"]:
+            graphs += f", if W has row sums of 1 and stays fixed in all steps; {DEFINITION_OF_J}"
         return [
             f"for all local functions f_i {functions}",
             noise,
             *(f"with heterogeneity {line}" for line in define_heterogeneity(self.data["claim"])),
-            *self.conditions,
+            graphs,
+            *operators,
             "from any starting point x0 that all ranks share",
         ]
