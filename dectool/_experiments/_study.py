@@ -76,8 +76,9 @@ def study(
         variable outside itself, the study warns and stops storing. A ``functools.cache`` is emptied
         if its function or that function's globals have changed.
 
-        Final iterates above 256 KiB stay in ``directory``; tables and plots do not read them.
-        ``save`` and a pickle include them. Tasks that share a study keep them in memory.
+        If the final iterates exceed a quarter of the free memory, they stay in ``directory``, with
+        a warning. Tables and plots do not read them; ``save`` and a pickle include them. Tasks
+        that share a study keep them in memory.
 
     Note:
         Worker processes get your modules as they are in the calling process, including a constant

@@ -58,8 +58,9 @@ class Run:
             if the study has lengthened it; otherwise ``None``.
         across: The values of the run's column in :func:`dectool.study`, or their labels.
         stop: The thresholds at which the run was to stop, if it had any.
-        x: The final iterates of a run of :func:`dectool.study`, shape ``(n, *shape)``. With
-            ``directory``, an array above 256 KiB is read from there at every access.
+        x: The final iterates of a run of :func:`dectool.study`, shape ``(n, *shape)``. If those
+            of all runs exceed a quarter of the free memory, a study with ``directory`` warns, and
+            each access reads a new, writable copy from there.
     """
 
     algorithm: str
@@ -130,8 +131,8 @@ class StoredIterates:
             return np.load(self.path, allow_pickle=False)
         except (OSError, ValueError, EOFError) as error:
             raise DataError(
-                f"Run.x cannot be read from {self.path}, which has been moved or changed; call "
-                "the study again"
+                f"Run.x cannot be read from {self.path}, which has been moved or changed; delete "
+                "the file if it exists, and call the study again"
             ) from error
 
     def __reduce__(self) -> Any:

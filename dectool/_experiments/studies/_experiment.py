@@ -21,6 +21,7 @@ from dectool._experiments.studies._dispatch import DOUBT
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._grids import Method, Setting
 from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
+from dectool._experiments.studies._storage import load_iterates
 from dectool._utils._code import is_user_module
 from dectool._utils._columns import KEYS
 from dectool.backends._jobs._fingerprint import Variable, fingerprint, list_own_parts
@@ -80,7 +81,7 @@ def run_experiment(
     name = getattr(getattr(experiment, "func", experiment), "__name__", "an experiment")
     about = {"problem": name, "across": [*columns[0].labels], **noted}
     about["assumptions"] = [f"Warning: {text}." for text in warned]
-    return Comparison(_unify_names(runs), about)
+    return Comparison(load_iterates(_unify_names(runs)), about)
 
 
 def _clear_stale_caches(jobs: Sequence[Any]) -> None:

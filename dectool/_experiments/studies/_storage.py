@@ -9,7 +9,7 @@ import re
 import shutil
 import sys
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,14 +19,23 @@ import numpy as np
 
 from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
+from dectool._utils._memory import available_bytes, memory_limit
 from dectool._utils._system import avoid_device_name, try_lock
-from dectool._utils._warnings import warn
+from dectool._utils._warnings import advise, warn
 from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._hashing import move_path
 from dectool.backends._jobs._manifest import find_used
 from dectool.backends._jobs._mpi_runs import watch_runs
-from dectool.comparison._run import Run, StoredIterates, check_stored, from_json, label, to_json
-from dectool.errors import ArgumentError
+from dectool.comparison._run import (
+    Run,
+    StoredIterates,
+    check_stored,
+    from_json,
+    label,
+    peek_x,
+    to_json,
+)
+from dectool.errors import ArgumentError, DataError
 
 if TYPE_CHECKING:
     from dectool._experiments.studies._earlier_runs import EarlierRuns
@@ -47,7 +56,9 @@ _TRAINABLE = "trainable"
 _FORMAT = 2
 """Has x in a file of its own; a result without such a file is saved in format 1."""
 _INLINE = 256 << 10
-"""Size up to which x is a part of result.json, and stays in memory [byte]."""
+"""Size up to which x is a part of result.json [byte]."""
+_MEMORY_FRACTION = 0.25
+"""Fraction of the free memory that a study's iterates may take; the program needs the rest."""
 _KEY = 16
 """Digits of a key in the name of a directory."""
 _EARLIER_KEY = 12
@@ -174,6 +185,30 @@ def _store_iterates(place: Path, x: object) -> StoredIterates | None:
     with written_whole(path) as temporary, temporary.open("wb") as file:
         np.save(file, x, allow_pickle=False)
     return StoredIterates(path, str(x.dtype))
+
+
+def load_iterates(runs: Sequence[Run]) -> list[Run]:
+    """Return the runs with all final iterates in memory; if these do not fit, warn instead."""
+    stored = {k: x for k, x in enumerate(map(peek_x, runs)) if isinstance(x, StoredIterates)}
+    loaded = list(runs)
+    if not stored:
+        return loaded
+    size = 0
+    for x in stored.values():
+        with suppress(OSError):
+            size += x.path.stat().st_size
+    if size > _MEMORY_FRACTION * min(available_bytes(), memory_limit()):
+        advise(
+            f"the final iterates of this study take {size / 1e9:.3g} GB, more than "
+            f"{_MEMORY_FRACTION:.0%} of the free memory, so each access to Run.x reads a new copy "
+            "from the study's directory. Keep that directory, and assign x = run.x before you "
+            "edit x or index it in a loop"
+        )
+        return loaded
+    for k, x in stored.items():
+        with suppress(DataError):  # an access to x reports it; the records are still of use
+            loaded[k] = replace(runs[k], x=x.load())
+    return loaded
 
 
 @final
