@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from dectool.errors import DataError
@@ -45,6 +46,7 @@ def find_header(
     comment: Record | None,
     wanted: bool | None,
     notes: list[str],
+    search: Callable[[str], Iterable[Record]],
 ) -> TableHeader:
     """Detect the column names and the first data record.
 
@@ -55,6 +57,7 @@ def find_header(
         comment: The last comment above the table, split into cells; it may contain the header.
         wanted: Whether there is a header; ``None`` to detect it.
         notes: List to which guesses are added.
+        search: Yields the records of the whole file that contain a text.
 
     Raises:
         DataError: There are more names than values, or a numeric first line could be either a
@@ -81,7 +84,7 @@ def find_header(
         names = max(rows, key=lambda row: len({cell.strip() for cell in row[1]} - {""}))
         notes.append(f"line {names[0]} is the header")
         return TableHeader(_tidy(names[1][:width]), rows[-1][0], found[len(rows) :], False)
-    if wanted or _is_header(name, found, width, notes):
+    if wanted or _is_header(name, found, width, notes, search):
         return TableHeader(_tidy(first[:width]), line, found[1:], False)
     return TableHeader((), line - 1, found, False)
 
@@ -119,7 +122,13 @@ def _find_text_rows(found: Sequence[Record], width: int) -> list[Record]:
     return rows
 
 
-def _is_header(name: str, found: Sequence[Record], width: int, notes: list[str]) -> bool:
+def _is_header(
+    name: str,
+    found: Sequence[Record],
+    width: int,
+    notes: list[str],
+    search: Callable[[str], Iterable[Record]],
+) -> bool:
     """Return whether the first record is a header, by comparing its cell types with the rest."""
     line, first = found[0][0], found[0][1][:width]
     rest = [cells for _, cells in found[1:] if len(cells) >= width]
@@ -130,22 +139,30 @@ def _is_header(name: str, found: Sequence[Record], width: int, notes: list[str])
     below = [[cells[j] for cells in rest if not is_missing(cells[j])] for j in range(len(first))]
     counted = [cell.strip() for j, cell in enumerate(first) if numbers[j]]
     counting = counts(counted)
+    numbered = counting and len(counted) > 1 and counted[0] in ("0", "1")
     fractions = any(not cell.strip().isdigit() for column in below for cell in column)
     if any(below[j] and all(map(is_number, below[j])) for j in named):
         # A header may contain numbers, such as years next to a text name; otherwise this is a data
         # row with a malformed number.
-        return not counted or (counting and (fractions or len(first) > 3))
+        return not counted or numbered or (counting and (fractions or len(first) > 3))
     if not counted:
         # In text columns, a header cell is a string that does not recur in the data.
         return len(named) > 0 and not any(first[j] in below[j] for j in named)
-    from_zero = counting and counted[0] == "0" and len(counted) > 1
-    if named:
-        new = all(below[j] and first[j] not in below[j] for j in named)
-        recurring = any(len(set(below[j])) < len(below[j]) for j in named)
-        return new and from_zero and (fractions or recurring)
-    if not from_zero or len(first) < 3:
+    if not numbered:
         return False
-    if not fractions and len(first) < 6:
+    if counted[0] == "1" and (not named or len(rest) == 1):
+        # "1,2,3" is an ordinary sample, and in two samples of two classes no name can recur.
+        return False
+    if named:
+        for j in named:
+            word = first[j].strip()
+            # A rare class may recur only far below the first records.
+            later = (cells for at, cells in chain(found, search(word)) if at > line)
+            if not below[j] or any(j < len(cells) and cells[j].strip() == word for cells in later):
+                return False
+    elif len(first) < 3:
+        return False
+    elif not fractions and len(first) < 6:
         raise DataError(
             f"{name}, line {line}: {', '.join(first)} may be a header or data; specify which with "
             "header=True or header=False (--header yes or no)"

@@ -58,6 +58,14 @@ def records(lines: Iterable[str], delimiter: str, name: str, skipped: int = 0) -
         ) from None
 
 
+def search_records(source: Source, delimiter: str, text: str) -> Iterator[Record]:
+    """Yield the records of a file that contain a text, without splitting the other lines."""
+    with source.text() as stream:
+        for skipped, line in enumerate(stream):
+            if text in line:
+                yield from records([line], delimiter, source.name, skipped)
+
+
 def read_head(source: Source) -> list[str]:
     """Return the first lines of a file, enough to detect the format."""
     with source.text() as stream:

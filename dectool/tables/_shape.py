@@ -5,12 +5,20 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from dectool._io._source import Source
 from dectool.errors import ArgumentError, DataError
 from dectool.tables._cells import TRUTHS, Unit, is_missing, marks, number, unit_of
 from dectool.tables._header import counts, find_header, width_of
-from dectool.tables._lines import COMPARED, find_delimiter, preamble, read_head, records
+from dectool.tables._lines import (
+    COMPARED,
+    find_delimiter,
+    preamble,
+    read_head,
+    records,
+    search_records,
+)
 
 _INDEX_NAMES = frozenset(["index", "id", "no", "no.", "nr", "row", "row_id", "rowid", "rownames"])
 _COUNTED = 5
@@ -78,7 +86,8 @@ def shape(
     if comment is not None:
         comment = next(records(comment[1], delimiter, source.name, comment[0] - 1), None)
     notes: list[str] = []
-    top = find_header(source.name, found, width, comment, header, notes)
+    search = partial(search_records, source, delimiter)
+    top = find_header(source.name, found, width, comment, header, notes, search)
     if not top.data:
         raise DataError(
             f"{source.name} contains a header only; it must contain one sample per line"

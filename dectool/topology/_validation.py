@@ -138,10 +138,25 @@ def check_connected(W: Matrix, name: str, labels: Sequence[Any] | None = None) -
     groups.sort(key=lambda group: int(group[0]))
     named = [group.tolist() if labels is None else [labels[r] for r in group] for group in groups]
     shown = [f"{{{listing(group, most=6)}}}" for group in named]
+    support = W.astype(bool)
+    remedy = explain_largest_component(directed=(support != support.T).nnz > 0)
     raise TopologyError(
         f"{name} is not connected: {number} components {listing(shown, most=4)}; information must "
         "be able to flow from every rank to every other. Add edges between them, or pass "
-        "require_connected=False for one member of a schedule"
+        "require_connected=False for one member of a schedule. The largest has "
+        f"{max(map(len, groups)):,} of {len(member):,} nodes. {remedy}"
+    )
+
+
+def explain_largest_component(*, directed: bool) -> str:
+    """Return the sentence of an error that says how to keep a graph's largest component."""
+    find = "strongly_connected_components" if directed else "connected_components"
+    rule = ", weights='uniform'" if directed else ""
+    options = f", directed=True{rule}" if directed else ""
+    return (
+        "To keep only the largest component, take a NetworkX graph G, such as "
+        f"topology.load(path{options}, require_connected=False).graph, and call "
+        f"topology.from_graph(G.subgraph(max(networkx.{find}(G), key=len)){rule})"
     )
 
 

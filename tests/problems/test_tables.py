@@ -6,6 +6,7 @@ import bz2
 import csv
 import gzip
 import io
+import json
 import lzma
 import zipfile
 
@@ -246,3 +247,59 @@ def test_large_tables_have_the_same_faults(tmp_path, monkeypatch, module, line, 
     monkeypatch.setattr("dectool.tables._read.find_spec", lambda name: module)
     with pytest.raises(DataError, match=f"line 302: .*{what}"):
         load(tmp_path, "a,b,y\n" + "1.5,2.5,0\n" * 300 + line + "\n" + "1.5,2.5,0\n" * 5)
+
+
+@pytest.mark.parametrize(
+    ("text", "label", "samples"),
+    [
+        ("kind,1,2\ncat,5,3\ndog,4,4\n", 0, 2),
+        ("1;2;3;kind\n5;3;1;cat\n4;4;2;unkind\n", -1, 2),
+        ("y,1,2\n0,5,3\n1,4,4\n", 0, 2),
+        ("cat,1,2\ndog,5,3\ncat ,4,4\n", 0, 3),
+        ("cat,1,2\n" + "dog,5,3\n" * 200 + "cat,4,4\n", 0, 202),
+        ("cat,1,2\ndog,5,3\n", 0, 2),
+        ("cat,1\ndog,5\ndog,4\n", 0, 3),
+        ("cat,2,3\ndog,5,3\ndog,4,4\n", 0, 3),
+        ("1,2,3\n0.5,4,1\n7,4,1\n", -1, 3),
+    ],
+)
+def test_a_line_that_counts_from_1_is_a_header_beside_a_unique_name(tmp_path, text, label, samples):
+    assert len(load(tmp_path, text, label).y) == samples
+
+
+LEAF = {"users": ["u"], "num_samples": [1], "user_data": {"u": {"x": [[0.5, 2]], "y": [1]}}}
+
+
+@pytest.mark.parametrize("read", [problems.load_data, problems.load_csv, problems.load_libsvm])
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (json.dumps(LEAF), "LEAF's JSON.*partition="),
+        (json.dumps(LEAF, indent=2, sort_keys=True), "LEAF's JSON"),
+        (json.dumps(LEAF | {"users": ["u"] * 20_000}), "LEAF's JSON"),
+        ('{"a": 1, "y": 0}\n{"a": 2, "y": 1}\n', "is JSON.*read_json"),
+        ('[{"a": 1, "y": 0}]', "is JSON"),
+        (json.dumps(X), "is JSON"),
+    ],
+)
+def test_json_is_refused_by_name(tmp_path, read, text, message):
+    (tmp_path / "data").write_text(text)
+    with pytest.raises(DataError, match=message):
+        read(tmp_path / "data")
+
+
+def test_a_table_may_have_json_in_a_cell(tmp_path):
+    assert load(tmp_path, '{"a":1}\t5\t0\n{"a":2}\t3\t1\n', -1, features=[1]).X.tolist() == [
+        [5],
+        [3],
+    ]
+
+
+def test_an_encoding_beyond_memory_names_its_cause(tmp_path, monkeypatch):
+    monkeypatch.setattr("dectool.problems._memory.memory_limit", lambda: 30_000_000)
+    text = "color,user,y\n" + "".join(f"red,u{k},{k % 2}\n" for k in range(1500))
+    with pytest.raises(ArgumentError, match=r"column 2 \(user\) has 1,500 distinct.*features="):
+        load(tmp_path, text, categories="one-hot")
+    data = load(tmp_path, text, "user", categories="one-hot")
+    with pytest.raises(ArgumentError, match=r"1,500 classes.*memory.*label_column="):
+        problems.SoftmaxRegression.from_data(data, n=2)

@@ -1,6 +1,7 @@
 """A graph file is read as its format defines, in the direction asked for, or rejected by name."""
 
 import io
+import re
 
 import networkx as nx
 import numpy as np
@@ -231,3 +232,21 @@ GRAPHML = '<graphml xmlns="http://graphml.graphdrawing.org/xmlns">{}</graphml>'
 def test_what_cannot_be_read_is_named(text, message, load):
     with pytest.raises(DataError, match=message):
         load(text, weights="uniform", require_connected=False)
+
+
+@pytest.mark.parametrize(
+    ("edge", "options"),
+    [
+        ((7, 8), {}),
+        ((7, 8), {"weights": "fastest_mixing"}),
+        ((7, 8), {"weights": "uniform", "directed": True}),
+        ((4, 8), {"directed": True}),
+    ],
+)
+def test_the_code_in_the_error_gives_the_largest_component(load, tmp_path, edge, options):
+    with pytest.raises(TopologyError, match="largest component") as caught:
+        load(lines([*RING, edge]), **options)
+    read, select = re.search("such as (.+), and call (.+)", str(caught.value)).groups()
+    names = {"topology": topology, "networkx": nx, "path": tmp_path / "graph"}
+    names["G"] = eval(read, names)
+    assert arcs(eval(select, names)) == (set(RING) if "directed" in options else both(RING))

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from dectool import tables
 from dectool._io._source import FilePath, Source
 from dectool.errors import ArgumentError, DataError
+from dectool.problems._memory import check_memory
 from dectool.problems.data._columns import (
     describe,
     describe_categorical,
@@ -22,6 +23,7 @@ from dectool.problems.data._columns import (
 )
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._reading import Reading, tidy_labels
+from dectool.problems.data._unsupported import check_not_json
 from dectool.tables import Shape
 
 
@@ -52,7 +54,9 @@ def load_csv(
             common label name ("label", "target", "class", "y" and the like), and otherwise the last
             column. In a file without a header and with one column of text, it selects that column,
             and warns unless it is the last.
-        header: Whether the first line contains column names; ``None`` to detect it.
+        header: Whether the first line contains column names; ``None`` to detect it. A line that
+            counts from 1, such as ``kind,1,2,3``, is a header only if it has a name that does not
+            recur in its column.
         delimiter: The character between values; " " for any number of spaces and tabs.
         decimal: The decimal mark, "." or ",".
         encoding: Text encoding, such as "latin-1"; ``None`` to detect it.
@@ -70,7 +74,7 @@ def load_csv(
         DataError: The file is empty, or a line is malformed (missing, extra or non-numeric value,
             NaN or infinity). The message gives the file, the line number, the offending value and
             the fix.
-        ArgumentError: There is no such label column.
+        ArgumentError: There is no such label column, or the one-hot encoding exceeds the memory.
         FileNotFoundError: There is no such file.
 
     Example:
@@ -110,6 +114,7 @@ def read_table(
         if header is False:
             raise ArgumentError(f"label_column={label_column!r} needs header=True")
         header = True
+    check_not_json(source)
     shape = tables.shape(source, delimiter=delimiter, decimal=decimal, header=header)
     if shape.width < 2:
         raise DataError(
@@ -142,9 +147,10 @@ def read_table(
         lacks = np.isnan(y)
     titles = [shape.names[j] if shape.names else f"x{j + 1}" for j in chosen]
     if texts:
-        X, titles = _encode_categorical(
-            X, dict(zip(texts, cells, strict=True)), shape, chosen, titles
-        )
+        by_place = dict(zip(texts, cells, strict=True))
+        if words:
+            _check_encoding_fits(source, shape, {j: by_place[j] for j in words})
+        X, titles = _encode_categorical(X, by_place, shape, chosen, titles)
     if missing != "error":
         X, lacks = _handle_missing(X, lacks, missing)
         X, y = X[~lacks], y[~lacks]
@@ -195,6 +201,21 @@ def _check_choices(missing: str | float, categories: str) -> None:
         raise ArgumentError(f"missing={missing!r} must be 'error', 'drop', 'mean' or a number")
     if categories not in ("error", "one-hot"):
         raise ArgumentError(f"categories={categories!r} must be 'error' or 'one-hot'")
+
+
+def _check_encoding_fits(source: Source, shape: Shape, cells: dict[int, list[str]]) -> None:
+    """Check that memory can hold the one-hot encoding of some columns, and name the widest."""
+    counts = {place: len(set(column) - {""}) for place, column in cells.items()}
+    widest = max(counts, key=lambda place: counts[place])
+    samples = len(cells[widest])
+    # At the peak, there are two float64 copies and a boolean mask.
+    check_memory(
+        (2 * 8 + 1) * samples * sum(counts.values()),
+        f"{source.name}: {shape.column(widest)} has {counts[widest]:,} distinct values, so the "
+        f"one-hot encoding of {samples:,} samples",
+        "if it holds identifiers, select the other columns with features= (--features); "
+        "otherwise encode it as a SciPy sparse matrix, or in a LIBSVM file",
+    )
 
 
 def _encode_categorical(

@@ -16,6 +16,7 @@ from dectool.problems._memory import check_memory
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._matrix import freeze
 from dectool.problems.data._reading import Reading, at_line, number_fault, tidy_labels
+from dectool.problems.data._unsupported import check_not_json
 
 _SMALL = 2**26
 _HIGHEST = 2**31 - 1
@@ -82,6 +83,7 @@ def read_libsvm(
     for name, choice in (("sparse", sparse), ("zero_based", zero_based)):
         if choice not in (None, True, False):
             raise ArgumentError(f"{name}={choice!r} must be True, False or None (auto-detect)")
+    check_not_json(source)
     sets = require("sklearn.datasets", extra="data", purpose="problems.load_libsvm()")
     names: dict[str, int] | None = {} if _has_names(source) else None
     with source.text() as stream:

@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dectool.problems._arrays import FloatArray
+from dectool.problems._memory import check_memory
 from dectool.problems.data._labels import find_classes, label_array, one_hot
 from dectool.problems.objectives._classifier import Classifier
 from dectool.problems.objectives._features import Features
@@ -33,7 +34,7 @@ class SoftmaxRegression(Classifier):
         y: Labels of at least two classes, (m,).
 
     Raises:
-        ArgumentError: An argument is invalid.
+        ArgumentError: An argument is invalid, or an (m, classes) array exceeds the memory.
         DataError: y holds fewer than two classes.
 
     Example:
@@ -49,6 +50,14 @@ class SoftmaxRegression(Classifier):
         return labels
 
     def _encode(self, A: Features, labels: NDArray[Any]) -> tuple[Features, FloatArray]:
+        # The float64 targets exist three times while they are sharded.
+        check_memory(
+            3 * 8 * labels.size * self._classes.size,
+            f"y has {self._classes.size:,} classes, so the softmax targets of {labels.size:,} "
+            "samples",
+            "if y holds identifiers, select another label with label_column= (--label); if it "
+            "holds quantities, use LeastSquares; otherwise merge rare classes",
+        )
         return A, one_hot(labels, self._classes)
 
     def _loss(self, X: FloatArray, s: Samples) -> FloatArray:

@@ -13,7 +13,7 @@ from dectool.errors import TopologyError
 from dectool.topology._edges import Edges, of_graph
 from dectool.topology._repair import is_stochastic
 from dectool.topology._topology import Topology
-from dectool.topology._validation import as_csr
+from dectool.topology._validation import as_csr, explain_largest_component
 from dectool.topology.graphs._undirected import DEFAULT
 from dectool.topology.io._convert import from_graph, from_matrix
 from dectool.topology.io._direction import orient_links, orient_matrix
@@ -193,7 +193,7 @@ def _check_strongly_connected(graph: nx.Graph[Any], name: str) -> None:
         raise TopologyError(
             f"{name} is not connected with directed=True, which reads each edge from its first "
             "node to its second only; omit directed, or add edges so that every rank reaches "
-            "every other"
+            f"every other. {explain_largest_component(directed=True)}"
         )
 
 

@@ -11,6 +11,7 @@ import numpy as np
 
 from dectool.errors import TopologyError
 from dectool.topology._edges import Edges, Matrix, list_pairs, to_matrix
+from dectool.topology._validation import explain_largest_component
 from dectool.topology.weights._fastest_barrier import barrier
 from dectool.topology.weights._fastest_problem import Directed, Undirected, WeightProblem
 from dectool.topology.weights._fastest_smooth import smooth
@@ -107,9 +108,10 @@ def _check_connected(edges: Edges, weights: str) -> None:
     parts, label = connected_components(links, directed=True, connection="strong")
     if parts > 1:
         other = int(np.flatnonzero(label != label[0])[0])
+        remedy = explain_largest_component(directed=edges.one_way is not None)
         strongly = "" if edges.one_way is None else "strongly "
         raise TopologyError(
             f"weights={weights!r} needs a {strongly}connected graph, but ranks 0 and {other} are "
             f"in different connected components ({parts} in total); add edges, or compute weights "
-            "for each component separately"
+            f"for each component separately. {remedy}"
         )
