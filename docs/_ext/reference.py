@@ -45,6 +45,9 @@ MODULES = (
 ELSEWHERE = {("dectool.comparison", "Comparison")}
 """Exports that have their page under another module."""
 
+LIMITS = ("dectool._device_arrays", "dectool.backends.devices")
+"""Internal packages whose docstring lists limits that users meet; ``api/devices.md`` shows them."""
+
 FIRST = (
     *("ring", "complete", "torus", "grid", "exponential", "hypercube", "star", "path"),
     *("one_peer_exponential", "DistributedOptimizer", "DistributedDataParallel", "loader"),
@@ -431,9 +434,16 @@ def _code(kind: type[Any]) -> str:
     return ".. code-block:: python\n\n" + textwrap.indent(body, "   ")
 
 
+def extract_limits(module: str) -> str:
+    """Return the first list in a module's docstring; the rest is for contributors."""
+    paragraphs = (ast.get_docstring(_source(module)) or "").split("\n\n")
+    return next(text for text in paragraphs if text.startswith("- ")) + "\n"
+
+
 def files() -> dict[str, str]:
     """Return the text of every generated file by its name."""
     made = {f"{module}.txt": tables(module) for module in MODULES}
+    made |= {f"{module}.txt": extract_limits(module) for module in LIMITS}
     for module in MODULES:
         for name, value in exports(module).items():
             made[f"{file_name(module, name)}.rst"] = page(module, name, value)

@@ -139,3 +139,11 @@ def test_the_page_that_compares_strategies_has_all():
         if inspect.isclass(value) and issubclass(value, optim.Strategy)
     }
     assert known - compared == {"Strategy", "Periodic"}
+
+
+def test_limits_of_internal_packages_are_shown_without_their_layout(files):
+    page = (SOURCE.parent.parent / "api/devices.md").read_text(encoding="utf-8")
+    text = "".join(files[name] for name in re.findall("include:: generated/(.+)", page))
+    assert "``np.errstate`` has no effect" in text
+    assert "CUDA graph have no timeout" in text
+    assert "_mirrors" not in text
