@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import numpy as np
 
+from dectool._utils._annotations import read_signature
 from dectool._utils._columns import (
     AGAINST_OPTIMUM as AGAINST_OPTIMUM,
     COLUMNS as COLUMNS,
@@ -225,7 +225,7 @@ def _takes_state(function: Callable[..., Any]) -> bool:
     """Return whether a metric requires a second argument; an optional one keeps its default."""
     for follow_wrapped in (False, True):
         try:
-            parameters = inspect.signature(function, follow_wrapped=follow_wrapped).parameters
+            parameters = read_signature(function, follow_wrapped=follow_wrapped).parameters
         except (TypeError, ValueError):  # some functions in C have no signature
             return False
         # A decorator's wrapper may supply arguments itself, unless it passes on all that it gets.

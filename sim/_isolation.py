@@ -40,6 +40,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._annotations import read_annotations
 from dectool._utils._code import (
     assigned_in,
     globals_in,
@@ -368,7 +369,7 @@ class Isolation:
         made.__dict__.update(function.__dict__)
         made.__module__, made.__doc__ = function.__module__, function.__doc__
         made.__qualname__ = function.__qualname__
-        made.__annotations__ = function.__annotations__
+        made.__annotations__ = read_annotations(function)
         if function.__defaults__ is not None:
             made.__defaults__ = tuple(self._copy(x, memo, own) for x in function.__defaults__)
         if function.__kwdefaults__ is not None:

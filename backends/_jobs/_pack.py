@@ -15,10 +15,11 @@ from contextlib import contextmanager
 from functools import _lru_cache_wrapper, cache, lru_cache
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, ForwardRef
 
 import numpy as np
 
+from dectool._utils._annotations import evaluate_annotations
 from dectool._utils._optional import require
 from dectool._utils._unpickling import Channel, create_unpickler, unpickle
 from dectool.backends._jobs._modules import QualifiedName, apply
@@ -279,7 +280,13 @@ def pickler_class() -> Any:
                 name = value.__name__
                 if getattr(special, name, None) is value:
                     return getattr, (special, name)
-            return super().reducer_override(value)
+            if isinstance(value, ForwardRef):  # it may hold all variables of its module
+                return ForwardRef, (value.__forward_arg__,)
+            try:
+                return super().reducer_override(value)
+            except (AttributeError, NameError):  # cloudpickle evaluates a function's annotations
+                with evaluate_annotations(value):
+                    return super().reducer_override(value)
 
     return Pickler
 

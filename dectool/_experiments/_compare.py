@@ -12,6 +12,7 @@ from dectool._experiments.solving.arguments._stop import Stop
 from dectool._experiments.studies._compare_arguments import CompareArguments
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import DETECTION
+from dectool._utils._annotations import read_signature
 from dectool.comparison import Comparison as Comparison
 from dectool.metrics import Metrics
 from dectool.problems import Problem
@@ -251,7 +252,7 @@ def compare(
 def _is_training(problem: Any, steps: float | None) -> bool:
     if isinstance(problem, Problem) or not callable(problem):
         return (isinstance(problem, (str, os.PathLike)) and steps is None) or _is_file(problem)
-    parameters = list(inspect.signature(problem).parameters.values())
+    parameters = list(read_signature(problem).parameters.values())
     if steps is not None and {one.name for one in parameters[:2]} == {"n", "seed"}:
         return False
     if len(parameters) > 1 and parameters[1].default is inspect.Parameter.empty:

@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Literal, Protocol, Self, TypeVar
 import numpy as np
 
 from dectool._io._containers import KINDS, Kind, list_classes, name_class
+from dectool._utils._annotations import read_annotations, read_signature
 from dectool._utils._checks import check_real
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
@@ -192,7 +193,7 @@ KINDS["State"] = Kind(
 
 def check_fields(kind: type[State], names: Iterable[str], where: str) -> None:
     """Raise an ``ArgumentError`` if a subclass of ``State`` annotates fields, but not these."""
-    fields = {name for base in kind.__mro__ for name in inspect.get_annotations(base)} - {"_values"}
+    fields = {name for base in kind.__mro__ for name in read_annotations(base)} - {"_values"}
     for name in names:
         if fields and name not in fields:
             hint = nearest(name, fields)
@@ -440,7 +441,7 @@ def _is_schedule(annotation: Any, function: Callable[..., Any]) -> bool:
     if declared is not None:
         return declared
     try:
-        signature = inspect.signature(function)
+        signature = read_signature(function)
         (name,) = signature.bind(0).arguments
     except (TypeError, ValueError):
         return False

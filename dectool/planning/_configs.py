@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import inspect
 import json
 import re
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from dectool._utils._annotations import read_signature
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError, DataError
 
@@ -135,7 +135,7 @@ def make_example(module: Any, batch: tuple[int, ...] | None) -> Example:
     config, main = module.config, getattr(module, "main_input_name", "input_ids")
     samples, length = (*(batch or [1]), None)[:2]
     assert samples is not None
-    accepted = inspect.signature(module.forward).parameters
+    accepted = read_signature(module.forward).parameters
     predicts = bool(_PREDICTS_TOKENS.search(type(module).__name__) or config.is_encoder_decoder)
 
     def make_tokens(count: int) -> torch.Tensor:

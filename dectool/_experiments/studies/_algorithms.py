@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import inspect
 import itertools
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -46,6 +45,7 @@ from dectool._io._lookup import UnreadableError, create_directory, is_directory
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import checked_faults
+from dectool._utils._annotations import read_signature
 from dectool._utils._checks import check_int, check_seconds
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
@@ -255,7 +255,7 @@ def _describe_absent(topologies: Mapping[str, Any], options: Mapping[str, Any]) 
     def create(seed: int, n: int | None = None) -> Problem:
         graph = fixed if n is None else ring(n)
         size = None if graph is None else graph.size
-        if callable(x0) and size is None and "n" in inspect.signature(x0).parameters:
+        if callable(x0) and size is None and "n" in read_signature(x0).parameters:
             raise ArgumentError("x0 takes n, but nothing gives it; pass a topology, or sweep n")
         start = _create("x0", x0, "seed", size or 0, seed) if callable(x0) else x0
         absent = stand_in(start, graph, None, options["batch_size"])
@@ -277,7 +277,7 @@ def _sizes(sweep: Sweep, problem: Any, topologies: Mapping[str, Any]) -> list[in
 def _create(what: str, function: Callable[..., Any], usual: str, n: int, seed: int) -> Any:
     """Call a function with those of ``n`` and ``seed`` that it names, and always with ``usual``."""
     values = {"n": n, "seed": seed}
-    signature = inspect.signature(function)
+    signature = read_signature(function)
     names = signature.parameters.keys() - getattr(function, "keywords", {}).keys()
     named = {name: value for name, value in values.items() if name in names}
     first = next(iter(signature.parameters), None)

@@ -22,6 +22,7 @@ from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._grids import Method, Setting
 from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
 from dectool._experiments.studies._storage import load_iterates
+from dectool._utils._annotations import read_signature
 from dectool._utils._code import is_user_module
 from dectool._utils._columns import KEYS
 from dectool.backends._jobs._fingerprint import Variable, fingerprint, list_own_parts
@@ -98,7 +99,7 @@ def _bind(
     experiment: Callable[..., History], method: Method, seed: int, values: Mapping[str, Any]
 ) -> Callable[[], History]:
     """Return the call of one run: by name, or with method and seed as the first arguments."""
-    signature = inspect.signature(experiment)
+    signature = read_signature(experiment)
     kinds = {name: parameter.kind for name, parameter in signature.parameters.items()}
     named = dict(sorted(values.items()))  # the order of a grid's names changes no key
     unnamed = []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from dectool._experiments.training._logs import RankLog, curves_of, records_of, 
 from dectool._experiments.training._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.training._training import Trainable
 from dectool._runtime._run import run
+from dectool._utils._annotations import read_signature
 from dectool.backends._jobs._forkserver import preload_libraries
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.communicator import Communicator
@@ -44,7 +44,7 @@ class TrainingFunction(Trainable):
 
     def uses(self, name: str) -> bool:
         """Return whether the function has an argument of this name."""
-        parameters = list(inspect.signature(self.train).parameters.values())
+        parameters = list(read_signature(self.train).parameters.values())
         takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
         if name != "seed" and takes_any:
             return True

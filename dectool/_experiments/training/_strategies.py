@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from dectool import optim
 from dectool._experiments.studies._arguments import Sweep, combinations, filled, named, placeholders
 from dectool._experiments.training._training import StrategyEntry, Trainable
+from dectool._utils._annotations import read_signature
 from dectool._utils._text import listing
 from dectool.algorithms import Algorithm
 from dectool.comparison._run import CONTROL
@@ -75,7 +75,7 @@ def _is_factory(given: Any) -> bool:
 
 def _swept_by(given: Any) -> list[str]:
     if _is_factory(given):
-        parameters = inspect.signature(given).parameters.values()
+        parameters = read_signature(given).parameters.values()
         return [parameter.name for parameter in parameters if parameter.default is parameter.empty]
     return placeholders(given) if isinstance(given, str) else []
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from numbers import Number
@@ -14,6 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 from scipy import sparse
 
 from dectool._device_arrays._placement import is_device_array, zeros_on
+from dectool._utils._annotations import read_signature
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array
@@ -430,7 +430,7 @@ def _length(leaf: Any) -> int | None:
 def _takes_items(loss: Callable[..., Any], shard: Any) -> bool:
     """Return whether the loss requires the items of a shard as separate arguments."""
     try:
-        signature = inspect.signature(loss)
+        signature = read_signature(loss)
     except (TypeError, ValueError):
         return False
     items = shard if isinstance(shard, tuple) else (shard,)

@@ -8,6 +8,7 @@ from types import MappingProxyType
 from typing import Any
 
 from dectool import optim, topology
+from dectool._utils._annotations import read_signature
 from dectool._utils._text import nearest
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
@@ -84,7 +85,7 @@ def builtin_cases(runner: Runner | None = None) -> dict[str, StrategyCase]:
             and issubclass(cls, optim.Strategy)
             and not inspect.isabstract(cls)
         ):
-            accepted = inspect.signature(cls).parameters.keys() & arguments.keys()
+            accepted = read_signature(cls).parameters.keys() & arguments.keys()
             nodes = cls in (optim.PerNode, optim.Hierarchical)
             cases[name] = StrategyCase(
                 cls(**{key: arguments[key] for key in accepted}),

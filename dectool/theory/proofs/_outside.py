@@ -1,7 +1,7 @@
 """Reads the values outside its State that a step can reach, and might keep as a second state.
 
 Invariant: a reachable value is part of the summary, or it is refused. Generators are left to the
-check for random draws, and logs are only written.
+check for random draws, logs are only written, and annotations take no part in a step.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from typing import Any, cast
 import numpy as np
 
 from dectool._user_code._walk import list_referents
+from dectool._utils._annotations import is_annotate_function
 from dectool._utils._code import globals_in, is_dectool, is_user_module, names_in
 from dectool.theory.proofs._symbols import Counter, Refusal
 
@@ -67,7 +68,7 @@ def read_outside(*roots: Any) -> Hashable:
             summary.append(repr(value))
         elif id(value) in seen:
             summary.append(("seen", seen[id(value)][0]))
-        elif not (isinstance(value, _SKIPPED) or _is_output(value)):
+        elif not (isinstance(value, _SKIPPED) or _is_output(value) or is_annotate_function(value)):
             seen[id(value)] = (len(seen), value)
             summary.append(_summarize(value))
             left += _list_parts(value)
@@ -120,7 +121,7 @@ def _list_parts(value: Any) -> list[Any]:
         return [
             member
             for name, member in members
-            if (isinstance(member, FunctionType) and name != "__repr__")
+            if (isinstance(member, FunctionType) and name not in ("__repr__", "__annotate_func__"))
             or not (name.startswith(("__", "_abc_")) or name in getattr(value, "_fields", ()))
         ]
     if isinstance(value, _CONTAINERS):

@@ -7,12 +7,12 @@ give the same draws on every backend.
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 import numpy as np
 
+from dectool._utils._annotations import read_signature
 from dectool._utils._batched import NotVectorized
 from dectool._utils._warnings import warn
 from dectool.communicator.altered._access import alter
@@ -92,7 +92,7 @@ def check_channel(function: Any, resume: History | None, *, check: bool) -> User
 def _check_parameters(function: Any, name: str) -> bool:
     """Return whether the function takes ``rng``; raise if it cannot take the other arguments."""
     try:
-        signature = inspect.signature(function)
+        signature = read_signature(function)
     except ValueError:  # a compiled function may have none
         return False
     takes_rng = "rng" in signature.parameters.keys() - getattr(function, "keywords", {}).keys()

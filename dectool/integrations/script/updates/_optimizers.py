@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
+from dectool._utils._annotations import read_signature
 from dectool._utils._code import names_in
 from dectool._utils._script_patches import OPTIMIZER_SUBCLASSES
 from dectool.errors import DectoolError, UnsupportedOperation
@@ -209,7 +210,7 @@ def _construct(
     must shard it among those only.
     """
     try:
-        bound = inspect.signature(method).bind(optimizer, *args, **named)
+        bound = read_signature(method).bind(optimizer, *args, **named)
     except TypeError:
         method(optimizer, *args, **named)  # raises the usual error
         raise
