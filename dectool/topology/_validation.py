@@ -138,7 +138,7 @@ def check_connected(W: Matrix, name: str, labels: Sequence[Any] | None = None) -
     groups.sort(key=lambda group: int(group[0]))
     named = [group.tolist() if labels is None else [labels[r] for r in group] for group in groups]
     shown = [f"{{{listing(group, most=6)}}}" for group in named]
-    support = W.astype(bool)
+    support: Any = W.astype(bool)  # the stubs of SciPy type != as a bool
     remedy = explain_largest_component(directed=(support != support.T).nnz > 0)
     raise TopologyError(
         f"{name} is not connected: {number} components {listing(shown, most=4)}; information must "
