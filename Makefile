@@ -56,6 +56,8 @@ OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py decto
   --deselect dectool/problems/data/_bundled.py::dectool.problems.data._bundled.mnist \
   --ignore dectool/problems/torch $(addprefix --ignore=,$(shell grep -lE '^(import|from) torch' dectool/_utils/*.py)) \
   tests/cli/test_app.py tests/cli/test_run.py tests/test_history.py tests/test_plotting.py
+# NEWEST_PYTHON=/path/to/python3 selects the interpreter that make newest tests.
+NEWEST := .venv-newest
 # The newest CUDA build of PyTorch, which pip chooses. It runs the tests on the CUDA stub, and those
 # that depend most on the version and build of PyTorch.
 CUDA := .venv-cuda
@@ -77,7 +79,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows bytecode etcd resolve oldest oldest-torch lint docs notebooks pages bench gpu clean
+.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows bytecode etcd resolve oldest newest oldest-torch lint docs notebooks pages bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -137,6 +139,9 @@ resolve: $(VENV)/.dev  ## check that the pins and each extra install on every cl
 
 oldest: $(OLDEST)/.tests  ## some tests with the oldest supported core, plotting and scikit-learn versions
 	$(OLDEST)/bin/python -m pytest -q --sample=$(SAMPLE) -W ignore::DeprecationWarning $(OLDEST_TESTS)
+
+newest: $(NEWEST)/.uv  ## the README and the tests of users' code, on a wheel with the newest Python and dependencies
+	SAMPLE=$(SAMPLE) $(NEWEST)/uv/bin/python .ci/newest.py $(NEWEST) $(TESTS)
 
 # Downgrades PyTorch in the environment, for the targets that follow; make clean undoes it.
 oldest-torch: $(VENV)/.dev
@@ -218,7 +223,7 @@ gpu:  ## tests and measurements on a GPU, in the current Python environment
 	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
-	rm -rf .venv .venv-openmpi $(OLDEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
+	rm -rf .venv .venv-openmpi $(OLDEST) $(NEWEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
 	  demo-output .etcd
 	rm -rf .coverage .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	rm -f backends/mpi/memory/*.so dectool/kernels/*.so
@@ -249,6 +254,12 @@ $(OLDEST)/.tests: pyproject.toml constraints.txt .ci/oldest.py
 	$(OLDEST)/bin/python .ci/oldest.py $(OLDEST)
 	$(OLDEST)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --only-binary :all: \
 	  -r $(OLDEST)/requirements.txt -c $(OLDEST)/constraints.txt
+	@touch $@
+
+# Only the installer is pinned and kept; each run installs the newest dependencies again.
+$(NEWEST)/.uv: constraints.txt
+	$(PYTHON) -m venv --clear $(NEWEST)/uv
+	$(NEWEST)/uv/bin/python -m pip --disable-pip-version-check install --quiet -c constraints.txt uv
 	@touch $@
 
 # The last two are the headers that the stub needs and PyTorch does not install. The import caches

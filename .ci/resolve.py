@@ -19,6 +19,9 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+PREFIX = "Programming Language :: Python :: 3."
+MINORS = [int(c.removeprefix(PREFIX)) for c in PROJECT["classifiers"] if c.startswith(PREFIX)]
+"""The supported versions of Python 3."""
 PLATFORMS = ("x86_64-manylinux_2_28", "aarch64-manylinux_2_28", "aarch64-apple-darwin")
 MACOS = "14.0"
 """The oldest version for which PyTorch has wheels."""
@@ -45,9 +48,7 @@ class Installation(NamedTuple):
 
 def list_installations(constraints: Path, seed: str) -> Iterator[Installation]:
     """Yield what must resolve, for the oldest and the newest Python among the classifiers."""
-    prefix = "Programming Language :: Python :: 3."
-    minors = [int(c.removeprefix(prefix)) for c in PROJECT["classifiers"] if c.startswith(prefix)]
-    pythons = f"3.{min(minors)}", f"3.{max(minors)}"
+    pythons = f"3.{min(MINORS)}", f"3.{max(MINORS)}"
     for platform, python in itertools.product((*PLATFORMS, *LAPTOPS), pythons):
         yield Installation(platform, python, RESEARCH)
     machines = list(itertools.product(PLATFORMS, pythons))

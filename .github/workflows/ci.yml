@@ -23,6 +23,7 @@ jobs:
       matrix:
         include:
           - { name: lint, make: resolve lint oldest }
+          - { name: newest, make: newest }
           - { name: manual, make: .venv/.ci test-manual }
           - { name: cuda, make: test-cuda }
           - { name: fast, make: etcd test }

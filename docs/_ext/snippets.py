@@ -97,7 +97,8 @@ def script(module: ModuleType) -> Iterator[None]:
 
 def run(snippet: Snippet, page: Path, module: ModuleType) -> str:
     """Run a block in a module; return what it prints. Tracebacks show its lines in the page."""
-    code = compile("\n" * (snippet.line - 1) + snippet.code, str(page), "exec")
+    # A reader's file does not have this module's future import.
+    code = compile("\n" * (snippet.line - 1) + snippet.code, str(page), "exec", dont_inherit=True)
     with redirect_stdout(io.StringIO()) as printed:
         exec(code, vars(module))
     return printed.getvalue()

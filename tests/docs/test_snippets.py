@@ -63,6 +63,11 @@ def test_blocks_print_what_the_page_shows(page, tmp_path, monkeypatch):
             assert same, f"{where} prints\n{printed}\nand the page shows\n{snippet.output}"
 
 
+def test_a_block_inherits_no_future_import():
+    block = reader.Snippet("def f(x: int): ...\nprint(f.__annotations__['x'] is int)", line=1)
+    assert reader.run(block, Path("page.md"), ModuleType("__main__")) == "True\n"
+
+
 def test_blocks_with_numbers_are_found():
     shown = [s for page in PAGES for s in SNIPPETS[page] if s.output]
     assert len(shown) >= 15
