@@ -461,7 +461,7 @@ def _describe_class(mixing: Mixing) -> str:
     return f"{text}; {DEFINITION_OF_J}" if "W - J" in text else text
 
 
-def _check_count(name: str, value: float) -> int:
+def _check_count(name: str, value: object) -> int:
     """Return a positive integer, which may be written as a float such as 1e4."""
     if isinstance(value, float | np.floating) and value.is_integer():
         value = int(value)

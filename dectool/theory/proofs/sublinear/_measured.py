@@ -7,11 +7,11 @@ import warnings
 from contextlib import suppress
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from dectool._experiments.solving.pilot._unnoticed import hide_effects
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats
 from dectool.theory._linearize import local_gradients, noise_of
 from dectool.theory.proofs.sublinear._theorem import Measured, Theorem
 
@@ -45,7 +45,7 @@ def _find_heterogeneity(problem: Problem, theorem: Theorem) -> float:
     return min(found, default=0.0)
 
 
-def _measure_spread(problem: Problem, x: Floats) -> float:
+def _measure_spread(problem: Problem, x: ArrayLike) -> float:
     """Return the standard deviation of the local gradients at x, or 0 if it is rounding error."""
     gradients = local_gradients(problem, np.ravel(x))
     spread = math.sqrt(gradients.var(axis=0).sum())
