@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._experiments.solving._streams import SideStreams
 from dectool._experiments.solving.arguments._checkpoint import (
     get_keys,
     nodes_of,
@@ -20,11 +21,11 @@ from dectool._experiments.solving.arguments._duration import count_period
 from dectool._experiments.solving.arguments._losses import find_losses
 from dectool._experiments.solving.execution._execute import execute
 from dectool._experiments.solving.execution._program import Program
-from dectool._experiments.solving.records._interrupt import KeepRecords
+from dectool._experiments.solving.records._interrupt import attach_history
 from dectool._experiments.solving.records._recorder import Conclusion, HistoryRecorder
+from dectool._experiments.solving.records._records import Records
 from dectool._experiments.solving.records._shard_meter import Measurement
 from dectool._experiments.solving.records._side_effects import SideEffectCheck
-from dectool._experiments.solving.records._timer import RecordTimer
 from dectool._runtime._run import start
 from dectool._user_code._effects import is_stateless
 from dectool._utils._warnings import warn
@@ -61,7 +62,7 @@ class Run:
         self._on_gpus = device is not None and device.runs_steps
         self._program = self._build_program(expected=self._compare_with_past())
         self._start = self._compare_tasks()
-        self._recorders: list[HistoryRecorder] = []
+        self._recorder: HistoryRecorder | None = None
 
     def execute(self, advance: Callable[[int], None]) -> Conclusion:
         """Take the steps; ``advance`` gets the number of each recorded one."""
@@ -70,9 +71,14 @@ class Run:
         begin = partial(start, n=request.problem.size, topology=request.schedule, **settings)
         quiet = np.errstate(over="ignore", invalid="ignore")  # an overflow is a divergence
         frees_gpu = nullcontext() if request.device is None else closing(request.device)
-        with frees_gpu, KeepRecords(self._recorders), quiet:
+        with frees_gpu, quiet:
             new_recorder = partial(self._create_recorder, advance)
-            return execute(self._program, request.backend, begin, new_recorder)
+            try:
+                return execute(self._program, request.backend, begin, new_recorder)
+            except KeyboardInterrupt as error:
+                recorder = self._recorder
+                attach_history(error, None if recorder is None else recorder.interrupted())
+                raise
 
     def finish(self, conclusion: Conclusion) -> History:
         """Issue the warnings of the run, and return its history."""
@@ -125,7 +131,7 @@ class Run:
             request.optimum,
             bool(request.metrics),
             expected,
-            options.check,
+            bool(options.check),
         )
         return Program(
             algorithm,
@@ -165,35 +171,47 @@ class Run:
             request.start = request.start[:0].copy()
         return request.start
 
-    def _create_recorder(self, advance: Callable[[int], None]) -> HistoryRecorder:
-        request, program, place = self._request, self._program, self._request.place
-        algorithm, options = request.algorithm, request.options
+    def _create_records(self) -> Records:
+        request = self._request
         # These may edit the shards.
         code = [
-            algorithm,
+            request.algorithm,
             request.schedule,
-            options.channel,
+            request.options.channel,
             request.stop,
             *request.metrics.values(),
         ]
-        common = program.common_duration
+        problem = self._measured
+        streams = SideStreams((request.metrics, problem), self._about["seed"], problem.size)
+        return Records(
+            problem,
+            among=self._judged,
+            optimum=request.optimum,
+            steps=request.steps,
+            start=self._start,
+            metrics=request.metrics,
+            limits=request.limits,
+            stop=request.stop,
+            resume=request.resume,
+            device=request.device,
+            call=streams.call,
+            defers=not self._problem._has_own_code or all(map(is_stateless, code)),
+            may_repeat=self._program.common_duration is not None,
+        )
+
+    def _create_recorder(self, advance: Callable[[int], None]) -> HistoryRecorder:
+        request, program, place = self._request, self._program, self._request.place
+        algorithm, options = request.algorithm, request.options
         first = 0 if request.among is None else request.among[0]
         evaluates = self._measured is self._problem and program.measurement is None
         effects = SideEffectCheck(self._problem, first, evaluates=evaluates)
-        recorder = HistoryRecorder(
-            self._measured,
-            program.steps,
-            self._start,
-            self._about,
-            among=self._judged,
-            metrics=request.metrics,
-            optimum=request.optimum,
-            stop=request.stop,
-            limits=request.limits,
-            resume=request.resume,
-            checkpoint=request.checkpoint,
-            duration=request.duration,
-            timer=None if common is None else RecordTimer(common),
+        effects.is_active &= bool(options.check)
+        self._recorder = HistoryRecorder(
+            self._create_records(),
+            dict(self._about),
+            request.checkpoint,
+            request.duration,
+            effects,
             live=place.is_live(
                 is_timed=request.duration is not None,
                 needs_each=request.stop is not None or program.reports_state,
@@ -203,13 +221,9 @@ class Run:
             asynchronous=place.is_asynchronous(on_gpus=self._on_gpus),
             waits=algorithm.waits,
             expects_compute=options.compute is not None and algorithm.uses_gradient,
-            device=request.device,
-            defers=not self._problem._has_own_code or all(map(is_stateless, code)),
-            effects=effects if options.check else None,
+            advance=advance,
         )
-        recorder.advance = advance
-        self._recorders.append(recorder)
-        return recorder
+        return self._recorder
 
 
 def _describe(request: Request) -> dict[str, Any]:

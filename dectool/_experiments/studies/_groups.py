@@ -17,14 +17,17 @@ from typing import Any, final
 import numpy as np
 
 from dectool._experiments.solving.arguments._shards import loads_shards
+from dectool._experiments.solving.records._records import Records
 from dectool._experiments.studies._effects import watch_effects
 from dectool._experiments.studies._execution import Outcome
 from dectool._experiments.studies._joint_run import JointRun, Member
 from dectool._experiments.studies._solves import read_warnings, record_warnings, summarize
 from dectool._utils._batched import NotVectorized
+from dectool._utils._columns import has_negative_gap
 from dectool._utils._fallbacks import note_hidden
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms._states import WIDENED
+from dectool.history import History
 from dectool.metrics import _list_replaced, _takes_state
 from dectool.topology import Topology, as_schedule
 
@@ -34,6 +37,8 @@ _ELEMENTS = 1 << 16
 """Elements of the iterates of a joint run, beyond which larger arrays gain nothing."""
 _DATA = 1 << 23
 """Weights, or per-sample values, of all its members."""
+_HUGE = 1e15
+"""Norm of the iterates from which a member may be the cause of an error."""
 _FEWEST = 3
 """Number of members from which a joint run is faster."""
 _SHARED = {
@@ -161,35 +166,44 @@ class _Group:
                 try:
                     with suppress(NotVectorized):
                         run.run()
-                    self._check(run)
+                    pairs = [*zip(joined, run.records[::-1], strict=True)]
+                    if joined[0] is self._first and run.records[-1].latest > 0:
+                        self._check(run.records[-1])
                     ended = [
-                        (own.member, own.create_history()) for own in run.records if own.status
+                        (member, _create_history(own)) for member, own in pairs if own.has_ended
                     ]
                 except Exception as error:  # a separate run raises it again, if it is the user's
                     note_hidden(error)
                     return
             if warned or not effects.is_pure or not self._is_checked:
                 return
-            for member, history in reversed(ended):
+            for member, history in ended:
                 if member is not self._first:
                     history.records = {name: history[name] for name in self._reference["records"]}
                     outcome = summarize(history, member.tolerance, read_warnings(self._reference))
                     yield from self._finish(member, outcome, is_repeatable=effects.is_repeatable)
-            going = [own.member for own in run.records if not (own.status or own.is_huge)]
+            going = [member for member, own in pairs if not (own.has_ended or _is_huge(own))]
             if len(going) == len(joined):
                 return
-            members = [member for member in going[::-1] if member is not self._first]
+            members = [member for member in going if member is not self._first]
 
-    def _check(self, run: JointRun) -> None:
-        """Compare the first member with the reference, as far as it has come."""
-        for records in run.records:
-            if records.member is self._first and records.last_step:
-                columns = records.complete()
-                count = len(columns["step"])
-                expected = {name: a[:count] for name, a in self._reference["records"].items()}
-                has_status = records.status in ("", self._reference["status"])
-                self._is_checked = has_status and _are_equal(expected, columns)
-                self._can_join = self._is_checked
+    def _check(self, records: Records) -> None:
+        """Compare the records of the first member with the reference, as far as it has come."""
+        expected = {name: a[: len(records.rows)] for name, a in self._reference["records"].items()}
+        has_status = not records.has_ended or records.status == self._reference["status"]
+        self._is_checked = has_status and _are_equal(expected, records.complete())
+        self._can_join = self._is_checked
+
+
+def _create_history(records: Records) -> History:
+    """Return a history with the records and the status, but without the final state."""
+    if has_negative_gap(columns := records.complete()):
+        raise NotVectorized("has a negative gap, of which a separate run warns", "")
+    return History(columns, {"x": records.start}, records.start, records.status, {})
+
+
+def _is_huge(records: Records) -> bool:
+    return bool(records.rows) and not records.rows[-1].norm < _HUGE
 
 
 def _can_join(member: Member) -> bool:

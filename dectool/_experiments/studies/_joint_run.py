@@ -17,18 +17,14 @@ from dectool._experiments.solving.execution._vectorize import (
     check_batchable,
     run_vectorized,
 )
-from dectool._experiments.solving.records._divergence import find_far_away, find_growth
-from dectool._experiments.solving.records._meter import Columns, Meter, join_columns
+from dectool._experiments.solving.records._records import Records
 from dectool._experiments.studies._joint_backend import create_communicator
 from dectool._experiments.studies._joint_oracle import JointOracle, JointView
 from dectool._experiments.studies._swept import merge
 from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._utils._batched import Batched, NotVectorized, stacked
-from dectool._utils._columns import has_negative_gap, read_error
 from dectool.algorithms import Algorithm, check_needs
 from dectool.communicator._used_graphs import UsedGraphs, describe_split
-from dectool.history import History
-from dectool.metrics import measure_own
 from dectool.problems import Problem
 from dectool.topology import as_schedule
 
@@ -38,8 +34,6 @@ _BLOCK = 1 << 20
 """Elements of the iterates that wait to be measured."""
 _RECORDS = 128
 """Largest number of records in a block."""
-_HUGE = 1e15
-"""Norm of the iterates from which a member may be the cause of an error."""
 
 
 class Member(NamedTuple):
@@ -56,90 +50,19 @@ class Member(NamedTuple):
         """The seed of the solve."""
         return int(self.options["seed"])
 
-
-@final
-class MemberRecords:
-    """The records of a member.
-
-    Attributes:
-        status: That of its history; empty until it has ended.
-        last_step: The last step that was measured.
-    """
-
-    def __init__(self, member: Member, judged: Judged) -> None:
-        self.member = member
-        self.status = ""
-        self.last_step = 0
-        self.start = starting_points(member.problem, member.options.get("x0"))
-        self._judged = judged
-        self._optimum = member.options.get("optimum", member.problem.has_optimum)
-        self._meter = Meter(judged, self._optimum, operator.call)
-        self._blocks: list[Columns] = []
-        self._count = 0
-        self._early = self._measure_norm(self.start)
-        self._norm = 0.0
-
-    @property
-    def is_huge(self) -> bool:
-        """Whether the last iterates are about to overflow, or have."""
-        return not self._norm < _HUGE
-
-    def extend(self, X: _Array, costs: Columns) -> None:
-        """Add the iterates (records, n, dim) and their costs, up to the end of the run."""
-        options = self.member.options
-        mask = self._judged.mask
-        is_finite = np.isfinite(X if mask is None else X[:, mask]).all(axis=(1, 2))
-        finite = len(X) if is_finite.all() else int(is_finite.argmin())
-        X = X[: finite + 1]
-        block = {name: column[: len(X)] for name, column in costs.items()}
-        if metrics := options.get("metrics"):
-            own = [measure_own(metrics, x.reshape(self.start.shape), mask) for x in X[:finite]]
-            own += [dict.fromkeys(metrics, math.nan)] * (len(X) - finite)
-            block |= {name: np.array([record[name] for record in own]) for name in metrics}
-        self._meter.extend(X)
-        self._blocks.append(block)
-        self.last_step = int(block["step"][-1])
-        first = self._count
-        self._count += len(X)
-        self._norm = self._measure_norm(X[-1])
-        if not self._optimum:
-            early = X[2 * block["step"] <= options["steps"]]
-            self._early = max([self._early, *map(self._measure_norm, early)])
-        if stop := options["stop"]:
-            block |= self._meter.complete()
-            self._meter.truncate(0, X[-1].copy())
-            is_met = np.all(
-                [read_error(block, name)[:finite] <= stop[name] for name in stop], axis=0
-            )
-            if is_met.any():
-                self._count = first + int(is_met.argmax()) + 1
-                self.status = "stopped"
-                return
-        if finite < len(X):
-            self.status = "diverged"
-        elif block["step"][-1] == options["steps"]:
-            self.status = "diverged" if self._find_divergence() else "completed"
-
-    def complete(self) -> Columns:
-        """Return the records so far."""
-        columns = self._meter.complete() | join_columns(self._blocks)
-        return {name: column[: self._count] for name, column in columns.items()}
-
-    def create_history(self) -> History:
-        """Return a history with the records and the status, but without the final state."""
-        if has_negative_gap(self.complete()):
-            raise NotVectorized("has a negative gap, of which a separate run warns", "")
-        return History(self.complete(), {"x": self.start}, self.start, self.status, {})
-
-    def _measure_norm(self, x: _Array) -> float:
-        rows = np.asarray(self._judged.rows(x), np.float64)
-        return math.sqrt(np.vdot(rows, rows))
-
-    def _find_divergence(self) -> str | None:
-        if self._optimum:
-            variance = self.member.problem.smooth._variance
-            return find_far_away(self.complete(), self._judged.problem, variance)
-        return find_growth(self.complete(), self._measure_norm(self.start), self._early, self._norm)
+    def create_records(self, judged: Judged) -> Records:
+        """Return the empty table of its records."""
+        problem = self.problem
+        start = starting_points(problem, self.options.get("x0"))
+        return Records(
+            problem,
+            among=judged,
+            optimum=self.options.get("optimum", problem.has_optimum),
+            steps=self.options["steps"],
+            start=start.reshape(problem.size, problem.dim),
+            metrics=self.options.get("metrics") or {},
+            limits=self.options["stop"] or {},
+        )
 
 
 @final
@@ -158,7 +81,7 @@ class JointRun:
         self._problem = members[0].problem
         self._options = members[0].options
         judged = judged_by(self._problem, self._options.get("among"))
-        self.records = [MemberRecords(member, judged) for member in self._members]
+        self.records = [member.create_records(judged) for member in members]
         shape = (self._problem.size, self._problem.dim)
         self._block = max(1, min(_RECORDS, _BLOCK // (len(members) * math.prod(shape))))
         self._iterates = np.empty((len(members), self._block, *shape))
@@ -258,13 +181,13 @@ class JointRun:
         costs = {name: np.array([row[name] for row in self._costs]) for name in self._costs[0]}
         self._costs = []
         for m, records in enumerate(self.records):
-            if not records.status:
+            if not records.has_ended:
                 own = {name: a if a.ndim == 1 else a[:, m] for name, a in costs.items()}
                 records.extend(X[m], own)
 
     def _is_wasteful(self, done: int) -> bool:
         """Return whether members that have ended cost more than repeating the others' steps."""
-        ends = [records.last_step for records in self.records if records.status]
+        ends = [records.latest for records in self.records if records.has_ended]
         repeated = (len(self.records) - len(ends)) * done
         wasted = sum(done - end for end in ends)
         ahead = len(ends) * (self._options["steps"] - done)

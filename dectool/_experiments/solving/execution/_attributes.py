@@ -67,6 +67,7 @@ class SharedVariables:
     def __init__(self, algorithm: Algorithm, recorder: HistoryRecorder) -> None:
         self._algorithm = algorithm
         self._recorder = recorder
+        self._recording_code = recorder.records.metrics, recorder.records.stop
         self._changed = ""
 
     @contextmanager
@@ -79,7 +80,7 @@ class SharedVariables:
         self._batched = batched
         self._records = 0
         self._take_snapshot()
-        self._checked = _CHECKED_RECORDS if recorder.metrics or recorder.stop else (1,)
+        self._checked = _CHECKED_RECORDS if any(self._recording_code) else (1,)
         recorder.around_record = self._watch_record
         try:
             yield
@@ -115,7 +116,7 @@ class SharedVariables:
         """Return the name of a variable that has changed since the snapshot, or nothing."""
         ignored = {id(self._algorithm)}
         if self._has_recorded:
-            ignored.update(take_snapshot((self._recorder.metrics, self._recorder.stop)))
+            ignored.update(take_snapshot(self._recording_code))
         is_change = _is_change_when_batched if self._batched else _is_change_by_rank
         for before, key, new in list_changes(self._before, take_snapshot(self._algorithm)):
             if id(before.value) not in ignored and is_change(before, key, new):

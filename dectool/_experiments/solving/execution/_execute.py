@@ -147,8 +147,8 @@ class _Run:
 
     def run_like_sim(self, channel: Any = None) -> Conclusion:
         """Run all ranks at once if no code can tell that from "sim", which also raises errors."""
-        program, recorder = self._program, self._recorder
-        code = (channel, *self._code, program.schedule, recorder.stop, *recorder.metrics.values())
+        program, records = self._program, self._recorder.records
+        code = (channel, *self._code, program.schedule, records.stop, *records.metrics.values())
         if not (program.has_rank_axis or program.duration) and all(map(is_stateless, code)):
             before = global_states()
             try:

@@ -5,15 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast, final
+from typing import TYPE_CHECKING, cast, final
 
-from dectool._device_arrays._placement import map_arrays, to_host
+from dectool._device_arrays._placement import to_host
 from dectool._experiments.solving.arguments._checkpoint import describe_other_objective
-from dectool._experiments.solving.execution._reporter import Reporter, name_windows
+from dectool._experiments.solving.execution._reporter import Reporter
 from dectool._experiments.solving.execution._signals import SaveOnSignal
 from dectool._experiments.solving.records._report import Report
 from dectool._experiments.solving.records._shard_meter import ShardMeter
-from dectool.algorithms._states import snapshot
 from dectool.communicator import StopRun
 
 if TYPE_CHECKING:
@@ -143,23 +142,12 @@ class ProcessReporter:
         keep |= program.may_stop and not may_follow
         keep |= summary is not None and summary.nonfinite is not None
         needs_x = self._is_deferred or program.measurement.needs_iterates
-
-        def observe(*, keep: bool) -> None:
-            values: dict[str, Any] = {}
-            windows: list[str] = []
-            if keep or program.reports_state:
-                values, windows = name_windows({**state, "x": x})
-                values = snapshot(map_arrays(to_host, values))
-            elif needs_x:
-                values["x"] = to_host(x)
-            report = reporter.describe(state, values, windows, keep, **marks)
-            self._clock.observe(step, report._replace(summary=summary))
-
+        values = {"x": to_host(x)} if needs_x and not (keep or program.reports_state) else {}
         try:
-            observe(keep=keep)
+            reporter.send(step, state, x, values, keep, summary=summary, **marks)
         except StopRun:
             if may_follow and not keep:  # the history ends here, so it needs the state after all
-                observe(keep=True)
+                reporter.send(step, state, x, values, True, summary=summary, **marks)
             raise
 
     def _measure_deferred(self, report: Report) -> Report:

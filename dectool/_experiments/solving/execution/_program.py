@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
     from dectool._experiments.solving.arguments._channel import UsersChannel
     from dectool._experiments.solving.arguments._losses import RandomLosses
+    from dectool._experiments.solving.records._recorder import HistoryRecorder
     from dectool.communicator import Communicator
     from dectool.history import History
     from dectool.topology import Schedule
@@ -228,9 +229,7 @@ class Program:
                     check_problem(self.device.name, self.problem._source)
             if self.start is not None:
                 return select_start(self.start, self.resume, comm.rank)
-            start: RankStart = clock.records.scatter(
-                lambda recorder, rank: select_start(recorder.start, recorder.resume, rank)
-            )
+            start: RankStart = clock.records.scatter(_select_recorders_start)
             return start
 
     @property
@@ -305,6 +304,10 @@ def bind_hyperparameters(algorithm: Algorithm) -> Callable[[int], Algorithm]:
         return algorithm.at
     names = algorithm._schedules()
     return partial(algorithm._evaluate_schedules, names) if names else lambda k: algorithm
+
+
+def _select_recorders_start(recorder: HistoryRecorder, rank: int) -> RankStart:
+    return select_start(recorder.records.start, recorder.records.resume, rank)
 
 
 def _unchanged(value: Any) -> Any:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
 
-from dectool._device_arrays._placement import is_device_array
+from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._experiments.solving._streams import Draws
 from dectool._experiments.solving.execution._vectorize import draws_outside, gather_state
 from dectool._experiments.solving.records._report import Report
@@ -102,20 +102,13 @@ class Reporter:
                 return
         keep |= program.may_stop
         self._check_draws()
-        windows: list[str] = []
-        if keep or program.reports_state:
-            values, windows = name_windows(self._gathered(state))
-            # On "stacked" the recorder has read the state before the next step changes it.
-            values = snapshot(values) if keep or not self._stacked else values
-        elif self._stacked and np.isfinite(x).all():
-            values = {}
-        else:  # the run may end here as diverged, and its history then has these
+        values = {}
+        if not (keep or program.reports_state or (self._stacked and np.isfinite(x).all())):
+            # The run may end here as diverged, and its history then has these.
             values = _select_small(self._gathered(state), _SMALL * x.size)
             if not is_builtin(type(program.algorithm)):  # its next step may change them in place
                 values = snapshot(values)
-        values["x"] = x
-        report = self.describe(state, values, windows, keep, is_saved=is_saved, is_extra=is_extra)
-        self.comm._clock.observe(step, report)
+        self.send(step, state, x, values | {"x": x}, keep, is_saved=is_saved, is_extra=is_extra)
 
     def _check_draws(self) -> None:
         if self.draws is not None and (kind := self.draws.name_used()):
@@ -138,17 +131,23 @@ class Reporter:
             return shared + np.array([log.rounds for log in self.rank_logs])
         return shared
 
-    def describe(
-        self, state: State, values: dict[str, Any], windows: list[str], keep: bool, **flags: Any
-    ) -> Report:
-        """Return the report of some values of a state; with ``keep``, they are all of it."""
+    def send(
+        self, step: int, state: State, x: Any, values: dict[str, Any], keep: bool, **fields: Any
+    ) -> None:
+        """Report the whole state if it is to be kept or a metric reads it, or else some values."""
         program = self.program
+        windows: list[str] = []
+        if keep or program.reports_state:
+            values, windows = name_windows(self._gathered(state) | {"x": x})
+            values = values if program.device is None else map_arrays(to_host, values)
+            # On "stacked" the recorder has read the state before the next step changes it.
+            values = snapshot(values) if keep or not self._stacked else values
         grad = self.grad
         streams = self.save_streams() if keep else []
         aliases = _find_aliases(state) if keep and not is_builtin(type(program.algorithm)) else {}
         fallbacks = [] if program.device is None else program.device.fallbacks
         logs = [self.comm._exchanges, *self.rank_logs] if keep else []
-        return Report(
+        report = Report(
             values,
             grad.number,
             grad.evaluations,
@@ -162,8 +161,9 @@ class Reporter:
             wall_time=self._clock.now() if self.omits_waits else None,
             graphs=[log.graphs for log in logs if log.graphs is not None],
             work=(*self._clock.work,),
-            **flags,
+            **fields,
         )
+        self._clock.observe(step, report)
 
     def _gathered(self, state: State) -> dict[str, Any]:
         return dict(gather_state(dict(state), self.comm.size) if self.batched else state)

@@ -70,18 +70,25 @@ class Meter:
         self._spreads: list[Columns] = []
         self._values: list[Columns] = []
 
-    def add(self, X: _Array) -> None:
+    def add(self, X: _Array, judged: Judged) -> None:
         """Queue the iterates of all ranks, (n, dim); they must not change afterwards."""
+        if judged is not self._judged:
+            self._flush()
+            self._judged = judged
         self._iterates.append(X)
         if len(self._iterates) >= self._most_iterates:
             self._measure_iterates()
             self._measure_means(self._most_means)
 
-    def extend(self, X: _Array) -> None:
-        """Measure the iterates of several records, (records, n, dim); the caller may reuse them."""
-        self._measure_iterates()
+    def extend(self, X: _Array, *, at_once: bool) -> Columns:
+        """Measure the iterates of several records, (records, n, dim); the caller may reuse them.
+
+        If every call is ``at_once``, each returns the metrics of its records.
+        """
+        first = len(self._values)
         self._measure_block(X, X[-1].copy())
-        self._measure_means(self._most_means)
+        self._measure_means(1 if at_once else self._most_means)
+        return join_columns(self._values[first:]) | self._spreads[-1] if at_once else {}
 
     def add_measured(self, values: Mapping[str, float]) -> None:
         """Add a record that has been measured elsewhere."""
@@ -94,12 +101,6 @@ class Meter:
         """Add a record at which none of the judged ranks is alive."""
         self.add_measured(_NOBODY | dict.fromkeys(("objective", "gap", "grad_norm"), math.nan))
         self._previous = X
-
-    def judge_by(self, judged: Judged) -> None:
-        """Measure these ranks from the next record on."""
-        if judged is not self._judged:
-            self._flush()
-            self._judged = judged
 
     def complete(self) -> Columns:
         """Return the metrics of all records."""

@@ -1,10 +1,15 @@
-"""What a rank passes to the recorder at a recorded step."""
+"""What the ranks pass to the recorder at a recorded step."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 
+import numpy as np
+
+from dectool._experiments.solving._streams import UNUSED
+from dectool.algorithms._states import gather
+from dectool.communicator import Observation
 from dectool.communicator._used_graphs import UsedGraphs
 
 if TYPE_CHECKING:
@@ -49,3 +54,49 @@ class Report(NamedTuple):
     work: Collection[str] = ()
     is_saved: bool = False
     is_extra: bool = False
+
+
+@final
+class Reports:
+    """The reports of an observation, read alike whether there is one per rank or one for all.
+
+    Attributes:
+        observation: The observation.
+        each: The reports of the live ranks.
+        first: The first of them.
+        alive: The mask of these ranks, or ``None`` if none is lost.
+    """
+
+    def __init__(self, observation: Observation) -> None:
+        given = [observation.values] if observation.stacked else observation.values
+        self.observation = observation
+        self.each: list[Report] = [report for report in given if report is not None]
+        self.first = self.each[0]
+        is_whole = len(self.each) == len(given)
+        self.alive = None if is_whole else np.array([report is not None for report in given])
+
+    def count(self, field: str) -> Any:
+        """Return a counter: that of "stacked" as it is, or else a list of the live ranks' ones."""
+        counts = [getattr(report, field) for report in self.each]
+        return counts[0] if self.observation.stacked else counts
+
+    def gather(self, name: str) -> Any:
+        """Return a field of the state, as a history has it."""
+        values = [report.state[name] for report in self.each]
+        return values[0] if self.observation.stacked else gather(values, self.alive)
+
+    def gather_state(self) -> dict[str, Any]:
+        """Return the fields that all ranks have."""
+        names = (name for name in self.first.state if all(name in one.state for one in self.each))
+        return {name: self.gather(name) for name in names}
+
+    def gather_streams(self) -> tuple[int, list[dict[str, Any]]]:
+        """Return the number of minibatches drawn, and the random streams of each rank."""
+        draws = np.ravel(self.count("draws")).tolist()
+        streams = self.first.streams
+        if not self.observation.stacked and any(one.streams for one in self.each):
+            streams = [one.streams[0] if one.streams else UNUSED for one in self.each]
+        if self.alive is None and len(set(draws)) > 1:  # each rank resumes from its own number
+            pairs = zip(streams or [UNUSED] * len(draws), draws, strict=True)
+            streams = [{**saved, "draws": number} for saved, number in pairs]
+        return draws[0] if self.alive is None else max(draws), streams

@@ -1,0 +1,90 @@
+"""What a run has spent up to a record, including its lost ranks and the run that it resumes."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
+
+if TYPE_CHECKING:
+    from dectool.history import History
+    from dectool.problems import Problem
+
+COSTS = ("step", "time", "bytes", "messages", "gradients", "communication_rounds")
+_NONE_SPENT = {"time": 0.0, "bytes": 0, "messages": 0, "gradients": 0, "communication_rounds": 0}
+
+
+@final
+class Total:
+    """The sum of a counter that each rank has; no crash or restart lowers it.
+
+    With ``fills_in``, a lost rank goes on at the mean pace of the others.
+    """
+
+    def __init__(self, size: int, *, fills_in: bool) -> None:
+        self._counts = np.zeros(size, np.int64)
+        self._fills_in = fills_in
+        self._total: float = 0
+
+    def update(self, counts: list[int], alive: np.ndarray[Any, Any] | None) -> float:
+        """Return the sum, given the live ranks' counts, and their mask unless all live."""
+        size = len(self._counts)
+        ranks = slice(None) if alive is None else alive
+        now = np.ravel(counts)
+        before = self._counts[ranks]
+        increase = int(np.where(now < before, now, now - before).sum())  # a restart counts from 0
+        self._counts[ranks] = now
+        self._total += increase * size / len(now) if self._fills_in else increase
+        return self._total
+
+
+@final
+class Costs:
+    """Turns the ranks' counters into the columns :data:`COSTS`."""
+
+    def __init__(self, problem: Problem, resume: History | None) -> None:
+        self._size = size = problem.size
+        self._past: dict[str, Any] = dict(_NONE_SPENT if resume is None else resume.last)
+        if resume is not None and math.isnan(self._past["gradients"]):  # format 1 has only draws
+            sizes = problem.smooth._shard_sizes
+            b = resume.about.get("batch_size")
+            each = size * (b or 1) if b or sizes is None else int(sizes.sum())
+            self._past["gradients"] = resume.about["gradients"] * each
+        # Sums over the ranks are integers, so that a resumed run is bitwise identical.
+        self._past_rounds = float(np.round(self._past["communication_rounds"] * size))
+        self._past_gradients = int(self._past["gradients"])
+        self._gradients = Total(size, fills_in=False)
+        self._rounds = Total(size, fills_in=True)
+
+    def add_up(
+        self,
+        steps: float,
+        time: float,
+        sent: int,
+        messages: int,
+        gradients: Any,
+        rounds: Any,
+        alive: np.ndarray[Any, Any] | None = None,
+    ) -> tuple[float, ...]:
+        """Return the costs of one record.
+
+        ``gradients`` and ``rounds`` are lists with the counts of the ranks in ``alive``. On
+        "stacked", where no rank fails, each is an array, or one number for all ranks.
+        """
+        size = self._size
+        if type(gradients) is list:
+            gradients = self._gradients.update(gradients, alive)
+            rounds = self._rounds.update(rounds, alive)
+        else:
+            gradients = int(gradients.sum() if type(gradients) is np.ndarray else gradients * size)
+            rounds = int(rounds.sum() if type(rounds) is np.ndarray else rounds * size)
+        past = self._past
+        return (
+            steps,
+            time + past["time"],
+            sent + past["bytes"],
+            messages + past["messages"],
+            self._past_gradients + gradients,
+            (self._past_rounds + rounds) / size,
+        )

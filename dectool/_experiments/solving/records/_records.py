@@ -1,0 +1,282 @@
+"""The records of one run while they grow, and the rules by which the run ends.
+
+``solve`` adds them one at a time, since it needs the state at which it ends. A study that joins
+several runs needs no state, so it adds blocks, and cuts off what lies beyond the end.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, final
+
+import numpy as np
+
+from dectool._device_arrays._placement import metric_device
+from dectool._experiments.solving.arguments._among import Judged, judged_by
+from dectool._experiments.solving.arguments._device import SolveDevice
+from dectool._experiments.solving.arguments._start import find_previous, repeat_start
+from dectool._experiments.solving.records._costs import COSTS
+from dectool._experiments.solving.records._divergence import Scales, find_far_away, find_growth
+from dectool._experiments.solving.records._meter import Columns, Meter, join_columns
+from dectool._experiments.solving.records._report import Reports
+from dectool._utils._columns import read_error
+from dectool.algorithms import State
+from dectool.algorithms._states import snapshot
+from dectool.history import History
+from dectool.metrics import Metrics, _norms, _takes_state, measure_own
+from dectool.problems import Problem
+
+_Array = np.ndarray[Any, Any]
+
+
+@dataclass(slots=True)
+class Row:
+    """What the meter does not keep of a record; ``norm`` is that of the judged iterates."""
+
+    number: int
+    norm: float
+    costs: tuple[float, ...]
+    own: dict[str, float]
+
+    @property
+    def steps(self) -> float:
+        """The column "step"."""
+        return self.costs[0]
+
+
+@final
+@dataclass(eq=False, repr=False)
+class Records:
+    """The columns of a history, and its status.
+
+    A record's *number* is its step, or its index if the run is timed.
+
+    Args:
+        problem: The problem that the built-in metrics refer to.
+        among: The ranks to measure, as long as they are alive.
+        optimum: Whether to measure against the optimum.
+        steps: Number of the last record.
+        start: The starting points, (n, dim), or one for all ranks, (1, dim).
+        metrics: The user's metrics, by name.
+        limits: The thresholds at which the run stops, if it has any.
+        stop: Function of a record that returns whether to stop.
+        resume: History that the run resumes.
+        device: The device of the run, on which a metric may evaluate a model.
+        call: Calls a function that runs the user's code, and returns its result.
+        defers: Whether nothing changes the problem during the run; see :class:`Meter`.
+        may_repeat: Whether consecutive records may be of the same step.
+
+    Attributes:
+        status: That of the history, if the run were to end now.
+        cause: How it has diverged, if it has.
+        first: The step at which the run starts or resumes.
+        rows: The records since the start or the resume.
+        latest: The number of the latest, or -1.
+        x: Its iterates, if this process has them.
+        previous: Those of the resumed history's last record.
+    """
+
+    problem: Problem
+    among: Judged
+    optimum: bool
+    steps: int
+    start: _Array
+    metrics: Metrics
+    limits: Mapping[str, float]
+    stop: Callable[[dict[str, float]], bool] | None = None
+    resume: History | None = None
+    device: SolveDevice | None = None
+    call: Callable[..., Any] = operator.call
+    defers: bool = True
+    may_repeat: bool = False
+
+    def __post_init__(self) -> None:
+        self.status = "completed"
+        self.cause = ""
+        self.first = 0 if self.resume is None else self.resume.step
+        self.rows: list[Row] = []
+        self.latest = -1
+        self.x: _Array | None = None
+        self._before: _Array | None = None
+        self.previous = None if self.resume is None else find_previous(self.resume)
+        wide = None if self.previous is None else np.ascontiguousarray(self.previous, np.float64)
+        self._meter = Meter(self.among, self.optimum, self.call, wide, defers=self.defers)
+        self._of_state = {name for name, one in self.metrics.items() if _takes_state(one)}
+        self._survivors: dict[tuple[int, ...], Judged] = {}
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether no further record follows."""
+        return self.status != "completed" or self.latest == self.steps
+
+    def add(self, number: int, costs: tuple[float, ...], x: Any, reports: Reports | None) -> None:
+        """Add a record of the iterates x, (n, dim), or of the summary that the reports have."""
+        judged = self.among if reports is None else self._find_survivors(reports.alive)
+        summary = None if reports is None else reports.first.summary
+        norm = 0.0
+        nonfinite = None
+        if summary is not None:
+            self._meter.add_measured(summary.columns)
+            norm = summary.norm
+            nonfinite = summary.nonfinite
+        elif judged is None:
+            self._meter.add_unjudged(x)
+        else:
+            self._meter.add(x, judged)
+            rows = judged.rows(x)
+            norm = _norm(rows)
+            if not norm < math.inf and not (is_finite := np.isfinite(rows).all(axis=1)).all():
+                nonfinite = judged.rows(self.problem.ranks)[np.argmin(is_finite)]
+        own = {}
+        if self.metrics:
+            state = reports.gather_state() if self._of_state and reports else {}
+            own = self._measure_own(x, judged if nonfinite is None else None, state)
+        # No call comes between these, at which Python would raise an interrupt.
+        self.rows += [Row(number, norm, costs, own)]
+        self.latest = number
+        self._before = self.x
+        self.x = x
+        if nonfinite is not None:
+            self.status = "diverged"
+            self.cause = f"x of rank {nonfinite} at step {costs[0]:.0f} is not finite"
+
+    def judge_stop(self, *, has_iterates: bool) -> None:
+        """Decide whether the run stops at the latest record."""
+        if self.stop is not None and self.status == "completed":
+            is_far = has_iterates and self._exceeds_limits(self.x, self._before)
+            if not is_far and self.stop(self._complete_last()):
+                self.status = "stopped"
+
+    def extend(self, X: _Array, costs: Columns) -> None:
+        """Add the iterates (records, n, dim) and their costs, up to the end of the run."""
+        mask = self.among.mask
+        judged = np.asarray(X if mask is None else X[:, mask], np.float64)
+        is_finite = np.isfinite(judged).all(axis=(1, 2))
+        finite = len(X) if is_finite.all() else int(is_finite.argmin())
+        X = X[: finite + 1]
+        own = [
+            self._measure_own(x, self.among if k < finite else None, {}) for k, x in enumerate(X)
+        ]
+        spent = zip(*(costs[name].tolist() for name in COSTS), strict=True)
+        first = len(self.rows)
+        self.rows += map(Row, costs["step"].tolist(), _norms(judged), spent, own)
+        self.latest = self.rows[-1].number
+        block = self._meter.extend(X, at_once=bool(self.limits))
+        block = costs | block | self._tabulate_own(own)
+        are_met = [read_error(block, name)[:finite] <= most for name, most in self.limits.items()]
+        if are_met and (is_met := np.all(are_met, axis=0)).any():
+            self.truncate(first + int(is_met.argmax()) + 1, None)
+            self.status = "stopped"
+        elif finite < len(X):
+            self.status = "diverged"
+        self.judge_end()
+
+    def judge_end(self, scales: Scales | None = None) -> None:
+        """If the latest record is the last, decide whether its finite iterates have diverged."""
+        if self.status != "completed" or self.latest != self.steps:
+            return
+        if self.optimum:
+            variance = self.problem.smooth._variance
+            cause = find_far_away(self.complete(), self.among.problem, variance, scales)
+        else:
+            first = _norm(self.among.rows(repeat_start(self.start, self.problem.size)))
+            early = [row.norm for row in self.rows if 2 * row.number <= self.steps]
+            if self.previous is not None and 2 * self.first <= self.steps:
+                early.insert(0, _norm(self.among.rows(self.previous)))
+            cause = find_growth(self.complete(), first, max([first, *early]), self.rows[-1].norm)
+        if cause:
+            self.status = "diverged"
+            self.cause = cause
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def truncate(self, count: int, x: _Array | None) -> None:
+        """Keep the first ``count`` records, the last of which has the iterates x."""
+        del self.rows[count:]
+        self.latest = self.rows[-1].number if self.rows else -1
+        self.x = x
+        self._meter.truncate(count, x)
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def complete(self) -> Columns:
+        """Return all records so far, with those of the resumed history, by column."""
+        spent = zip(*(row.costs for row in self.rows), strict=True)
+        new = dict(zip(COSTS, map(np.array, spent), strict=False)) | self._meter.complete()
+        if self.may_repeat:  # where no step has ended, 0 would pass for convergence
+            new["change"] = np.where(np.diff(new["step"], prepend=-1), new["change"], math.nan)
+        new |= self._tabulate_own([row.own for row in self.rows])
+        past = {} if self.resume is None else self.resume.records
+        if (
+            self.resume is not None
+            and self.resume._previous is not None
+            and self.first < self.steps
+        ):
+            past = {name: column[:-1] for name, column in past.items()}  # its last one is extra
+        return join_columns([past, new])  # their metrics may differ
+
+    def fill_last_record(self, history: History) -> None:
+        """Evaluate the metrics that the last record of a finished run lacks, on its state."""
+        missing = [name for name in self.metrics if math.isnan(history.last.get(name, math.nan))]
+        if not missing:
+            return
+        values = self._measure_own(history.state["x"], self.among, history.state)
+        for name in missing:
+            column = history.records.setdefault(name, np.full(len(history), math.nan))
+            column[-1] = values[name]
+
+    def _complete_last(self) -> dict[str, float]:
+        row = self.rows[-1]
+        record = dict(zip(COSTS, row.costs, strict=True)) | self._meter.complete_last()
+        if self.may_repeat and len(self.rows) > 1 and self.rows[-2].steps == row.steps:
+            record["change"] = math.nan
+        return record | row.own
+
+    def _exceeds_limits(self, x: Any, before: _Array | None) -> bool:
+        """Return whether the run surely goes on, so that its record can wait for its block."""
+        own = self.rows[-1].own
+        for name, limit in self.limits.items():
+            if own[name] > limit if name in own else self._meter.exceeds(name, limit, x, before):
+                return True
+        return False
+
+    def _find_survivors(self, alive: _Array | None) -> Judged | None:
+        """Return the ranks to measure, given those that live; ``None`` if none of them is left."""
+        chosen = self.among.mask
+        if alive is None or (chosen is not None and alive[chosen].all()):
+            return self.among
+        ranks = tuple(np.flatnonzero(alive if chosen is None else alive & chosen).tolist())
+        if ranks and ranks not in self._survivors:
+            self._survivors[ranks] = judged_by(self.problem, ranks)
+        return self._survivors.get(ranks)
+
+    def _measure_own(
+        self, x: _Array, judged: Judged | None, state: dict[str, Any]
+    ) -> dict[str, float]:
+        """Return the user's metrics; they are NaN without ranks to judge."""
+        if not self.metrics or judged is None:
+            return dict.fromkeys(self.metrics, math.nan)
+        of_iterates: dict[str, Any] = {
+            name: partial(_call_with_state, function, state) if name in self._of_state else function
+            for name, function in self.metrics.items()
+        }
+        measure = partial(measure_own, of_iterates, x.reshape(-1, *self.problem.shape), judged.mask)
+        token = metric_device.set(None if self.device is None else self.device.open)
+        try:
+            return dict(self.call(measure))
+        finally:
+            metric_device.reset(token)
+
+    def _tabulate_own(self, own: list[dict[str, float]]) -> Columns:
+        return {name: np.array([record[name] for record in own]) for name in self.metrics}
+
+
+def _call_with_state(function: Callable[..., Any], state: dict[str, Any], X: _Array) -> Any:
+    return function(X, State(**snapshot(state)))
+
+
+def _norm(X: _Array) -> float:
+    X = np.asarray(X, np.float64)
+    return math.sqrt(np.vdot(X, X))
