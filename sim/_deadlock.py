@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import NamedTuple
@@ -54,6 +54,25 @@ def describe(blocked: Sequence[Task], size: int) -> str:
         or "Every receive needs a matching send: the same operation, tag and order on both ranks"
     )
     return "\n".join([*lines, *(hint for place in places[:_MOST] for hint in place.hints)])
+
+
+def find_deadlocked(tasks: Sequence[Task], is_awaited: Callable[[Key], bool]) -> list[Task]:
+    """Return the tasks of ranks that wait for each other, although other ranks may go on.
+
+    Args:
+        tasks: All tasks of the run.
+        is_awaited: Whether a key is that of a message from one rank, which has yet to send it.
+    """
+    operations = {id(task.receipt): task for task in tasks}
+    sources = {
+        task: {key[0] for key in _find_missing(task, operations) if is_awaited(key)}
+        for task in tasks
+    }
+    stuck = {task.state.rank for task in tasks}
+    while free := {task.state.rank for task in tasks if stuck.isdisjoint(sources[task])}:
+        stuck -= free
+        tasks = [task for task in tasks if task.state.rank in stuck]
+    return [*tasks]
 
 
 def whereabouts(frame: FrameType | None) -> Whereabouts:

@@ -7,7 +7,8 @@ up with its clock before it sends. On a fabric, :class:`Traffic` replaces the po
 arrival once the message has been sent.
 
 ``observe`` records steps without touching virtual time: no rank waits for a record, and what ranks
-compute past the step at which an observer stops the run is discarded.
+compute past the step at which an observer stops the run is discarded. An observer's ``sampler``
+instead reads the run between two events, and schedules none, so that it cannot change their order.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, ClassVar
 
 from dectool.communicator import Channel, Message, Observer, StopRun
+from dectool.communicator._job import Sampler
+from dectool.errors import DeadlockError
 from dectool.sim._calibrated import narrow_bytes
+from dectool.sim._deadlock import describe, find_deadlocked
 from dectool.sim._device import SimDevice
 from dectool.sim._mailbox import Key, Mailbox
 from dectool.sim._scheduler import Scheduler
@@ -82,6 +86,7 @@ class Engine(Scheduler):
         self.windows: dict[Channel, Any] = {}
         self.uncounted: dict[Key, Message] = {}
         self._observer = observer
+        self.sampler: Sampler | None = getattr(observer, "sampler", None)
         self._mailbox = Mailbox(network.receive_overhead)
         self.expect = self._mailbox.take
         self._transfer = network.transfer
@@ -122,6 +127,50 @@ class Engine(Scheduler):
                 self.trace.links = self._traffic.usage(max(self.times))
         return values
 
+    def _run_events(self) -> None:
+        sampler = self.sampler
+        if sampler is None:
+            super()._run_events()
+            return
+        self.end = sampler.end
+        env = self.env
+        while not self._stopped:
+            while env.peek() <= sampler.deadline and self._failure is None:
+                env.step()
+            if self._failure is not None:
+                return
+            if env.peek() == math.inf and self._have_all_blocked(sampler.deadline):
+                raise DeadlockError(describe(self._blocked(), self.size))
+            self._stopped = sampler.sample(self._read_window)
+        if sampler.deadline > self.end and self._find_deadlocked():
+            self._land_messages()  # one of those may be what they wait for
+            if deadlocked := self._find_deadlocked():
+                raise DeadlockError(describe(deadlocked, self.size))
+
+    def _have_all_blocked(self, time: float) -> bool:
+        """Return whether all tasks have begun to wait before a time [s]."""
+        tasks = self._tasks
+        return bool(tasks) and all(task.waits and task.clock < time for task in tasks)
+
+    def _find_deadlocked(self) -> list[Task]:
+        return find_deadlocked(self._blocked(), lambda key: self._mailbox.waiting(key) > 0)
+
+    def _land_messages(self) -> None:
+        """Deliver the messages whose arrival time depends on later events."""
+        if self._traffic is not None:
+            self._traffic.drain()
+        for come_in in list(self._incoming.values()):
+            come_in()
+
+    def _read_window(self, rank: int, channel: Channel, time: float) -> Any:
+        part = self.ranks[rank].windows.get(channel)
+        return None if part is None else part.peek(time)
+
+    def _launch(self, task: Task, body: Callable[[Any], None]) -> None:
+        if self.sampler is not None and not task.name:
+            self.sampler.note_start(task.state.rank, task.clock)
+        super()._launch(task, body)
+
     def device_of(self, state: RankState) -> SimDevice | None:
         """Return a rank's device, if anything but its computations takes time on it."""
         if state.device is None and self._has_devices:
@@ -143,6 +192,14 @@ class Engine(Scheduler):
             slowdown = 1.0 if node_of[key[0]] == node_of[key[1]] else 1.0 / self._efficiency
         return nbytes, slowdown
 
+    def count_sent(self, task: Task, messages: int, nbytes: int) -> None:
+        """Add to the counters of a task's rank, at the task's clock."""
+        state = task.state
+        state.messages += messages
+        state.bytes += nbytes
+        if self.sampler is not None:
+            self.sampler.note_sent(state.rank, task.clock, messages, nbytes)
+
     def post(self, task: Task, message: Message, keys: Sequence[Key]) -> None:
         """Send a message to the destination of each key in order, starting at the task's clock."""
         state = task.state
@@ -158,8 +215,7 @@ class Engine(Scheduler):
                 self.catch_up(task)
             if self._send_overhead:
                 task.clock += self._send_overhead
-            state.messages += 1
-            state.bytes += nbytes
+            self.count_sent(task, 1, nbytes)
             start = task.clock
             if traffic is not None:
                 traffic.send(source, dest, nbytes, start, self._on_posted, (key, message), slowdown)
@@ -219,8 +275,7 @@ class Engine(Scheduler):
         if self._send_overhead and dest != state.rank:
             task.clock += self._send_overhead
         if counted is not None:
-            state.messages += 1
-            state.bytes += nbytes if counted < 0 else counted
+            self.count_sent(task, 1, nbytes if counted < 0 else counted)
         self.reply(state.rank, dest, nbytes, task.clock, channel, come, lost)
 
     def reply(
@@ -344,6 +399,9 @@ class Engine(Scheduler):
 
     def observe(self, task: Task, step: int, value: Any) -> None:
         """Add one rank's value to the observation of a step; pass on a complete observation."""
+        if self.sampler is not None:
+            self.sampler.note_value(task.state.rank, task.clock, value)
+            return
         gathering = self._observations.get(step)
         if gathering is None:
             gathering = self._observations[step] = Gathering(self.size, self._expected(step))

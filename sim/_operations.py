@@ -132,6 +132,9 @@ class SimClock(CollectiveClock):
         """Return the values of a deferred :meth:`stamp`: time [s] and payload [byte]."""
         return self._task.clock, self._task.state.bytes
 
+    def _discount(self, nbytes: int) -> None:
+        self._engine.count_sent(self._task, -1, -nbytes)
+
     def observe(self, step: int, value: Any) -> None:
         """Pass ``value`` of a step to the run's observer."""
         self._engine.observe(self._task, step, value)

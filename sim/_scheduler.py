@@ -58,6 +58,7 @@ class Scheduler:
         seed: Seed of the run; the global generators of ranks are seeded from it.
         ranks: State that the tasks of each rank share.
         process_state: Process-wide state, kept separate for each rank.
+        end: The time at which the run ends [s]. A task whose clock passes it is never resumed.
     """
 
     def __init__(self, size: int, trace: Trace | None) -> None:
@@ -65,6 +66,7 @@ class Scheduler:
         self.trace = trace
         self.env = simpy.Environment()
         self.seed = 0
+        self.end = float("inf")
         self.ranks = [RankState(rank) for rank in range(size)]
         self.process_state = ProcessState()
         self._tasks: set[Task] = set()
@@ -94,14 +96,7 @@ class Scheduler:
             for state, program in zip(self.ranks, programs, strict=True):
                 self._begin(state, program, values)
             try:
-                self.env.run(until=self._finished)
-                if not self._main_left and self._failure is None:
-                    self._complete_background()
-            except RuntimeError:
-                if self._finished.triggered or self.env.peek() != float("inf"):
-                    raise
-                # What SimPy says, that no event is left, would stand first in the traceback.
-                raise DeadlockError(describe(self._blocked(), self.size)) from None
+                self._run_events()
             finally:
                 self._close()
         if self._failure is not None:
@@ -112,6 +107,17 @@ class Scheduler:
             mark(exception, f"{where} at t = {task.clock:.4g} s of virtual time")
             raise exception
         return values
+
+    def _run_events(self) -> None:
+        try:
+            self.env.run(until=self._finished)
+            if not self._main_left and self._failure is None:
+                self._complete_background()
+        except RuntimeError:
+            if self._finished.triggered or self.env.peek() != float("inf"):
+                raise
+            # What SimPy says, that no event is left, would stand first in the traceback.
+            raise DeadlockError(describe(self._blocked(), self.size)) from None
 
     def _complete_background(self) -> None:
         """Run non-blocking operations that were never awaited, as far as they can progress."""
@@ -262,6 +268,8 @@ class Scheduler:
             if self.trace is not None:
                 kind = "background" if task.name else "wait"
                 self.trace.span(task.state.rank, kind, before, clock, _label(pending))
+        if clock > self.end:
+            self._suspend(task)
         return contents
 
     def ready(self, task: Task, pending: Sequence[Any]) -> bool:
@@ -334,6 +342,8 @@ class Scheduler:
         task.polls = 0
         if self.trace is not None and seconds > 0.0:
             self.trace.span(task.state.rank, kind, before, task.clock, kind)
+        if task.clock > self.end:
+            self._suspend(task)
 
     def at(self, time: float, call: Callable[[], None]) -> None:
         """Schedule a call after all events before ``time`` [s]."""

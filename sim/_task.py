@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import greenlet
 import simpy
 
-from dectool.communicator import Observation
+from dectool.communicator import Channel, Observation
 from dectool.sim._global_rng import RNGState
 from dectool.sim._isolation import Own
 
@@ -35,6 +35,7 @@ class RankState:
     computations: int = 0
     tasks: int = 0
     finished_at: float = 0.0
+    windows: dict[Channel, Any] = field(default_factory=dict)  # its open parts, in a sampled run
 
 
 class CallbackEvent(simpy.Event):

@@ -29,6 +29,7 @@ from dectool.communicator.windows._cells import (
     Remote,
     Store,
     apply,
+    increase,
     look,
     update_mean,
 )
@@ -187,6 +188,8 @@ class SimStore(Store):
         self.decode = opening.decode
         self._former = window.parts.get(self._state.rank)
         window.join(self, self._state.rank)
+        if self._engine.sampler is not None:
+            self._state.windows[channel] = self
         if window.mass is not None:
             window.mass.join(opening.buffers)
 
@@ -241,6 +244,21 @@ class SimStore(Store):
             if last and last[0].arrival == message.arrival:
                 last.clear()
             self._take_in(message)
+
+    def peek(self, time: float) -> Buffer | None:
+        """Return the first array of the value at a time [s], if a rank has added to it by then.
+
+        It applies no write, so the rank cannot tell that it was read.
+        """
+        adds = [
+            write for write in self._inbox if write.remote.kind == "add" and write.arrival <= time
+        ]
+        if not (adds or self.own.has_adds):
+            return None
+        cell = Cell(own(self.own.buffers), 0.0)
+        for write in sorted(adds):
+            increase(cell, self.decode(write.content[0]), write.remote.factor, self.layout.dtypes)
+        return cell.buffers[0]
 
     def _take_in(self, message: Arriving) -> None:
         slot = self.slots[message.source]
@@ -580,6 +598,7 @@ class SimStore(Store):
         # when the run ends stays for the final check of mass.
         if self._connected and not self.closed and not self._engine.over:
             self.closed = True
+            self._state.windows.pop(self._channel, None)
             self._window.leave()
 
     def part(self) -> None:

@@ -75,6 +75,9 @@ class ElasticClock(WallClock):
         """Payload bytes that this worker has sent."""
         return self._worker.mailbox.bytes
 
+    def _discount(self, nbytes: int) -> None:
+        self._worker.mailbox.count(-1, -nbytes)
+
     def observe(self, step: int, value: object) -> None:
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
         mailbox = self._worker.mailbox

@@ -20,6 +20,7 @@ from dectool._io._json import from_json
 from dectool._utils._warnings import Advice
 from dectool.algorithms._algorithm import State, _state
 from dectool.communicator import Window
+from dectool.communicator._request import BaseRequest
 from dectool.errors import ArgumentTypeError
 
 _SCALARS = (type(None), bool, int, float, complex, str, bytes, np.generic)
@@ -75,8 +76,13 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     return _like(value, [map_leaves(function, item) for item in parts[1]])
 
 
+def is_plain(value: Any) -> bool:
+    """Return whether a value is an array or a scalar."""
+    return type(value) is np.ndarray or isinstance(value, _SCALARS)
+
+
 def snapshot(value: Any) -> Any:
-    """Return a copy that later changes in place do not affect; windows are not copied."""
+    """Return a copy that later changes in place do not affect; it shares windows and requests."""
     return map_leaves(_copy, value)
 
 
@@ -107,6 +113,8 @@ def gather(values: Sequence[Any], alive: Any = None) -> Any:
             return first
         if all(isinstance(value, (Number, np.bool_)) for value in values):
             rows = np.array(values)
+    elif all(isinstance(value, BaseRequest) for value in values):
+        return first  # a history has only its name
     elif all(type(value) is type(first) for value in values):
         parts: list[Any] = [_parts(value) for value in values]
         if parts[0] is not None and all(keys == parts[0][0] for keys, _ in parts):

@@ -215,7 +215,8 @@ def solve(
     figure = None if plot is None else new_figure(plot, 7, 5)
     kind = _find_algorithm(algorithm)
     network_model = specs.parse_network(network, n, ranks_per_node)
-    backend = default_backend(network_model) if backend is None else backend
+    if backend is None:
+        backend = "sim" if kind.asynchronous else default_backend(network_model)
     names, ranks = options.split_hosts(hosts, specs.count_ranks(network_model, _RANKS))
     graph = specs.parse_topology(topology, n, weights=weights, default=ranks)
     form = data_options.FileOptions(label, features, delimiter, decimal, header, gaps, categories)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, final
+from typing import TYPE_CHECKING, Any, final
 
 if TYPE_CHECKING:
     from dectool.communicator._used_graphs import UsedGraphs
@@ -20,6 +20,8 @@ class ExchangeLog:
         is_in_flight: Whether the latest operation is pending, so that the next joins its round.
         graphs: Is told of the graphs that the current step uses, if they are checked.
         before_next: Is called once, before the next transfer.
+        on_window: Is called with each new window and its first value, in a run that has a history.
+        unreceived: The rank's point-to-point sends minus its receives.
     """
 
     def __init__(self) -> None:
@@ -27,6 +29,8 @@ class ExchangeLog:
         self.graphs: UsedGraphs | None = None
         self.is_in_flight = False
         self.before_next: Callable[[], None] | None = None
+        self.on_window: Callable[[Any, Any], None] | None = None
+        self.unreceived = 0
         self._peers: set[tuple[str, int]] = set()
 
     def begin_step(self, graphs: UsedGraphs | None) -> None:
@@ -55,6 +59,7 @@ class ExchangeLog:
     def add_message(self, direction: str, peer: int) -> None:
         """Note a point-to-point message, whose direction is "to" or "from"."""
         self._settle()
+        self.unreceived += 1 if direction == "to" else -1
         self._count_transfers(direction, (peer,))
 
     def add_window(self, graph: Topology, direction: str, peers: Collection[int]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -59,6 +59,45 @@ class Observer(Protocol):
 
     def conclude(self) -> Any:
         """Return what the caller needs after the run, to send it in place of the observer."""
+        ...
+
+
+WindowReader = Callable[[int, tuple[Any, ...], float], Any]
+"""Returns a rank's flat value in the window with a channel at a time [s], if ranks add to it."""
+
+
+class Sampler(Protocol):
+    """Reads a simulated run at given times; an observer may have one as its ``sampler``.
+
+    It then gets each observed value by itself. Times [s] may be ahead of the event loop, but never
+    decrease for a task.
+
+    Attributes:
+        deadline: The latest time that belongs to the next sample.
+        end: That of the last sample; no task goes beyond it.
+    """
+
+    deadline: float
+    end: float
+
+    def note_start(self, rank: int, time: float) -> None:
+        """Note that a rank's program starts."""
+        ...
+
+    def note_crash(self, rank: int, time: float) -> None:
+        """Note that a rank which has started is lost."""
+        ...
+
+    def note_sent(self, rank: int, time: float, messages: int, nbytes: int) -> None:
+        """Note a change of a rank's counters."""
+        ...
+
+    def note_value(self, rank: int, time: float, value: Any) -> None:
+        """Note a value of :meth:`Clock.observe`."""
+        ...
+
+    def sample(self, read_window: WindowReader) -> bool:
+        """Take a sample, after all events up to its deadline; return whether the run is to end."""
         ...
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, final
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, final
 
 from dectool.communicator import _stop
 from dectool.communicator._exchanges import ExchangeLog
@@ -32,8 +34,38 @@ class Waitable(Protocol):
         """Block until the operation is complete and return its result."""
 
 
+class BaseRequest(ABC):
+    """A request, or what stands for one; a copy of a state shares it."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def wait(self) -> Any:
+        """Return the result, once the operation is complete."""
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self
+
+
 @final
-class Request(Generic[T]):
+class LazyRequest(BaseRequest):
+    """The request of a vectorized step, which calls a function at the first ``wait``."""
+
+    def __init__(self, finish: Callable[[], Any]) -> None:
+        self._finish = finish
+
+    @cached_property
+    def result(self) -> Any:
+        """The result of the operation."""
+        return self._finish()
+
+    def wait(self) -> Any:
+        """Return the result."""
+        return self.result
+
+
+@final
+class Request(BaseRequest, Generic[T]):
     """Handle of a non-blocking operation, like an MPI request.
 
     Returned by every operation whose name starts with ``i``. The result can be read any number of

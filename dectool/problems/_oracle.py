@@ -56,6 +56,7 @@ class _Counts:
     number: int
     step: int = 0
     evaluations: Any = 0
+    on_evaluations: Callable[[int], None] | None = None  # gets each increase
 
 
 class Oracle:
@@ -188,7 +189,10 @@ class Oracle:
 
     @evaluations.setter
     def evaluations(self, count: Any) -> None:
-        self._counts.evaluations = count
+        counts = self._counts
+        if counts.on_evaluations is not None:
+            counts.on_evaluations(int(count) - int(counts.evaluations))
+        counts.evaluations = count
 
     @property
     def samples(self) -> Any:
@@ -539,14 +543,14 @@ class Oracle:
         if points != 1:
             used = points * used
         clock.work.add("computation")
-        if counted:
-            self.evaluations = self.evaluations + used
         if size == self.batch_size and points == 1:
             clock.compute(None)
         elif size == self.batch_size:
             clock.elapse(points * clock.draw(None))
         else:
             clock.elapse(used / (self.batch_size or np.maximum(self.samples, 1)) * clock.draw(None))
+        if counted:  # only now, since a record may fall within that time
+            self.evaluations = self.evaluations + used
 
 
 @contextmanager

@@ -132,8 +132,8 @@ class Meetings:
         if group is not None or self._together:
             receipt = Receipt((cast(int, meeting), me, channel), 0.0)
         if group is not None and self._accounts:
-            task.state.messages += 1
-            task.state.bytes += OPERATIONS[operation] * nbytes * (len(ranks) - 1) // len(ranks)
+            sent = OPERATIONS[operation] * nbytes * (len(ranks) - 1) // len(ranks)
+            self._engine.count_sent(task, 1, sent)
         meeting.receipts[me] = receipt
         meeting.start = max(meeting.start, task.clock)
         running = len(self._engine.ranks)  # one node may stand for all

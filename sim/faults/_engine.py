@@ -51,7 +51,8 @@ class FaultyEngine(MortalEngine):
     def run(self, programs: Sequence[Callable[[Task], Any]]) -> list[Any]:
         """Run one program per rank to completion; return their values."""
         values = super().run(programs)
-        if not self._stopped:
+        has_lasted = self.sampler is not None and self.sampler.deadline > self.end
+        if has_lasted or not self._stopped:
             self.plan.triggers.warn_of_unreached()
         return values
 
@@ -123,8 +124,7 @@ class FaultyEngine(MortalEngine):
             if self._send_overhead and not task.untimed:
                 task.clock += self._send_overhead
                 self._exit_if_crashed(task)
-            state.messages += 1
-            state.bytes += nbytes
+            self.count_sent(task, 1, nbytes)
             at, token = task.clock, (key, message)
             self._in_flight[key] += 1
             if task.untimed:

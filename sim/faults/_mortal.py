@@ -267,6 +267,8 @@ class MortalEngine(Engine):
             if not task.name and not life.gone:
                 gap = self.plan.gap(life.rank, life.dies_at)
                 assert gap is not None
+                if self.sampler is not None:
+                    self.sampler.note_crash(life.rank, gap.start)
                 self._record_departure(life, gap)
 
     def _record_departure(self, life: Incarnation, gap: Gap) -> None:

@@ -50,8 +50,8 @@ class Gap(NamedTuple):
         if self.crashed:
             return f"which crashed at t = {self.start:.4g} s"
         if self.stop == math.inf:
-            return "which has not joined yet"
-        return f"which does not join until t = {self.stop:.4g} s"
+            return "which has not joined yet (LateJoin)"
+        return f"which does not join until t = {self.stop:.4g} s (LateJoin)"
 
 
 class Loss(NamedTuple):

@@ -383,6 +383,7 @@ class RemoteCell(Cell):
     version = _field("version")
     received = _field("received")
     time = _field("time")
+    has_adds = _field("has_adds")
 
     def __init__(self, mirror: Proxy) -> None:
         self.mirror = mirror

@@ -45,6 +45,10 @@ class MPIClock(WallClock):
         """Payload bytes that this rank has sent."""
         return self._engine.sent[1]
 
+    def _discount(self, nbytes: int) -> None:
+        self._engine.messages -= 1
+        self._engine.bytes -= nbytes
+
     def observe(self, step: int, value: Any) -> None:
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
         with self.paused():

@@ -111,7 +111,9 @@ class Request:
     def _check_backend(self) -> None:
         """Choose the backend, and meet the other tasks of a job."""
         options = self.options
-        backend = default_backend(options.network) if options.backend is None else options.backend
+        backend = options.backend
+        if backend is None:
+            backend = "sim" if self.algorithm.asynchronous else default_backend(options.network)
         self.backend = backend
         tasks = None
         if backend == "mpi" and not options.hosts:

@@ -15,6 +15,7 @@ from dectool._experiments.solving.arguments._checkpoint import (
     nodes_of,
     warn_of_changes,
     warn_of_restart,
+    warn_of_unsaved,
     warn_of_unused_parameters,
 )
 from dectool._experiments.solving.arguments._duration import count_period
@@ -29,7 +30,7 @@ from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool._runtime._run import start
 from dectool._user_code._effects import is_stateless
 from dectool._utils._warnings import warn
-from dectool.errors import BackendError
+from dectool.errors import BackendError, DeadlockError
 from dectool.metrics import _list_replaced, _select_measured, _takes_state
 from dectool.problems.objectives._on_device import evaluate_on
 
@@ -75,9 +76,10 @@ class Run:
             new_recorder = partial(self._create_recorder, advance)
             try:
                 return execute(self._program, request.backend, begin, new_recorder)
-            except KeyboardInterrupt as error:
+            except (KeyboardInterrupt, DeadlockError) as error:
                 recorder = self._recorder
-                attach_history(error, None if recorder is None else recorder.interrupted())
+                if getattr(error, "history", None) is None:  # else another process has recorded it
+                    attach_history(error, None if recorder is None else recorder.interrupted())
                 raise
 
     def finish(self, conclusion: Conclusion) -> History:
@@ -112,6 +114,8 @@ class Run:
             if request.options.check:
                 warn_of_unused_parameters(history, request.algorithm.parameters())
             self._about["parameters"] = history.about.get("parameters", self._about["parameters"])
+        if history is not None and request.first < request.steps:
+            warn_of_unsaved(history, request.algorithm)
         if request.checkpoint is not None and is_here:
             warn_of_restart(request.checkpoint, request.first)
         return expected
@@ -145,6 +149,7 @@ class Run:
             keep_every=(request.steps or 1) if checkpoint is None else checkpoint.every,
             duration=None if algorithm.waits else request.duration,
             common_duration=common,
+            is_sampled=request.duration is not None and request.place.can_sample,
             seed=options.seed,
             may_stop=request.stop is not None or common is not None,
             saves=checkpoint is not None,
@@ -221,6 +226,7 @@ class Run:
             asynchronous=place.is_asynchronous(on_gpus=self._on_gpus),
             waits=algorithm.waits,
             expects_compute=options.compute is not None and algorithm.uses_gradient,
+            is_sampled=program.is_sampled,
             advance=advance,
         )
         return self._recorder

@@ -86,7 +86,6 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
     is_local = isinstance(backend, BaseCluster) or given["device"] not in (None, "cpu")
     if is_local and execution.processes is execution.executor is None:
         execution = dataclasses.replace(execution, processes=1)
-    backend = default_backend(*places["networks"].values()) if backend is None else backend
     options = {**given.of_solves, **given.common, "backend": backend, "check": given["check"]}
     options |= settings
     # The options are part of the key of a stored run, so those that are not given are left out.
@@ -110,6 +109,9 @@ def _solve_all(
     ``places`` has the "topologies", "networks" and "computes" by name, and ``options`` the other
     arguments of :func:`dectool.solve`.
     """
+    has_backend = options["backend"] is not None
+    if not has_backend:
+        options["backend"] = default_backend(*places["networks"].values())
     backend = options["backend"]
     backend = backend_of(backend.backend if isinstance(backend, BaseCluster) else backend).name
     check_system(backend)
@@ -123,6 +125,9 @@ def _solve_all(
     derived = ["record_every"] if options["record_every"] is None else []
     limits = _check_options(first, tolerance, sweep, options)
     check_device(options.get("device"), first, backend)
+    algorithms = named("algorithms", algorithms, lambda a: a.name)
+    if not has_backend and all(getattr(a, "asynchronous", False) for a in algorithms.values()):
+        backend = "sim"
     options["faults"] = checked_faults(options["faults"], backend)
     sampler = check_sampler(options.pop("sampler")) if "sampler" in options else None
 
@@ -139,7 +144,6 @@ def _solve_all(
         limits = dict(OWN_TOLERANCE)
     elif tolerance is None and given(sizes[0], seeds[0]).get("optimum", first.has_optimum):
         limits = dict(TOLERANCE)
-    algorithms = named("algorithms", algorithms, lambda a: a.name)
     if derived and "duration" not in options:
         measured = _select_measured(first, options.get("metrics") or {})
         lengths = options["steps"], options["batch_size"], options.get("checkpoint_every")
@@ -154,6 +158,8 @@ def _solve_all(
         n = None if sizes == [None] else values["n"]
         own = {**given(n, seed), "topology": graph_of(graph, problems[n, seed].size, seed)}
         own |= {"network": models[1], "compute": models[2], "seed": seed}
+        if algorithm.asynchronous and not has_backend:
+            own["backend"] = "sim"
         planned.append((run, (algorithm, problems[n, seed]), own))
     execution = execution.join_job({one.size for one in problems.values()}, options)
     sampler, files = execution.decide(partial(_find_checkpoints, planned, sampler, derived))

@@ -142,6 +142,9 @@ class Clock(abc.ABC):
     def bytes_sent(self) -> Any:
         """Payload bytes sent so far; for all ranks at once, shape (n,)."""
 
+    def _discount(self, nbytes: int) -> None:  # noqa: B027 (it then stays in the counts)
+        """Take the message that the rank has just sent out of the run's counts."""
+
     @abc.abstractmethod
     def observe(self, step: int, value: Any) -> None:
         """Pass ``value`` of a step to the run's observer, without affecting time.

@@ -56,6 +56,8 @@ class Cell:
     version: int
     received: int
     time: float
+    has_adds = False
+    """Whether this process has applied a :meth:`Window.add` to it."""
 
     def __init__(self, buffers: tuple[Buffer, ...], weight: float) -> None:
         self.buffers = buffers
@@ -169,6 +171,7 @@ def apply(
         if cell is slot:
             slot.received += 1
             return
+        cell.has_adds = True
     # Taken after the other lock is released: nobody holds two cells at once.
     with slot.exclusive():
         slot.received += 1

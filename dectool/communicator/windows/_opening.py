@@ -14,10 +14,10 @@ from dectool.communicator.arrays._devices import SUMMED, resident_with
 from dectool.communicator.arrays._digest import digest
 from dectool.communicator.arrays._packing import Buffer, Layout, Message, own
 from dectool.communicator.compressed._encode import check_compressor, encode
-from dectool.communicator.operations import Operations
+from dectool.communicator.operations import Missing, Operations
 from dectool.communicator.windows._cells import Opening, Store, whole
 from dectool.communicator.windows._window import Window
-from dectool.errors import ArgumentError, ContractError
+from dectool.errors import ArgumentError, ContractError, PeerLostError
 from dectool.topology import Topology
 
 if TYPE_CHECKING:
@@ -69,13 +69,22 @@ def open_window(
     store = ops.open_window(opening)
     window = Window(comm, name, store, topology, push_sum=push_sum, compressor=compressor)
     window._codec = codec
+    on_window = comm._exchanges.on_window
     try:
         options = (bool(push_sum), opening.zero, getattr(compressor or codec, "name", None))
         if not store.reconnect():
-            greet(ops, store, opening._replace(layout=mean_of or layout), options)
+            greet(
+                ops,
+                store,
+                opening._replace(layout=mean_of or layout),
+                options,
+                is_counted=on_window is None,
+            )
     except BaseException:
         store.close()
         raise
+    if on_window is not None:
+        on_window(window, x)
     return window
 
 
@@ -111,11 +120,14 @@ def _decode_if_bytes(
     return decode(message) if is_compressed else tuple(message.buffers)
 
 
-def greet(ops: Operations, store: Store, opening: Opening, options: tuple[Any, ...]) -> None:
+def greet(
+    ops: Operations, store: Store, opening: Opening, options: tuple[Any, ...], *, is_counted: bool
+) -> None:
     """Exchange addresses with all neighbors; check that all agree on arrays and options.
 
     Raises:
         ContractError: A neighbor opens the window with other arrays or options.
+        PeerLostError: A neighbor is absent.
     """
     mine = digest((opening.layout.signature, options))
     text = f"{opening.layout}, push_sum={options[0]}, zero_init={options[1]}"
@@ -130,9 +142,17 @@ def greet(ops: Operations, store: Store, opening: Opening, options: tuple[Any, .
     peers = sorted({*opening.sources, *opening.destinations} - {ops.rank})
     for peer in peers:
         ops.post(Message((data,), _GREETING), peer, channel)
+        if not is_counted:
+            ops.clock._discount(data.nbytes)
     found = ops.wait([ops.expect(peer, channel) for peer in peers])
     invitations = {}
     for peer, message in zip(peers, found, strict=True):
+        if isinstance(message, Missing) and message.peer:
+            raise PeerLostError(
+                f"rank {ops.rank} cannot open window {opening.name!r} with rank {peer}, "
+                f"{message.reason}. Neighbors open a window together, so instead of LateJoin or an "
+                "earlier crash, use a Crash with restart_after= once the window is open"
+            )
         heard = message.buffers[0].tobytes()
         if heard[:16] != mine:
             theirs = heard[81:].rstrip(b"\0").decode(errors="replace")

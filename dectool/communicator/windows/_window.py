@@ -260,6 +260,7 @@ class Window:
             with store.own.exclusive():
                 _cells.increase(store.own, buffers, factor, store.layout.dtypes)
                 store.own.version += 1
+                store.own.has_adds = True
 
     def add(self, x: Any, ranks: Any) -> None:
         r"""Add ``x`` directly to the values of ``ranks``: :math:`x_i = x_i + w_i \delta`.

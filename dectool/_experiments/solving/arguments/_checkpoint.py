@@ -29,6 +29,7 @@ from dectool._io._paths import expand_home
 from dectool._utils._checks import check_int
 from dectool._utils._columns import AGAINST_OPTIMUM, read_error
 from dectool._utils._tasks import may_be_task
+from dectool._utils._text import listing
 from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from dectool.history import UNFINISHED, History
@@ -299,6 +300,24 @@ def check_windows(argument: str, algorithm: str, fields: Sequence[str]) -> None:
             f"{fields[0]!r}, and checkpoints do not store windows or messages in flight; omit "
             f"{argument}"
         )
+
+
+def describe_unsaved(argument: str, algorithm: str, parts: Sequence[str]) -> str:
+    """Return the warning for a checkpoint that lacks some parts of its run."""
+    return (
+        f"{argument}= does not include {listing(parts)}, so a resumed run of {algorithm} fails or "
+        "differs from an uninterrupted one. Let each step free its windows and complete its "
+        f"messages, or omit {argument}"
+    )
+
+
+def warn_of_unsaved(history: History, algorithm: Algorithm) -> None:
+    """Warn if a history that is continued lacks a part of its run."""
+    parts = [*history.about.get("unsaved", ())]
+    if "duration" in history.about and not algorithm.waits:
+        parts.append("the unfinished steps and the random streams of a run with duration=")
+    if parts:
+        warn(describe_unsaved("resume", algorithm.name, parts))
 
 
 def read_resume(resume: Any, *, with_values: bool = True) -> History:

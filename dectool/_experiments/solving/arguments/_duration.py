@@ -39,11 +39,15 @@ class Duration:
 
     def time_of(self, record: int) -> float:
         """Return the time [s] of the record with this index."""
-        return min(record * self.interval, self.end)
+        return record * self.interval if record < self.records else self.end
+
+    def deadline(self, record: int) -> float:
+        """Return the latest time [s] of an event that a record shows, allowing for rounding."""
+        return self.time_of(record) / (1.0 - _ROUNDING)
 
     def is_past(self, record: int, time: float) -> bool:
         """Return whether a step that ends at ``time`` is too late for a record, beyond rounding."""
-        return self.time_of(record) < time * (1.0 - _ROUNDING)
+        return time > self.deadline(record)
 
 
 @final
@@ -119,12 +123,9 @@ def check_duration(
         each = check_seconds("record_interval", interval, above=0)
     if each > seconds:
         raise ArgumentError(f"record_interval={interval} is longer than duration={duration}")
-    if algorithm.waits:
-        records = math.ceil(seconds / each - _ROUNDING)
-        # Without a compute model, local steps take no time.
-        return Duration(each, records, seconds, _MOST_AT_ONE_TIME + count_period(algorithm))
-    records = math.floor(seconds / each + _ROUNDING)
-    return Duration(each, records, records * each)
+    records = math.ceil(seconds / each - _ROUNDING)
+    # Without a compute model, local steps take no time.
+    return Duration(each, records, seconds, _MOST_AT_ONE_TIME + count_period(algorithm))
 
 
 def count_period(algorithm: Algorithm) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, ClassVar, NoReturn, final
 
 import numpy as np
@@ -24,6 +24,7 @@ from dectool._experiments.solving.execution._vectorize import OPERATIONS, SAME_O
 from dectool.communicator import Clock, Communicator
 from dectool.communicator._checks import check_elapsed
 from dectool.communicator._exchanges import ExchangeLog
+from dectool.communicator._request import LazyRequest
 from dectool.problems import Oracle
 from dectool.problems._oracle import Batch
 
@@ -75,19 +76,6 @@ class RankClock(Clock):
 
 
 @final
-class _Request:
-    def __init__(self, wait: Callable[[], Any]) -> None:
-        self._wait = wait
-
-    @cached_property
-    def result(self) -> Any:
-        return self._wait()
-
-    def wait(self) -> Any:
-        return self.result
-
-
-@final
 class RankCommunicator:
     """Offers what "stacked" can do for a rank; any other use ends the attempt."""
 
@@ -130,9 +118,9 @@ class RankCommunicator:
     def _operate(self, name: str, x: Any, *args: Any, **options: Any) -> Any:
         return self._lockstep.call(x, (name, args, options))
 
-    def _start(self, name: str, x: Any, *args: Any, **options: Any) -> _Request:
+    def _start(self, name: str, x: Any, *args: Any, **options: Any) -> LazyRequest:
         started: Started = self._lockstep.call(x, (name, args, options))
-        return _Request(partial(self._lockstep.call, None, (WAIT, (started,), {})))
+        return LazyRequest(partial(self._lockstep.call, None, (WAIT, (started,), {})))
 
     def barrier(self) -> None:
         """See :meth:`dectool.Communicator.barrier`."""

@@ -8,6 +8,7 @@ step that all ranks had done; see :mod:`._timer`.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -72,6 +73,27 @@ def by_common_time(
             return
         standstill.check(time)
         comm._operations.enter(k)
+
+
+def until_ended(
+    comm: Communicator, step: Step, publish: Observe, state: State, duration: Duration
+) -> None:
+    """Do and publish steps, until the simulator has taken the last record and ends the rank.
+
+    Raises:
+        LivelockError: Steps take no time, so the run would never end.
+    """
+    ops = unaltered(comm)._operations
+    membership = ops if isinstance(ops, Membership) else None
+    # A server may take a step for each of the messages that arrive at one time.
+    standstill = Standstill(f"rank {comm.rank}", max(duration.most_at_one_time, 10 * comm.size))
+    publish(0, state)
+    for k in itertools.count():
+        state = step(k, state)
+        standstill.check(comm.now())
+        publish(k + 1, state)
+        if membership is not None:
+            membership.reach_step(k + 1)
 
 
 def by_time(

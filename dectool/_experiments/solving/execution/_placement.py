@@ -52,6 +52,11 @@ class Placement:
             return self.is_synchronous and self.missing == "error"
         return self.backend == "mpi"
 
+    @property
+    def can_sample(self) -> bool:
+        """Whether a simulator runs ranks at their own pace, and can read them at any time."""
+        return self.backend in ("sim", "sim-processes") and not self.algorithm.waits
+
     def is_asynchronous(self, *, on_gpus: bool) -> bool:
         """Return whether ranks may pass on their records at different steps."""
         # A rank that waits for another inside NCCL could not do so.

@@ -21,7 +21,13 @@ from dectool._experiments.solving.arguments._shards import load_shards, loads_sh
 from dectool._experiments.solving.arguments._start import RankStart, select_start
 from dectool._experiments.solving.execution._attributes import Instances
 from dectool._experiments.solving.execution._by_rank import ArraysByRank
-from dectool._experiments.solving.execution._pace import by_common_time, by_steps, by_time
+from dectool._experiments.solving.execution._handles import WindowTracker, refuse_lost_handles
+from dectool._experiments.solving.execution._pace import (
+    by_common_time,
+    by_steps,
+    by_time,
+    until_ended,
+)
 from dectool._experiments.solving.execution._process_report import ProcessReporter
 from dectool._experiments.solving.execution._reporter import Reporter
 from dectool._experiments.solving.execution._vectorize import (
@@ -72,6 +78,7 @@ class Program:
         keep_every: Steps between the records from which the run may later be resumed.
         duration: The length of a timed run whose ranks step at their own pace.
         common_duration: The length of a timed run whose ranks take the same steps.
+        is_sampled: Whether a simulator reads the ranks at the times of ``duration``.
         seed: Seed of the run.
         may_stop: Whether the run may end at any record, and then needs its whole state.
         saves: Whether the run writes checkpoints.
@@ -98,6 +105,7 @@ class Program:
     keep_every: int
     duration: Duration | None
     common_duration: Duration | None = None
+    is_sampled: bool = False
     seed: int = 0
     may_stop: bool = False
     saves: bool = False
@@ -153,8 +161,10 @@ class Program:
         elif is_guarded:
             self.generators.turn("all ranks")
         may_draw = has_own_code or bool(algorithm._schedules()) or self.channel is not None
-        draws = Draws(self.generators, watches_globals=may_draw)
+        draws = Draws(self.generators, watches_globals=may_draw and not self.is_sampled)
         grad = self.create_oracle(comm, start.draws)
+        if self.is_sampled:
+            grad._counts.on_evaluations = partial(comm._clock.observe, 0)
         if self.channel is not None:
             self.channel.attach(comm, lambda: grad.step)
         if self.losses is not None and stacked:
@@ -185,14 +195,16 @@ class Program:
             comm._topology = self.schedule.at(k) if static is None else static
             grad.step = k
             comm._exchanges.begin_step(graphs)
-            if self.duration is not None:
+            if self.duration is not None and not self.is_sampled:
                 on_host.hold_counts(k)
             if self.duration is not None and has_own_code:
                 state = snapshot(state)  # the state before a step may be recorded after it
             return call(k, "step", state)
 
         save = partial(save_streams, comm._clock, np.size(comm.rank), draws)
-        on_host = Reporter(self, comm, grad, batched, save, draws=draws if is_guarded else None)
+        windows = WindowTracker(comm)
+        guarded = draws if is_guarded else None
+        on_host = Reporter(self, comm, grad, batched, save, draws=guarded, windows=windows)
         process = ProcessReporter(on_host, device, start) if is_process else None
         poll = None if process is None else process.poll
         wrap: Callable[[Any], Any] = batch_state if batched else _unchanged
@@ -201,7 +213,7 @@ class Program:
 
         comm.topology = self.schedule.at(self.first)
         if self.resume is None:
-            state = call(0, "init", wrap(start.x))
+            state = windows.watch_init(partial(call, 0, "init"), wrap(start.x))
         else:
             if is_guarded and (kind := name_saved(self.resume._streams)):
                 raise draws_outside(kind)
@@ -211,7 +223,9 @@ class Program:
         del start
         report = (process or on_host).report
         with on_host.confirm_records() if process is None else process.record():
-            if self.duration is not None:
+            if self.duration is not None and self.is_sampled:
+                until_ended(comm, step, on_host.publish, state, self.duration)
+            elif self.duration is not None:
                 by_time(comm, step, report, state, self.duration)
             else:
                 every_step = process is not None and process.sees_every_step
@@ -258,7 +272,8 @@ class Program:
         past = self.resume
         assert past is not None
         restore_streams(comm, start.streams, self.generators)
-        fields, same = (wrap or _unchanged)(start.state), past.about.get("aliases", {})
+        fields = (wrap or _unchanged)(refuse_lost_handles(comm, start.state))
+        same = past.about.get("aliases", {})
         return State(**{name: fields[same.get(name, name)] for name in fields})
 
     def take_steps(

@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
 
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._experiments.solving._streams import Draws
+from dectool._experiments.solving.arguments._checkpoint import describe_unsaved
+from dectool._experiments.solving.execution._handles import WindowTracker, name_handles
 from dectool._experiments.solving.execution._vectorize import draws_outside, gather_state
 from dectool._experiments.solving.records._report import Report
 from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import State
-from dectool.algorithms._states import map_leaves, snapshot
-from dectool.communicator import Window
+from dectool.algorithms._states import snapshot
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.errors import ArgumentError
 
@@ -54,6 +54,7 @@ class Reporter:
         save_streams: Returns the states of the random generators, from which a run can resume.
         rank_logs: The point-to-point messages of ranks in lockstep, which bypass ``comm``.
         draws: The generators that the code must not use, because it runs once for all ranks.
+        windows: The windows that the rank has opened.
     """
 
     program: Program
@@ -63,6 +64,7 @@ class Reporter:
     save_streams: Callable[[], list[dict[str, Any]]]
     rank_logs: Sequence[ExchangeLog] = ()
     draws: Draws | None = None
+    windows: WindowTracker | None = None
 
     def __post_init__(self) -> None:
         self._stacked = bool(np.ndim(self.comm.rank))
@@ -89,7 +91,7 @@ class Reporter:
         The whole state is copied only if the run may be resumed from it, or a metric reads it.
         """
         program = self.program
-        x = self.copy_iterate(state)
+        x = self.read_iterate(state).copy()
         keep = step % program.keep_every == 0 or step == program.steps or is_saved
         recorder = self._recorder
         self._records += 1
@@ -137,8 +139,9 @@ class Reporter:
         """Report the whole state if it is to be kept or a metric reads it, or else some values."""
         program = self.program
         windows: list[str] = []
+        requests: list[str] = []
         if keep or program.reports_state:
-            values, windows = name_windows(self._gathered(state) | {"x": x})
+            values, windows, requests = name_handles(self._gathered(state) | {"x": x})
             values = values if program.device is None else map_arrays(to_host, values)
             # On "stacked" the recorder has read the state before the next step changes it.
             values = snapshot(values) if keep or not self._stacked else values
@@ -155,21 +158,63 @@ class Reporter:
             aliases,
             windows,
             keep,
-            [*self.notes, *fallbacks],
+            [*self.notes, *fallbacks, *self._list_doubts()],
             rounds=self._count_rounds(),
             steps=0 if self._held is None else self._held[0],
             wall_time=self._clock.now() if self.omits_waits else None,
             graphs=[log.graphs for log in logs if log.graphs is not None],
             work=(*self._clock.work,),
+            unsaved=self._list_unsaved(requests) if keep else (),
+            unreceived=sum(log.unreceived for log in logs),
             **fields,
+        )
+        self._clock.observe(step, report)
+
+    def _list_doubts(self) -> list[str]:
+        """Warn of a window that is opened anew, since checkpoints up to 0.7 do not list theirs."""
+        past = self.program.resume
+        if past is None or self.windows is None or "unsaved" in past.about or not past.step:
+            return []
+        if not self.windows.keeps_window_of_first_step:
+            return []
+        return [describe_unsaved("resume", self.program.algorithm.name, ["windows"])]
+
+    def _list_unsaved(self, requests: Sequence[str]) -> list[str]:
+        if not self.program.algorithm.resumable:
+            return []
+        windows = [] if self.windows is None else self.windows.list_open()
+        parts = [f"the window {window.name!r}" for window in windows]
+        return parts + [f"the request in the state's {field!r}" for field in requests]
+
+    def publish(self, step: int, state: State) -> None:
+        """Show a sampler the state after a number of steps; it must not change afterwards."""
+        assert self.windows is not None
+        x = self.read_iterate(state)
+        values, windows, _ = name_handles(state)
+        values["x"] = x
+        device = self.program.device
+        log = self.comm._exchanges
+        report = Report(
+            values,
+            self.grad.number,
+            self.grad.evaluations,
+            streams=[],
+            aliases={},
+            windows=windows,
+            is_whole=True,
+            warnings=() if device is None else device.fallbacks,
+            rounds=log.rounds,
+            graphs=() if log.graphs is None else (log.graphs,),
+            work=self._clock.work,
+            model_windows=[window._channel for window in self.windows.find_models(x)],
         )
         self._clock.observe(step, report)
 
     def _gathered(self, state: State) -> dict[str, Any]:
         return dict(gather_state(dict(state), self.comm.size) if self.batched else state)
 
-    def copy_iterate(self, state: Any) -> np.ndarray[Any, Any]:
-        """Return a copy of x.
+    def read_iterate(self, state: Any) -> np.ndarray[Any, Any]:
+        """Return x as an array.
 
         Raises:
             ArgumentError: The state has no x of the right shape.
@@ -183,7 +228,7 @@ class Reporter:
         own = state["x"]
         if self.batched:
             own = stacked(own) if type(own) is Batched else gather_state(own, self.comm.size)
-        x = own.copy() if type(own) is np.ndarray or is_device_array(own) else np.array(own)
+        x = own if type(own) is np.ndarray or is_device_array(own) else np.array(own)
         if x.shape != self._shape:
             shape, right = x.shape[1:] if self.batched else x.shape, self._shape[-1:]
             wrong = f"returned x of shape {shape}, but each rank's x must have shape {right}"
@@ -200,23 +245,6 @@ def _select_small(values: dict[str, Any], most: int) -> dict[str, Any]:
         for name, value in values.items()
         if (value.size <= most if type(value) is np.ndarray else np.isscalar(value))
     }
-
-
-def name_windows(values: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
-    """Return the values with a text in place of each window, and the fields that have any.
-
-    A window is a handle of a running rank, which can be neither copied nor sent.
-    """
-    fields: dict[str, None] = {}
-
-    def describe(field: str, leaf: Any) -> Any:
-        if type(leaf) is not Window:
-            return leaf
-        fields[field] = None
-        return f"<window {leaf.name!r}>"
-
-    named = {name: map_leaves(partial(describe, name), value) for name, value in values.items()}
-    return named, list(fields)
 
 
 def _find_aliases(state: State) -> dict[str, str]:

@@ -14,7 +14,6 @@ import functools
 import traceback
 from collections.abc import Callable
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any, final
 
 import numpy as np
@@ -33,6 +32,7 @@ from dectool._utils._code import globals_in, is_user_module
 from dectool._utils._fallbacks import note_hidden
 from dectool.algorithms._states import ByRank, gather, map_leaves
 from dectool.communicator import Communicator
+from dectool.communicator._request import LazyRequest
 from dectool.compression import Payload
 from dectool.problems._oracle import Batch, Oracle, check_vector
 from dectool.sim.stacked._shared_rng import DRAW_EQUALLY, UNEQUAL_DRAWS
@@ -207,7 +207,7 @@ class VectorizedCommunicator:
         result = getattr(self._comm, name)(map_leaves(rows, x), *args, **options)
         if name in OPERATIONS:
             return finish(result)
-        return SimpleNamespace(wait=functools.cache(lambda: finish(result.wait())))
+        return LazyRequest(lambda: finish(result.wait()))
 
 
 def _split_edges(edges: Any, degrees: Any) -> Batched:

@@ -15,6 +15,7 @@ import numpy as np
 from dectool._experiments.solving.arguments._checkpoint import (
     Checkpoint,
     check_windows,
+    describe_unsaved,
     name_backup,
 )
 from dectool._experiments.solving.arguments._duration import Duration
@@ -23,6 +24,7 @@ from dectool._experiments.solving.records._costs import Costs, Total
 from dectool._experiments.solving.records._interrupt import attach_history
 from dectool._experiments.solving.records._records import Records
 from dectool._experiments.solving.records._report import Reports
+from dectool._experiments.solving.records._sampler import RunSampler
 from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool._experiments.solving.records._timer import RecordTimer
 from dectool._io._atomic import remove_drafts
@@ -75,6 +77,7 @@ class HistoryRecorder:
         asynchronous: Whether the ranks step at their own pace.
         waits: Whether a step may wait for another rank.
         expects_compute: Whether the steps should take the time of a compute model.
+        is_sampled: Whether a simulator reads the ranks at the times of the records.
         advance: Gets the number of each record.
     """
 
@@ -87,6 +90,7 @@ class HistoryRecorder:
     asynchronous: bool
     waits: bool
     expects_compute: bool
+    is_sampled: bool
     advance: Callable[[int], None]
 
     def __post_init__(self) -> None:
@@ -97,10 +101,17 @@ class HistoryRecorder:
         self._costs = Costs(records.problem, records.resume)
         self._steps = Total(records.problem.size, fills_in=True)
         self._timer = RecordTimer(self.duration) if self.duration and self.waits else None
+        self.sampler: RunSampler | None = None
+        if self.duration is not None and self.is_sampled:
+            self.sampler = RunSampler(
+                self.duration, records.start, self._take_sample, needs_state=records.needs_state
+            )
         self._last: Reports | None = None
+        self._unsaved = ""  # the warning of the first checkpoint that lacks a part of the run
         self._reported = 0  # records up to the last reports
         self._warned: set[str] = set()
         self._has_written = False
+        self._caller = os.getpid()
         if self.checkpoint is not None:
             remove_drafts(self.checkpoint.path)
 
@@ -134,7 +145,13 @@ class HistoryRecorder:
                     return True
             return self._timer.is_over
 
-    def _record(self, reports: Reports, steps: int | None = None) -> bool:
+    def _take_sample(self, reports: Reports, costs: tuple[float, ...]) -> bool:
+        with self.around_record():
+            return self._record(reports, costs=costs)
+
+    def _record(
+        self, reports: Reports, steps: int | None = None, costs: tuple[float, ...] = ()
+    ) -> bool:
         """Take a record; in a timed run, the observation's ``step`` is the record's index."""
         records = self.records
         number = reports.observation.step
@@ -147,7 +164,7 @@ class HistoryRecorder:
             return False  # a run that "stacked" could not finish repeats its first steps
         if is_new:
             x = reports.gather("x") if "x" in first.state else None
-            add = partial(records.add, number, self._add_up(reports, steps), x, reports)
+            add = partial(records.add, number, costs or self._add_up(reports, steps), x, reports)
             if self.effects.is_active:
                 self.effects.watch(add)
             else:
@@ -200,9 +217,19 @@ class HistoryRecorder:
                 own = [report.summary.previous for report in reports.each if report.summary]
                 history._previous = np.stack(own) if own else before
             self._save(history, self.checkpoint.path)
+            self._warn_of_unsaved(reports)
         elif step == 0:  # a state that cannot be saved is reported before any work is lost
             for name, value in reports.gather_state().items():
                 encode(value, name, {})
+
+    def _warn_of_unsaved(self, reports: Reports) -> None:
+        if self._unsaved or not (parts := reports.list_unsaved()):
+            return
+        self._unsaved = describe_unsaved("checkpoint", self.about["algorithm"], parts)
+        # The job may be killed before it ends. The caller of real processes is told at the end too.
+        if os.getpid() == self._caller:
+            self._warned.add(self._unsaved)
+        warn(self._unsaved)
 
     def _save(self, history: History, path: Path) -> None:
         try:
@@ -271,7 +298,7 @@ class HistoryRecorder:
         for x in (report.state["x"] for report in reports if "x" in report.state):
             messages[describe_widening(self.about["algorithm"], dtype, x.dtype)] = None
         messages |= dict.fromkeys(report.summary.warning for report in reports if report.summary)
-        messages[self.effects.warning] = None
+        messages |= dict.fromkeys([self.effects.warning, self._unsaved])
         new = [message for message in messages if message and message not in self._warned]
         self._warned.update(new)
         return new
@@ -281,14 +308,18 @@ class HistoryRecorder:
         if (last := self._last) is not None:
             state = last.gather_state()
             draws, streams = last.gather_streams()
-            optional = {"aliases": last.first.aliases, "windows": last.first.windows}
+            optional = {
+                "aliases": last.first.aliases,
+                "windows": last.first.windows,
+                "unsaved": last.list_unsaved(),
+            }
         else:  # a finished run was resumed
             past = records.resume
             assert past is not None
             state = past.state
             draws = past.about["gradients"]
             streams = past._streams
-            optional = {"aliases": past.about.get("aliases", {})}
+            optional = {name: past.about.get(name, []) for name in ("aliases", "unsaved")}
         about = {**self.about, "gradients": draws}
         about |= {name: value for name, value in optional.items() if value}
         problem = records.problem

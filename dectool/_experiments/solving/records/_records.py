@@ -109,6 +109,11 @@ class Records:
         self._survivors: dict[tuple[int, ...], Judged] = {}
 
     @property
+    def needs_state(self) -> bool:
+        """Whether a metric reads the whole state."""
+        return bool(self._of_state)
+
+    @property
     def has_ended(self) -> bool:
         """Whether no further record follows."""
         return self.status != "completed" or self.latest == self.steps

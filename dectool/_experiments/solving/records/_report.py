@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
 from dectool._experiments.solving._streams import UNUSED
 from dectool.algorithms._states import gather
-from dectool.communicator import Observation
+from dectool.communicator import Channel, Observation
 from dectool.communicator._used_graphs import UsedGraphs
 
 if TYPE_CHECKING:
@@ -36,9 +36,13 @@ class Report(NamedTuple):
         work: The kinds of work that the rank has put on its clock; see :class:`Clock`.
         is_saved: Whether a signal has asked for a checkpoint at this step.
         is_extra: Whether the step is recorded only for that checkpoint.
+        unsaved: The open windows and the requests in the state, as a warning names them.
+        unreceived: Its point-to-point sends minus its receives.
+        model_windows: The windows in which other ranks may change x until the next report.
+        is_blank: Whether the rank is still in ``init``.
     """
 
-    state: Mapping[str, Any]
+    state: dict[str, Any]
     draws: int | list[int]
     gradients: Any
     streams: list[dict[str, Any]]
@@ -54,11 +58,22 @@ class Report(NamedTuple):
     work: Collection[str] = ()
     is_saved: bool = False
     is_extra: bool = False
+    unsaved: Sequence[str] = ()
+    unreceived: int = 0
+    model_windows: Sequence[Channel] = ()
+    is_blank: bool = False
+
+    @staticmethod
+    def create_blank(x: Any) -> Report:
+        """Return the report of a rank that has only a starting point."""
+        return Report({"x": x}, 0, 0, [], {}, [], is_whole=True, is_blank=True)
 
 
 @final
 class Reports:
     """The reports of an observation, read alike whether there is one per rank or one for all.
+
+    With ``are_lost``, no rank is alive, and the reports are blank.
 
     Attributes:
         observation: The observation.
@@ -67,13 +82,15 @@ class Reports:
         alive: The mask of these ranks, or ``None`` if none is lost.
     """
 
-    def __init__(self, observation: Observation) -> None:
+    def __init__(self, observation: Observation, *, are_lost: bool = False) -> None:
         given = [observation.values] if observation.stacked else observation.values
         self.observation = observation
         self.each: list[Report] = [report for report in given if report is not None]
         self.first = self.each[0]
         is_whole = len(self.each) == len(given)
         self.alive = None if is_whole else np.array([report is not None for report in given])
+        if are_lost:
+            self.alive = np.zeros(len(given), bool)
 
     def count(self, field: str) -> Any:
         """Return a counter: that of "stacked" as it is, or else a list of the live ranks' ones."""
@@ -82,13 +99,30 @@ class Reports:
 
     def gather(self, name: str) -> Any:
         """Return a field of the state, as a history has it."""
-        values = [report.state[name] for report in self.each]
-        return values[0] if self.observation.stacked else gather(values, self.alive)
+        if self.observation.stacked:
+            return self.first.state[name]
+        given = self.observation.values
+        values = [report.state[name] for report in self.each if name in report.state]
+        if name == "x" and len(dtypes := {x.dtype for x in values}) > 1:
+            values = [x.astype(np.result_type(*dtypes)) for x in values]  # a step has widened some
+        if len(values) == len(given):
+            return gather(values)
+        has_field = [report is not None and name in report.state for report in given]
+        return gather(values, np.array(has_field))
 
     def gather_state(self) -> dict[str, Any]:
-        """Return the fields that all ranks have."""
-        names = (name for name in self.first.state if all(name in one.state for one in self.each))
+        """Return the fields that all ranks have, apart from those that are still in ``init``."""
+        states = [report.state for report in self.each if not report.is_blank]
+        states = states or [report.state for report in self.each]
+        names = [name for name in states[0] if all(name in state for state in states)]
         return {name: self.gather(name) for name in names}
+
+    def list_unsaved(self) -> list[str]:
+        """Return the parts of the run that a history lacks, as a warning names them."""
+        parts = [*dict.fromkeys(part for report in self.each for part in report.unsaved)]
+        if not parts and self.alive is None and sum(report.unreceived for report in self.each):
+            return ["messages that have not been received yet"]
+        return parts
 
     def gather_streams(self) -> tuple[int, list[dict[str, Any]]]:
         """Return the number of minibatches drawn, and the random streams of each rank."""

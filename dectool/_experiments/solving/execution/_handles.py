@@ -1,0 +1,142 @@
+"""The windows and requests of a rank: handles that a history can neither copy nor restore."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
+
+import numpy as np
+
+from dectool.algorithms._states import is_plain, map_leaves
+from dectool.communicator import Window
+from dectool.communicator._request import BaseRequest
+from dectool.errors import UnsupportedOperation
+
+if TYPE_CHECKING:
+    from dectool.communicator import Communicator
+
+_REQUEST = "<request>"
+_START_ANEW = "start a new run with x0=history.x instead of resume="
+
+
+class NamedState(NamedTuple):
+    """A state with a text in place of each handle, and the fields that have had any."""
+
+    values: dict[str, Any]
+    windows: list[str]
+    requests: list[str]
+
+
+def name_handles(values: Mapping[str, Any]) -> NamedState:
+    """Return the values with a text in place of each window and request."""
+    windows: dict[str, None] = {}
+    requests: dict[str, None] = {}
+
+    def describe(field: str, leaf: Any) -> Any:
+        if type(leaf) is Window:
+            windows[field] = None
+            return f"<window {leaf.name!r}>"
+        if isinstance(leaf, BaseRequest):
+            requests[field] = None
+            return _REQUEST
+        return leaf
+
+    named = {
+        name: value if is_plain(value) else map_leaves(partial(describe, name), value)
+        for name, value in values.items()
+    }
+    return NamedState(named, [*windows], [*requests])
+
+
+@final
+class WindowTracker:
+    """Follows the windows that a rank opens on its communicator and on the groups of that."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._x0: Any = None
+        self._windows: list[Window] = []
+        self._models: list[Window] = []
+        self._of_first_step: Window | None = None
+        self._log = comm._exchanges
+        self._log.on_window = self._add
+
+    def _add(self, window: Window, value: Any) -> None:
+        self._windows = [*self.list_open(), window]
+        if value is self._x0:
+            self._models.append(window)
+        if self._log.graphs is not None and self._log.graphs.steps == 1:
+            self._of_first_step = window
+
+    @property
+    def keeps_window_of_first_step(self) -> bool:
+        """Whether the first step since the start or the resume has left a window open."""
+        return self._of_first_step in self.list_open()
+
+    def watch_init(self, init: Callable[[Any], Any], x0: Any) -> Any:
+        """Return ``init(x0)``; a window that it opens with x0 itself holds the model at first."""
+        self._x0 = x0
+        state = init(x0)
+        self._x0 = None
+        return state
+
+    def list_open(self) -> list[Window]:
+        """Return the windows that have not been freed."""
+        return [window for window in self._windows if window._open]
+
+    def find_models(self, x: Any) -> list[Window]:
+        """Return the windows that hold the model, given the x that a step or init has returned.
+
+        Their value equals x. Zeros are also the value of an empty sum, so they count only for a
+        window that has held the model before.
+        """
+        self._models = [
+            window
+            for window in self._windows
+            if _has_value(window, x) and (window in self._models or x.any())
+        ]
+        return self._models
+
+
+def _has_value(window: Window, x: Any) -> bool:
+    if window.push_sum or not window._open:  # nobody can add to it
+        return False
+    first, *others = window._store.own.buffers
+    return not others and np.array_equal(first, x)
+
+
+class _MissingWindowError(UnsupportedOperation, KeyError):
+    """A step may catch it as the ``KeyError`` of a window that it has yet to open."""
+
+    __str__ = UnsupportedOperation.__str__  # that of KeyError adds quotes
+
+
+@final
+class _ResumedWindows(dict[str, Window]):
+    def __missing__(self, name: str) -> NoReturn:
+        raise _MissingWindowError(
+            f"resume= cannot restore the window {name!r}: checkpoints do not store windows, and a "
+            f"resumed run does not call init; {_START_ANEW}"
+        )
+
+
+@final
+class _LostRequest(BaseRequest):
+    def wait(self) -> NoReturn:
+        raise UnsupportedOperation(
+            "resume= cannot restore a request in the state: checkpoints do not store messages in "
+            f"flight. Wait for the request in the step that starts it, or {_START_ANEW}"
+        )
+
+    test = wait
+    result = property(wait)
+
+
+def refuse_lost_handles(comm: Communicator, state: dict[str, Any]) -> dict[str, Any]:
+    """Make the use of a window or request from before a resume raise; return the state."""
+
+    def restore(leaf: Any) -> Any:
+        return _LostRequest() if type(leaf) is str and leaf == _REQUEST else leaf
+
+    comm._windows = _ResumedWindows()
+    return {name: map_leaves(restore, value) for name, value in state.items()}
