@@ -93,12 +93,6 @@ def test_the_remedy_makes_iterates_independent_of_records():
     np.testing.assert_array_equal(often, rarely)
 
 
-def test_a_metric_that_consumes_the_stream_warns():
-    problem = Sampled()
-    with pytest.warns(RuntimeWarning, match=r"changes 'self\.positions'"):
-        solve(problem, batch_size=1, metrics={"next": lambda X: problem.read(0)})
-
-
 def advance(x, shard):
     shard["position"] += 1
     return x - shard["position"]

@@ -26,7 +26,6 @@ from dectool._experiments.solving.records._interrupt import attach_history
 from dectool._experiments.solving.records._recorder import Conclusion, HistoryRecorder
 from dectool._experiments.solving.records._records import Records
 from dectool._experiments.solving.records._shard_meter import Measurement
-from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool._runtime._run import start
 from dectool._user_code._effects import is_stateless
 from dectool._utils._warnings import warn
@@ -135,7 +134,7 @@ class Run:
             request.optimum,
             bool(request.metrics),
             expected,
-            bool(options.check),
+            options.check,
         )
         return Program(
             algorithm,
@@ -202,21 +201,17 @@ class Run:
             call=streams.call,
             defers=not self._problem._has_own_code or all(map(is_stateless, code)),
             may_repeat=self._program.common_duration is not None,
+            checks_effects=request.options.check,
         )
 
     def _create_recorder(self, advance: Callable[[int], None]) -> HistoryRecorder:
         request, program, place = self._request, self._program, self._request.place
         algorithm, options = request.algorithm, request.options
-        first = 0 if request.among is None else request.among[0]
-        evaluates = self._measured is self._problem and program.measurement is None
-        effects = SideEffectCheck(self._problem, first, evaluates=evaluates)
-        effects.is_active &= bool(options.check)
         self._recorder = HistoryRecorder(
             self._create_records(),
             dict(self._about),
             request.checkpoint,
             request.duration,
-            effects,
             live=place.is_live(
                 is_timed=request.duration is not None,
                 needs_each=request.stop is not None or program.reports_state,

@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
@@ -25,7 +24,6 @@ from dectool._experiments.solving.records._interrupt import attach_history
 from dectool._experiments.solving.records._records import Records
 from dectool._experiments.solving.records._report import Reports
 from dectool._experiments.solving.records._sampler import RunSampler
-from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool._experiments.solving.records._timer import RecordTimer
 from dectool._io._atomic import remove_drafts
 from dectool._utils._columns import has_negative_gap
@@ -72,7 +70,6 @@ class HistoryRecorder:
         about: Description of the run; see :class:`dectool.History`.
         checkpoint: File and interval of checkpoints.
         duration: The times of the records, if the run is timed.
-        effects: Checks that the records of this process leave the user's gradient alone.
         live: Whether it needs each record without delay.
         asynchronous: Whether the ranks step at their own pace.
         waits: Whether a step may wait for another rank.
@@ -85,7 +82,6 @@ class HistoryRecorder:
     about: dict[str, Any]
     checkpoint: Checkpoint | None
     duration: Duration | None
-    effects: SideEffectCheck
     live: bool
     asynchronous: bool
     waits: bool
@@ -164,11 +160,7 @@ class HistoryRecorder:
             return False  # a run that "stacked" could not finish repeats its first steps
         if is_new:
             x = reports.gather("x") if "x" in first.state else None
-            add = partial(records.add, number, costs or self._add_up(reports, steps), x, reports)
-            if self.effects.is_active:
-                self.effects.watch(add)
-            else:
-                add()
+            records.add(number, costs or self._add_up(reports, steps), x, reports)
         self._last = reports
         self.advance(number)
         if not first.is_extra:
@@ -298,7 +290,7 @@ class HistoryRecorder:
         for x in (report.state["x"] for report in reports if "x" in report.state):
             messages[describe_widening(self.about["algorithm"], dtype, x.dtype)] = None
         messages |= dict.fromkeys(report.summary.warning for report in reports if report.summary)
-        messages |= dict.fromkeys([self.effects.warning, self._unsaved])
+        messages |= dict.fromkeys([self.records.effects.warning, self._unsaved])
         new = [message for message in messages if message and message not in self._warned]
         self._warned.update(new)
         return new

@@ -23,6 +23,7 @@ from dectool._experiments.solving.records._costs import COSTS
 from dectool._experiments.solving.records._divergence import Scales, find_far_away, find_growth
 from dectool._experiments.solving.records._meter import Columns, Meter, join_columns
 from dectool._experiments.solving.records._report import Reports
+from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool._utils._columns import read_error
 from dectool.algorithms import State
 from dectool.algorithms._states import snapshot
@@ -69,6 +70,7 @@ class Records:
         call: Calls a function that runs the user's code, and returns its result.
         defers: Whether nothing changes the problem during the run; see :class:`Meter`.
         may_repeat: Whether consecutive records may be of the same step.
+        checks_effects: Whether to check that the records leave the user's gradient alone.
 
     Attributes:
         status: That of the history, if the run were to end now.
@@ -78,6 +80,7 @@ class Records:
         latest: The number of the latest, or -1.
         x: Its iterates, if this process has them.
         previous: Those of the resumed history's last record.
+        effects: Has the warning of ``checks_effects``.
     """
 
     problem: Problem
@@ -93,6 +96,7 @@ class Records:
     call: Callable[..., Any] = operator.call
     defers: bool = True
     may_repeat: bool = False
+    checks_effects: bool = False
 
     def __post_init__(self) -> None:
         self.status = "completed"
@@ -104,7 +108,10 @@ class Records:
         self._before: _Array | None = None
         self.previous = None if self.resume is None else find_previous(self.resume)
         wide = None if self.previous is None else np.ascontiguousarray(self.previous, np.float64)
-        self._meter = Meter(self.among, self.optimum, self.call, wide, defers=self.defers)
+        rank = int(self.among.rows(self.problem.ranks)[0])
+        self.effects = SideEffectCheck(self.problem, rank, is_active=self.checks_effects)
+        evaluate = partial(self.effects.watch, self.call)
+        self._meter = Meter(self.among, self.optimum, evaluate, wide, defers=self.defers)
         self._of_state = {name for name, one in self.metrics.items() if _takes_state(one)}
         self._survivors: dict[tuple[int, ...], Judged] = {}
 

@@ -109,8 +109,7 @@ class ShardMeter:
         self._optimum = self._upload(self._judged.optimum.ravel()) if measurement.optimum else None
         self._previous = self._upload(previous)
         self._streams = SideStreams(problem, comm._clock.seed, problem.size)
-        self._effects = SideEffectCheck(problem, comm.rank, evaluates=True)
-        self._effects.is_active &= measurement.checks_effects
+        self._effects = SideEffectCheck(problem, comm.rank, is_active=measurement.checks_effects)
         self._optimal_value = math.nan
         self._scales: Scales | None = None
         if measurement.optimum and isinstance(problem._source, OnDemand):
@@ -138,9 +137,9 @@ class ShardMeter:
             return _call_on(device, function)
 
     def _evaluate(self, function: Callable[[], Any]) -> Any:
-        if self._effects.is_active:
-            return self._effects.watch(partial(self._streams.call, function))
-        return self._streams.call(function) if self._problem._has_own_code else function()
+        if not self._problem._has_own_code:
+            return function()
+        return self._effects.watch(self._streams.call, function)
 
     def _measure_optimum(self) -> None:
         """Find the optimal value and the scales, for which no process has all shards."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
-from typing import TypeVar, final
+from typing import Any, TypeVar, final
 
 from dectool._user_code._changes import Snapshot, list_changes, take_problem_snapshot
 from dectool.problems import Problem
@@ -18,39 +18,41 @@ class SideEffectCheck:
     """Compares the user's objects before and after the first record; it calls none of their code.
 
     A value that is set for the first time may be a cache, so the second record decides on it.
+    What the user's own metrics change is taken to be intended.
 
     Args:
-        problem: The problem of the run.
+        problem: The problem that the built-in metrics evaluate.
         rank: A rank whose local function the records of this process evaluate.
-        evaluates: Whether the built-in metrics call the problem.
+        is_active: Whether to check.
 
     Attributes:
-        is_active: Whether the next record is to be taken through :meth:`watch`.
         warning: The message for the user, if a record has changed something.
     """
 
-    def __init__(self, problem: Problem, rank: int, *, evaluates: bool) -> None:
+    def __init__(self, problem: Problem, rank: int, *, is_active: bool) -> None:
         self._source = problem._source
         self._rank = rank
-        self._calls_sampler = evaluates and not overrides(self._source, "sample_grad")
         self._is_first = True
-        self.is_active = problem._has_own_code
+        self._is_active = is_active
         self.warning = ""
 
-    def watch(self, record: Callable[[], _T]) -> _T:
-        """Take a record, and return its result."""
+    def watch(self, call: Callable[..., _T], evaluate: Callable[[], Any]) -> _T:
+        """Return ``call(evaluate)``, which evaluates the problem for a record."""
+        if not self._is_active:
+            return call(evaluate)
         before = self._take_snapshot()
-        result = record()
+        result = call(evaluate)
         changes = [*list_changes(before, self._take_snapshot())]
         names = [
             holder.name_item(key)
             for holder, key, _ in changes
             if holder.contents.get(key) is not None
         ]
-        if self._calls_sampler:  # a cycle hides its position, so it is assumed to have moved
+        # A cycle hides its position, so it is assumed to have moved.
+        if not overrides(self._source, "sample_grad"):
             cycles = [holder for holder in before.values() if type(holder.value) is itertools.cycle]
             names += [holder.name_item(None) for holder in cycles]
-        self.is_active = self._is_first and bool(changes) and not names
+        self._is_active = self._is_first and bool(changes) and not names
         self._is_first = False
         if names:
             self.warning = (
