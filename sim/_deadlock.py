@@ -8,6 +8,7 @@ from types import FrameType
 from typing import NamedTuple
 
 from dectool.communicator import describe_channel, source_line
+from dectool.communicator._report import ANY_RANK, describe_wait_for_any
 from dectool.communicator._step_counts import count_steps, explain_deadlock
 from dectool.sim._mailbox import MISSING, Key
 from dectool.sim._task import Task
@@ -107,7 +108,8 @@ def _line(task: Task, missing: Sequence[Key], line: str) -> str:
     sources = ", ".join(str(source) for source, *_ in missing[:8])
     if len(missing) > 8:
         sources += f", ... ({len(missing)} in total)"
-    return (
-        f"  rank {task.state.rank}{task.name} at t = {task.clock:.4g} s waits in "
-        f"{operation} for rank {sources}, at {line}"
-    )
+    wait = f"{operation} for rank {sources}"
+    if missing and missing[0][0] == ANY_RANK:
+        wait = describe_wait_for_any(missing[0][2])
+    who = f"rank {task.state.rank}{task.name}"
+    return f"  {who} at t = {task.clock:.4g} s waits in {wait}, at {line}"

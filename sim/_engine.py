@@ -20,6 +20,7 @@ from typing import Any, ClassVar
 from dectool.communicator import Channel, Message, Observer, StopRun
 from dectool.communicator._job import Sampler
 from dectool.errors import DeadlockError
+from dectool.sim._any_source import AnySource
 from dectool.sim._calibrated import narrow_bytes
 from dectool.sim._deadlock import describe, find_deadlocked
 from dectool.sim._device import SimDevice
@@ -89,6 +90,7 @@ class Engine(Scheduler):
         self.sampler: Sampler | None = getattr(observer, "sampler", None)
         self._mailbox = Mailbox(network.receive_overhead)
         self.expect = self._mailbox.take
+        self._any_source: AnySource | None = None
         self._transfer = network.transfer
         self._serial_send = network.serial_send
         self._serial_receive = network.serial_receive
@@ -231,6 +233,12 @@ class Engine(Scheduler):
             receipt = self._mailbox.put(key, message, arrival)
             if receipt is not None:
                 self.complete(receipt, message, arrival)
+
+    def find_sender(self, task: Task, channel: Channel, until: float) -> int | None:
+        """Block until a message arrives, and return its source; ``None`` at time ``until`` [s]."""
+        if self._any_source is None:
+            self._any_source = AnySource(self, self._mailbox)
+        return self._any_source.find_sender(task, channel, until)
 
     def _on_posted(
         self, token: tuple[Key, Message], start: float, released: float, arrival: float

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, final
 from dectool.communicator import Channel, Pending
 
 if TYPE_CHECKING:
+    from dectool.sim._arrivals import Arrivals
     from dectool.sim._task import Task
 
 MISSING: Any = object()
@@ -94,12 +95,28 @@ class Mailbox:
     def __init__(self, overhead: float, *, by_rank: bool = False) -> None:
         self._overhead = overhead
         self._first: dict[Key, Receipt] = ByRank() if by_rank else {}
+        self._arrivals: Arrivals | None = None
+
+    def index_in(self, arrivals: Arrivals) -> None:
+        """Enter the unread messages in an index, and keep it up to date from now on."""
+        self._arrivals = arrivals
+        for key in self._first:
+            self._update_index(key, arrivals)
+
+    def _update_index(self, key: Key, arrivals: Arrivals) -> None:
+        first = self._first.get(key)
+        if first is None or first.content is MISSING:
+            arrivals.discard(key)
+        else:
+            arrivals.add(key, first.arrival)
 
     def put(self, key: Key, message: Any, arrival: float) -> Receipt | None:
         """Deliver a message; return the receipt that expects it, if there is one."""
         first = self._first.get(key)
         if first is None:
             self._first[key] = Receipt(key, self._overhead, message, arrival)
+            if self._arrivals is not None:
+                self._arrivals.add(key, arrival)
             return None
         if first.content is MISSING:
             self._remove(first)
@@ -116,6 +133,8 @@ class Mailbox:
                 receipt = self._first[key] = Receipt(key, self._overhead)
             elif receipt.content is not MISSING:
                 self._remove(receipt)
+                if self._arrivals is not None:
+                    self._update_index(key, self._arrivals)
             else:
                 first, receipt = receipt, Receipt(key, self._overhead)
                 self._append(first, receipt)
@@ -159,6 +178,8 @@ class Mailbox:
                     self._append(self._first[key], one)
                 else:
                     self._first[key] = one
+            if self._arrivals is not None:
+                self._update_index(key, self._arrivals)
         return taken
 
     def waiting(self, key: Key) -> int:

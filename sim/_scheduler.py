@@ -26,20 +26,22 @@ import simpy
 from dectool._display._tracebacks import mark
 from dectool._utils._greenlets import create_greenlet
 from dectool.communicator import StopRun, left_by_exit
+from dectool.communicator._report import ANY_RANK
 from dectool.errors import BackendError, DeadlockError, LivelockError
 from dectool.sim._deadlock import describe
+from dectool.sim._event_loop import EventLoop
 from dectool.sim._global_rng import RNGState
 from dectool.sim._mailbox import MISSING, Receipt
 from dectool.sim._process_state import ProcessState
 from dectool.sim._task import CallbackEvent, RankState, Task
 from dectool.sim.trace import Trace
 
-_MOST_POLLS = 10_000
+MOST_POLLS = 10_000
 
 _NEVER = 1e9
 """A delay after which no other event is left [s]; an infinite one would count as none."""
 
-_LAST = simpy.events.EventPriority(2)
+LAST = simpy.events.EventPriority(2)
 """Priority of an event that follows all others of its time, also those scheduled later."""
 
 _AFTER_ALL = simpy.events.EventPriority(3)
@@ -64,7 +66,7 @@ class Scheduler:
     def __init__(self, size: int, trace: Trace | None) -> None:
         self.size = size
         self.trace = trace
-        self.env = simpy.Environment()
+        self.env = EventLoop()
         self.seed = 0
         self.end = float("inf")
         self.ranks = [RankState(rank) for rank in range(size)]
@@ -278,9 +280,9 @@ class Scheduler:
         for receipt in pending:
             if receipt.content is MISSING or receipt.arrival > task.clock:
                 task.polls += 1
-                if task.polls > _MOST_POLLS:
+                if task.polls > MOST_POLLS:
                     raise LivelockError(
-                        f"rank {task.state.rank} called test() {_MOST_POLLS} times at t = "
+                        f"rank {task.state.rank} called test() {MOST_POLLS} times at t = "
                         f"{task.clock:.4g} s: virtual time does not advance while polling. Call "
                         "comm.elapse(seconds) between polls, or wait()"
                     )
@@ -301,7 +303,7 @@ class Scheduler:
     def give_way(self, task: Task) -> None:
         """Suspend a task until every other event before or at its clock has happened."""
         delay = max(0.0, task.clock - self.env.now)
-        self.env.schedule(CallbackEvent(self.env, [task.resume]), _LAST, delay)
+        self.env.schedule(CallbackEvent(self.env, [task.resume]), LAST, delay)
         self._suspend(task)
 
     def look_ahead(self, task: Task, seconds: float) -> None:
@@ -399,4 +401,6 @@ def _wrong_thread(task: Task) -> BackendError:
 
 
 def _label(pending: Sequence[Any]) -> str:
+    if pending[0].key[0] == ANY_RANK:
+        return "wait for any rank"
     return f"wait for {pending[0].key[0]}" if len(pending) == 1 else f"wait for {len(pending)}"

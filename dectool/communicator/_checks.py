@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import lru_cache
 from typing import Any
 
@@ -56,6 +57,18 @@ def check_elapsed(seconds: Any, lead: tuple[int, ...]) -> Any:
     if np.ndim(seconds):
         raise ArgumentTypeError(f"elapse: seconds={seconds!r} must be a scalar for this rank")
     return check_seconds("elapse: seconds", seconds, least=0, unit="", bools=True)
+
+
+def check_timeout(timeout: Any) -> float:
+    """Return the longest wait of ``recv_any`` [s], which is ``inf`` for ``None``.
+
+    Raises:
+        ArgumentTypeError: It is not a number.
+        ArgumentError: It is NaN.
+    """
+    if timeout is None or (isinstance(timeout, float | np.floating) and timeout == math.inf):
+        return math.inf
+    return max(0.0, check_seconds("recv_any: timeout", timeout))
 
 
 @lru_cache(maxsize=8)

@@ -8,10 +8,11 @@ compared with 200 ns for a decorator.
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast, overload
 
 import numpy as np
 
@@ -20,6 +21,7 @@ from dectool._utils._checks import check_int
 from dectool.communicator import _ambient, _stop, _surviving
 from dectool.communicator._checks import (
     check_elapsed,
+    check_timeout,
     check_topology_size,
     default_topology,
 )
@@ -55,7 +57,7 @@ from dectool.communicator.operations._collectives import (
     resident_in,
 )
 from dectool.communicator.operations._hierarchical import HIERARCHICAL
-from dectool.communicator.operations._missing import checked_policy
+from dectool.communicator.operations._missing import Missing, checked_policy
 from dectool.communicator.operations._node_rounds import block_placement
 from dectool.communicator.operations._operations import Operations
 from dectool.communicator.operations._plans import check_peer
@@ -113,8 +115,8 @@ class Communicator:
         a non-blocking operation. On a rank that receives nothing, so does the first transfer of
         each shape. These always pass through host memory:
 
-        - ``send``, ``recv`` and ``exchange``, since NCCL has no tags, and ``pair_gossip`` until
-          another operation has connected the ranks;
+        - ``send``, ``recv``, ``recv_any`` and ``exchange``, since NCCL has no tags, and
+          ``pair_gossip`` until another operation has connected the ranks;
         - reductions other than floating-point sums and means;
         - containers with most of their bytes on the CPU, or with any CPU array if they are
           compressed;
@@ -390,6 +392,65 @@ class Communicator:
         pending = ops.expect(check_peer(source, ops.size, "source"), channel)
         self._exchanges.add_message("from", int(source))
         return Request(self, [pending], lambda messages: _content(messages[0]))
+
+    @overload
+    def recv_any(self, tag: int = 0, timeout: None = None) -> tuple[int, Any]: ...
+
+    @overload
+    def recv_any(self, tag: int = 0, timeout: float | None = None) -> tuple[int, Any] | None: ...
+
+    def recv_any(self, tag: int = 0, timeout: float | None = None) -> tuple[int, Any] | None:
+        """Receive the message with this tag that arrives first, from any rank.
+
+        Messages from one rank keep their order, and those that an earlier :meth:`irecv` expects are
+        left to it. In the simulator, the lowest rank wins a tie, and a message that arrives exactly
+        at the timeout is received. On "mpi", a message arrives when this process has read all of
+        it, so those sent while it computes may come in any order of ranks.
+
+        The crash of another rank does not end the wait; see :attr:`gone`. A lost message holds up
+        later ones from its source until the loss is detected. It is then skipped, unless
+        :attr:`missing` is "error".
+
+        Args:
+            tag: Integer tag, which must match the sender's.
+            timeout: Longest wait [s] on the clock of :meth:`now`; default: no limit. With zero or
+                less, only a message that has already arrived is received.
+
+        Returns:
+            ``(source, value)``, or ``None`` if nothing has arrived by the timeout.
+
+        Raises:
+            MessageLostError: The next message was lost, and :attr:`missing` is "error".
+            DeadlockError: There is no timeout, and no rank can send any more.
+            UnsupportedOperation: The backend lacks it, as "stacked" and "elastic" do.
+
+        Example:
+            >>> import numpy as np, dectool
+            >>> def program(comm):
+            ...     if comm.rank == 0:
+            ...         return comm.recv_any()[0], comm.recv_any(timeout=0.5), comm.recv_any()[0]
+            ...     comm.elapse(3.0 - comm.rank)
+            ...     comm.send(np.zeros(1), 0)
+            >>> dectool.run(program, n=3, backend="sim").values[0]
+            (2, None, 1)
+        """
+        _stop.check()
+        ops = self._operations
+        self._require_single_ranks("recv_any")
+        if type(tag) is float:
+            raise ArgumentTypeError(
+                f"recv_any: tag={tag} must be an integer; to limit the wait, pass timeout={tag}"
+            )
+        seconds = check_timeout(timeout)
+        until = self._clock.now() + seconds if seconds < math.inf else math.inf
+        channel = (*ops.context, "message", tag)
+        while (source := ops.find_sender(channel, until)) is not None:
+            (message,) = ops.wait([ops.expect(source, channel)])
+            if type(message) is not Missing or ops.missing == "error":
+                value = _content(message)
+                self._exchanges.add_message("from", source)
+                return source, value
+        return None
 
     def sendrecv(self, x: Any, dest: Any, source: Any, tag: int = 0) -> Any:
         """Send to one rank and receive from another; see :meth:`isendrecv`."""

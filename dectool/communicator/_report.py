@@ -30,6 +30,19 @@ _MANAGERS = contextlib.__file__
 EARLY = "early"
 """Part of the channel of messages that leave before it is known whether they will be needed."""
 
+ANY_RANK = -2
+"""The source of a receive from any rank; -1 stands for no rank."""
+
+
+def is_point_to_point(channel: Sequence[Any]) -> bool:
+    """Return whether a channel is one of ``send`` and ``recv``."""
+    return len(channel) > 1 and channel[-2] == "message"
+
+
+def describe_wait_for_any(channel: Sequence[Any]) -> str:
+    """Return the text that follows "waits in" for a receive from any rank."""
+    return f"recv_any(tag={channel[-1]}) for any rank"
+
 
 def describe_channel(channel: Sequence[Any]) -> str:
     """Return the operation of a channel in words, with the tag of a message.

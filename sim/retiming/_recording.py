@@ -250,6 +250,11 @@ class LoggingOperations(SimOperations):
         receipt.origin = frame.name_receipt()
         return receipt
 
+    def find_sender(self, channel: Channel, until: float) -> int | None:
+        """Wait for any rank; on another network, another one may be first."""
+        self._log.refuse("the program calls recv_any, whose result depends on the network")
+        return super().find_sender(channel, until)
+
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
         """Log a wait, and block."""
         frame = self._frame

@@ -30,10 +30,10 @@ if TYPE_CHECKING:
 
 UNCHANGED = frozenset(
     {
-        "backend", "barrier", "clock", "context", "count", "enter", "given_plan", "gone",
-        "has_windows", "lead", "local_size", "missing", "mix", "network", "note_solo_collective",
-        "one_by_one", "pack", "pair_plan", "per_rank", "plan", "post", "rank", "rejoining",
-        "restarts", "size", "snapshot", "survives", "tolerating",
+        "backend", "barrier", "clock", "context", "count", "enter", "find_sender", "given_plan",
+        "gone", "has_windows", "lead", "local_size", "missing", "mix", "network",
+        "note_solo_collective", "one_by_one", "pack", "pair_plan", "per_rank", "plan", "post",
+        "rank", "rejoining", "restarts", "size", "snapshot", "survives", "tolerating",
     }
 )  # fmt: skip
 """The attributes of :class:`Operations` that return no value of another rank."""

@@ -82,6 +82,14 @@ class GroupMember(Operations):
         """Return the rank in the whole run of a rank of this group."""
         return rank if self._members is None else self._members[rank]
 
+    def _find_member(self, world: int) -> int:
+        """Return the rank in this group of a rank of the whole run."""
+        if self._members is None:
+            return world
+        if "group ranks" not in self.kept:
+            self.kept["group ranks"] = {member: k for k, member in enumerate(self._members)}
+        return int(self.kept["group ranks"][world])
+
     def subgroup(self, members: Sequence[int], context: Channel) -> Self:
         """Return the operations of a group of ranks, including this one, in the order given.
 

@@ -231,6 +231,17 @@ class Operations(abc.ABC):
         """Return the receipt of the next message from ``source`` on ``channel``."""
         raise self._lacks_messages("expect")
 
+    def find_sender(self, channel: Channel, until: float) -> int | None:
+        """Wait for the first message on ``channel`` that no receipt expects; return its source.
+
+        The message is left for :meth:`expect`. The result is ``None`` if none has arrived when the
+        clock reads ``until`` [s], which may be ``inf``. Only ``recv_any`` needs this method.
+        """
+        raise UnsupportedOperation(
+            f"backend {self.backend!r} does not support recv_any; use backend='sim' or 'mpi', or "
+            "call irecv for each source and poll the requests with test()"
+        )
+
     def post_uncounted(self, message: Message, dest: int, channel: Channel) -> None:
         """Send a message that is no part of the algorithm's cost.
 
