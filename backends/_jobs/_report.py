@@ -9,6 +9,7 @@ from typing import Protocol
 
 from dectool._utils._text import listing
 from dectool.communicator import Channel, describe_channel, source_line
+from dectool.communicator._report import ANY_RANK, describe_wait_for_any
 
 _PACKAGE_DIR = Path(__file__).resolve().parents[1]
 _MAX_LINES = 16
@@ -33,10 +34,10 @@ def waiting(rank: int, missing: Sequence[Awaited], ended: Sequence[int]) -> str:
         return f"rank {rank} has returned and is waiting for the other ranks"
     sources = listing([str(source) for source in sorted({r.source for r in missing})], most=8)
     gone = f" (of these, {listing(list(map(str, ended)), most=8)} returned)" if ended else ""
-    return (
-        f"rank {rank} waits in {describe_channel(missing[0].channel)} for rank {sources}{gone}, "
-        f"at {source_line(sys._getframe(1), _PACKAGE_DIR)}"
-    )
+    wait = f"{describe_channel(missing[0].channel)} for rank {sources}{gone}"
+    if missing[0].source == ANY_RANK:
+        wait = describe_wait_for_any(missing[0].channel)
+    return f"rank {rank} waits in {wait}, at {source_line(sys._getframe(1), _PACKAGE_DIR)}"
 
 
 def deadlock(lines: Sequence[str], size: int) -> str:

@@ -148,6 +148,15 @@ class RemoteOperations(Calibrated):
         """Return the receipt of the next message from ``source`` on ``channel``."""
         return self._expect_all([source], channel)[0]
 
+    def find_sender(self, channel: Channel, until: float) -> int | None:
+        """Wait until a time [s] for a message that no receipt expects; return its source."""
+        clock = self.clock
+        clock.prepare_wait()
+        source: int | None = self.mirror.call("find_sender", channel, until)
+        if source is None:
+            clock.stopwatch.poll(clock.latest, idle=_IDLE * clock.stopwatch.measured)
+        return source
+
     def _expect_all(self, sources: Sequence[int], channel: Channel) -> list[Pending]:
         """Return the receipts of messages that are waited for together."""
         clock = self.clock

@@ -37,6 +37,7 @@ from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._mailbox import MPIMailbox
 from dectool.backends.mpi.messages._progress_thread import ThreadFuture
 from dectool.backends.mpi.messages._receipts import (
+    AnySourceReceipt,
     BackgroundTask,
     MPIReceipt,
     list_missing,
@@ -140,6 +141,41 @@ class MPIEngine(MPIMailbox):
             )
         return [receipt.content for receipt in pending]
 
+    def find_sender(
+        self, members: Sequence[int], channel: Channel, has_expired: Callable[[], bool] | None
+    ) -> int | None:
+        """Block until a channel has an unclaimed message; return the source of the oldest.
+
+        Args:
+            members: The ranks that may send it.
+            channel: A point-to-point channel.
+            has_expired: Returns whether to give up and return ``None``, if the wait has a limit.
+
+        Raises:
+            DeadlockError: The wait has no limit, and has stalled.
+            PeerFailed: Another rank has failed.
+        """
+        # Take in a message per rank, since MPI's probes may favor some ranks, but not all messages,
+        # since they may come faster than they are read. A probe may only fetch what the next finds.
+        polls = 0
+        while self.progress() or self.progress():
+            polls += 1
+            if polls >= len(members) and channel in self._senders:
+                break
+        missing = [AnySourceReceipt(members, channel)]
+        # A rank that always finds a message, or that only polls, never gets to a wait's checks.
+        if self.failed:
+            raise PeerFailed(self._describe_wait(missing))
+        self.block(
+            lambda: channel in self._senders or (has_expired is not None and has_expired()),
+            lambda: missing,
+            can_stall=has_expired is None,
+        )
+        source = self.get_first_sender(channel)
+        if source is None and self.rendezvous is not None:
+            self.rendezvous.give_way_between_calls()
+        return source
+
     @property
     def awaits_any(self) -> bool:
         """Whether this rank has pending sends or receives that only calls of MPI advance."""
@@ -160,6 +196,8 @@ class MPIEngine(MPIMailbox):
         done: Callable[[], bool],
         missing: Callable[[], Sequence[MPIReceipt]],
         pause: Callable[[], None] | None = None,
+        *,
+        can_stall: bool = True,
     ) -> None:
         """Make progress on all messages and operations until ``done()``.
 
@@ -167,6 +205,7 @@ class MPIEngine(MPIMailbox):
             done: Makes progress without blocking; returns whether the wait is over.
             missing: Returns receipts of the missing messages, for reports.
             pause: Sleeps briefly; if specified, it replaces spinning.
+            can_stall: ``False`` for a wait that ends by itself, and so is never a deadlock.
 
         Raises:
             DeadlockError: Nothing arrived for ``timeout`` seconds, or nothing more can arrive.
@@ -189,7 +228,7 @@ class MPIEngine(MPIMailbox):
         was_polling = self.is_polling
         self.is_polling = pause is None
         try:
-            self._poll(done, missing, pause)
+            self._poll(done, missing, pause, can_stall)
         finally:
             self.is_polling = was_polling
 
@@ -198,6 +237,7 @@ class MPIEngine(MPIMailbox):
         done: Callable[[], bool],
         missing: Callable[[], Sequence[MPIReceipt]],
         pause: Callable[[], None] | None,
+        can_stall: bool,
     ) -> None:
         """Do the waiting of :meth:`block`: spin at first, then sleep and check the timeouts.
 
@@ -252,13 +292,15 @@ class MPIEngine(MPIMailbox):
                     raise GraceExpired
             elif self._must_stop(waited, missing):
                 raise _stop.begin_unwinding()
+            elif not can_stall:
+                pass
             elif waited > _ambient.get_timeout(self._timeout) or self._can_never_arrive(missing()):
                 raise StalledError(self._describe_wait(missing()))
             elif waited > self._stall_timeout and not has_reported:
                 has_reported = True
                 self._tell(f"after {waited:.1f} s {self._describe_wait(missing())}")
             # Deadlock detection asks the other ranks, and can prove a deadlock before the timeout.
-            if waited > _STALL_CHECK and self.stalls is not None and not self._finishing:
+            if can_stall and waited > _STALL_CHECK and self.stalls and not self._finishing:
                 awaited = missing()
                 if cause := self.stalls.poll(progress_at, awaited):
                     raise StalledError(f"{self._describe_wait(awaited)}\n{cause}")
@@ -298,10 +340,14 @@ class MPIEngine(MPIMailbox):
         """
         # Check `complete` last: another thread may complete a receipt at any time, and it records
         # the end of the source only afterwards.
-        return any(
-            (r.engine or self).has_received_all(r.source) and not r.served and not r.complete
-            for r in missing
-        )
+        return any(self._has_source_ended(r) and not r.served and not r.complete for r in missing)
+
+    def _has_source_ended(self, receipt: MPIReceipt) -> bool:
+        """Return whether all ranks that could complete a receipt have sent their last message."""
+        if type(receipt) is AnySourceReceipt:
+            me = self.comm.rank
+            return all(self.has_received_all(rank) for rank in receipt.members if rank != me)
+        return (receipt.engine or self).has_received_all(receipt.source)
 
     def ready(self, pending: Sequence[Any]) -> bool:
         """Make progress without blocking; return whether all receipts are complete."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import threading
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +24,7 @@ from dectool.backends.mpi.messages._receipts import (
     MPIReceipt,
 )
 from dectool.communicator import Channel, Message
+from dectool.communicator._report import is_point_to_point
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -58,6 +59,9 @@ class MPIMailbox:
         # message has not arrived.
         self.unclaimed: dict[Any, deque[Message]] = {}
         self._expected: dict[Any, deque[MPIReceipt]] = {}
+        # By point-to-point channel: the source of each unclaimed message, under the message's id,
+        # in order of arrival. These channels never use shared buffers, so none is left out.
+        self._senders: dict[Channel, OrderedDict[int, int]] = {}
         self._incoming: dict[int, deque[IncomingMessage]] = {}  # partly received, by source
         self._completed_packets = 0  # grows while data move, which restarts a wait's timeout
         # Each MPI request with its data, which must stay alive until it completes.
@@ -182,11 +186,20 @@ class MPIMailbox:
             receipt.content = arrived.popleft()
             if not arrived:
                 del self.unclaimed[key]
+            if (senders := self._senders.get(channel)) is not None:
+                senders.pop(id(receipt.content), None)
+                if not senders:
+                    del self._senders[channel]
         else:
             self._expected.setdefault(key, deque()).append(receipt)
             if key in self.shared_buffers.read:
                 self._read_shared_buffer(key)
         return receipt
+
+    def get_first_sender(self, channel: Channel) -> int | None:
+        """Return the source of the oldest unclaimed message on a point-to-point channel, if any."""
+        senders = self._senders.get(channel)
+        return None if senders is None else next(iter(senders.values()))
 
     def expects(self, sources: Sequence[int], channel: Channel) -> bool:
         """Return whether a receive from one of the sources is pending on the channel."""
@@ -220,6 +233,8 @@ class MPIMailbox:
         expected = self._expected.get(key)
         if expected is None:
             self.unclaimed.setdefault(key, deque()).append(message)
+            if is_point_to_point(channel):
+                self._senders.setdefault(channel, OrderedDict())[id(message)] = source
             return
         expected.popleft().content = message
         if not expected:

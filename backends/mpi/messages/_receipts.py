@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, final
 import greenlet
 
 from dectool.communicator import Channel, Pending
+from dectool.communicator._report import ANY_RANK
 
 if TYPE_CHECKING:
     from dectool.backends.mpi.messages._mailbox import MPIMailbox
@@ -49,6 +50,22 @@ class MPIReceipt(Pending):
     def complete(self) -> bool:
         """Whether the result is available."""
         return self.content is not MISSING
+
+
+@final
+class AnySourceReceipt(MPIReceipt):
+    """Stands for a message from any rank in checks for stalls; it never completes.
+
+    Args:
+        members: The ranks that may send it.
+        channel: Its channel.
+    """
+
+    __slots__ = ("members",)
+
+    def __init__(self, members: Sequence[int], channel: Channel) -> None:
+        super().__init__(ANY_RANK, channel)
+        self.members = members
 
 
 class DerivedReceipt(MPIReceipt):

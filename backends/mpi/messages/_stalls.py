@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, final
 from dectool.backends._jobs._probe import DeadlockProbe, IdleState, is_programs_thread
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._progress_thread import threads_may_call
-from dectool.backends.mpi.messages._receipts import MPIReceipt
+from dectool.backends.mpi.messages._receipts import AnySourceReceipt, MPIReceipt
 from dectool.communicator._step_counts import count_steps, get_counter
 
 if TYPE_CHECKING:
@@ -107,7 +107,8 @@ class StallWatch:
                 return None
             thread_epoch = epoch
         # Other receipts are completed by windows or a GPU, which no marker follows.
-        awaits_messages = missing and all(type(r) is MPIReceipt and not r.complete for r in missing)
+        kinds = (MPIReceipt, AnySourceReceipt)
+        awaits_messages = missing and all(type(r) in kinds and not r.complete for r in missing)
         if not awaits_messages or engine.is_receiving or any(work() for work in engine.meanwhile):
             return None
         if engine.windows is not None and engine.windows.is_in_use:

@@ -6,6 +6,7 @@ averages, blocking collectives of ranks on one node, and messages between device
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
@@ -88,6 +89,12 @@ class MPIOperations(StreamingOperations):
     def expect(self, source: int, channel: Channel) -> Pending:
         """Return a receipt for the next message from ``source`` on ``channel``."""
         return self.engine.expect(self.world(source), channel)
+
+    def find_sender(self, channel: Channel, until: float) -> int | None:
+        """Wait until a time [s] for a message that no receipt expects; return its source."""
+        has_expired = None if until == math.inf else lambda: self.clock.now() >= until
+        source = self.engine.find_sender(self.members, channel, has_expired)
+        return None if source is None else self._find_member(source)
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
         """Make progress on everything else until all are complete; return the results."""
