@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from typing import final
@@ -30,6 +31,7 @@ class _Wait:
 
     task: Task
     address: Address
+    to_group: Callable[[int], int]
     receipt: Receipt
     time: float
     times_out: bool = True
@@ -50,8 +52,12 @@ class AnySource:
         self._arrivals = Arrivals(self._bring_forward)
         mailbox.index_in(self._arrivals)
 
-    def find_sender(self, task: Task, channel: Channel, until: float) -> int | None:
+    def find_sender(
+        self, task: Task, channel: Channel, until: float, to_group: Callable[[int], int]
+    ) -> int | None:
         """Block until a message arrives, and return its source; ``None`` at time ``until`` [s].
+
+        The source is a rank of the channel's group, to which ``to_group`` maps those of the run.
 
         Raises:
             LivelockError: The task keeps polling while its clock stands still.
@@ -59,7 +65,8 @@ class AnySource:
         rank = task.state.rank
         address = rank, channel
         receipt = Receipt((ANY_RANK, rank, channel), 0.0)
-        wait = self._waits[address] = _Wait(task, address, receipt, max(until, task.clock))
+        wait = _Wait(task, address, to_group, receipt, max(until, task.clock))
+        self._waits[address] = wait
         self._bring_forward(address)
         if wait.times_out and until < math.inf:
             self._set_alarm(wait)
@@ -82,7 +89,7 @@ class AnySource:
         wait = self._waits.get(address)
         if wait is None:
             return
-        time = max(self._arrivals.find_first(address)[0], wait.task.clock)
+        time = max(self._arrivals.find_first(address, wait.to_group)[0], wait.task.clock)
         if time < wait.time or (wait.times_out and time == wait.time < math.inf):
             wait.time = time
             wait.times_out = False
@@ -116,7 +123,7 @@ class AnySource:
             return
         wait = heappop(self._due)[-1]
         if self._waits.get(wait.address) is wait and wait.receipt.content is MISSING:
-            source = None if wait.times_out else self._arrivals.find_first(wait.address)[1]
-            self._scheduler.complete(wait.receipt, source, wait.time)
+            _, source = self._arrivals.find_first(wait.address, wait.to_group)
+            self._scheduler.complete(wait.receipt, None if wait.times_out else source, wait.time)
         if self._due:
             self._schedule_next(0.0)

@@ -234,11 +234,13 @@ class Engine(Scheduler):
             if receipt is not None:
                 self.complete(receipt, message, arrival)
 
-    def find_sender(self, task: Task, channel: Channel, until: float) -> int | None:
-        """Block until a message arrives, and return its source; ``None`` at time ``until`` [s]."""
+    def find_sender(
+        self, task: Task, channel: Channel, until: float, to_group: Callable[[int], int]
+    ) -> int | None:
+        """Wait for a message from any rank; see :meth:`AnySource.find_sender`."""
         if self._any_source is None:
             self._any_source = AnySource(self, self._mailbox)
-        return self._any_source.find_sender(task, channel, until)
+        return self._any_source.find_sender(task, channel, until, to_group)
 
     def _on_posted(
         self, token: tuple[Key, Message], start: float, released: float, arrival: float

@@ -174,8 +174,7 @@ class SimOperations(Calibrated):
 
     def find_sender(self, channel: Channel, until: float) -> int | None:
         """Wait until a time [s] for a message that no receipt expects; return its source."""
-        source = self.engine.find_sender(self.task, channel, until)
-        return None if source is None else self._find_member(source)
+        return self.engine.find_sender(self.task, channel, until, self._find_member)
 
     def post_uncounted(self, message: Message, dest: int, channel: Channel) -> None:
         """Leave a message for a rank, outside the simulated network."""

@@ -74,6 +74,11 @@ def rows(x, count):
     return np.tile(x, (count, 1))
 
 
+def receive_from_any(comm, x):
+    comm.send(x, comm.rank ^ 1, tag=5)
+    return comm.recv_any(tag=5)[1]
+
+
 def send_and_receive(comm, x):
     comm.send(x, comm.rank ^ 1)
     return comm.recv(comm.rank ^ 1)
@@ -156,6 +161,7 @@ OPERATIONS = {
     "compress": (lambda c, x: c.neighbor_allreduce(c.compress(x, HALF)), mean),
     "buckets": (in_buckets, mean),
     "send, recv, isend, irecv": (send_and_receive, partner),
+    "recv_any": (receive_from_any, partner),
     "sendrecv, to itself": (lambda c, x: c.sendrecv(x, c.rank, c.rank), lambda R, i: R[i]),
     "exchange, iexchange": (
         lambda c, x: c.exchange({c.rank ^ 1: {"a": x}}, [c.rank ^ 1])[c.rank ^ 1]["a"],

@@ -219,6 +219,7 @@ OBSTACLES = {
     "reads the bytes sent": acting(lambda comm: comm.bytes_sent),
     "reads the network's speed": acting(lambda comm: comm.buckets([np.ones(9)], "auto")),
     "tests whether an operation": acting(lambda comm: comm.iallreduce(1.0).test()),
+    "calls recv_any": acting(lambda comm: (comm.send(1.0, 1 - comm.rank), comm.recv_any())),
     "through a window": {"strategies": [optim.ADPSGD()], "topology": topology.ring(2)},
     "a fault": {"faults": [sim.Crash(1, at=1e6)]},
     r"goes on after record.curves\(\)": {"train": goes_on},

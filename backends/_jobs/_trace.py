@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, final
 
 from dectool.backends._jobs._report import Awaited
 from dectool.communicator import Channel
+from dectool.communicator._report import ANY_RANK
 
 if TYPE_CHECKING:
     from dectool.sim.trace import Trace
@@ -54,7 +55,7 @@ class TraceRecorder:
 
     def record_wait(self, start: float, sources: Iterable[int]) -> None:
         """Record that the program was blocked on some ranks from ``start`` until now."""
-        ranks = ", ".join(map(str, sorted(set(sources))))
+        ranks = ", ".join("any rank" if j == ANY_RANK else str(j) for j in sorted(set(sources)))
         label = f"wait for {ranks}" if ranks else "wait"
         self.spans.append(("wait", start, perf_counter(), label))
 

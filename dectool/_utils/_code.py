@@ -13,7 +13,7 @@ from dectool._utils._installed import is_installed
 _HARMLESS = {
     "rank", "size", "local_rank", "local_size", "now", "elapse", "barrier", "allreduce",
     "allgather", "broadcast", "reduce_scatter", "neighbor_allreduce", "neighbor_allgather",
-    "pair_gossip", "send", "recv",
+    "pair_gossip", "send", "recv", "recv_any",
     "range", "len", "enumerate", "zip", "reversed", "abs", "min", "max", "sum", "int", "float",
     "bool", "round",
 }  # fmt: skip

@@ -84,7 +84,7 @@ class Communicator:
 
     The blocking calls resemble those of MPI. Operations accept NumPy arrays and PyTorch tensors,
     return the same type, and never modify their inputs. A list, tuple or dict of arrays is sent as
-    one message, as is a bucket (see :meth:`buckets`). Each operation has a non-blocking variant
+    one message, as is a bucket (see :meth:`buckets`). Most operations have a non-blocking form
     with the prefix ``i`` that returns a :class:`Request`. Operations are not differentiable:
     results are detached from the autograd graph.
 
@@ -446,10 +446,11 @@ class Communicator:
         channel = (*ops.context, "message", tag)
         while (source := ops.find_sender(channel, until)) is not None:
             (message,) = ops.wait([ops.expect(source, channel)])
-            if type(message) is not Missing or ops.missing == "error":
-                value = _content(message)
+            if type(message) is not Missing:
                 self._exchanges.add_message("from", source)
-                return source, value
+                return source, _content(message)
+            if ops.missing == "error":
+                raise message.error(from_any=True)
         return None
 
     def sendrecv(self, x: Any, dest: Any, source: Any, tag: int = 0) -> Any:

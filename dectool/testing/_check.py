@@ -16,6 +16,9 @@ from dectool.testing._runner import Runner
 SIZES = (1, 2, 3, 5, 8)
 """Numbers of ranks that the checks use."""
 
+_OPTIONAL = frozenset({"recv_any"})
+"""Operations that a backend may refuse although its runner does not list them as unsupported."""
+
 
 @final
 class Check:
@@ -42,7 +45,8 @@ class Check:
         Raises:
             AssertionError: The backend does not conform.
             unittest.SkipTest: The runner lists a needed operation as unsupported, and the backend
-                refuses it as required; pytest counts that as skipped.
+                refuses it as required; pytest counts that as skipped. ``recv_any`` need not be
+                listed.
         """
         missing = self.needs.intersection(runner.unsupported)
         # Infinities are part of the data; their warnings would hide others.
@@ -57,13 +61,15 @@ class Check:
                 ) from error
 
     def _run(self, runner: Runner, missing: frozenset[str]) -> None:
-        if not missing:
-            self._body(runner)
-            return
+        excused = missing or self.needs & _OPTIONAL
         try:
             self._body(runner)
         except UnsupportedOperation as refusal:
-            raise unittest.SkipTest(f"{', '.join(sorted(missing))}: {refusal}") from None
+            if not excused:
+                raise
+            raise unittest.SkipTest(f"{', '.join(sorted(excused))}: {refusal}") from None
+        if not missing:
+            return
         raise AssertionError(
             f"the runner lists {', '.join(sorted(missing))} as unsupported, but {self.name} "
             "passes: take the names off the list"

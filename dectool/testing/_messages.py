@@ -102,6 +102,34 @@ def messages_may_hold_anything_of_any_shape(runner: Runner) -> None:
         assert_same_bits(got, {"b": x, "a": [x[0], x[:, 1]]}, kind.name)
 
 
+@check("isend", "irecv", "recv_any")
+def recv_any_takes_each_unexpected_message_once(runner: Runner) -> None:
+    """Those of its tag, in the order of each source; after the timeout it returns ``None``."""
+    sizes = (3, 20_000, 1, 0)
+
+    def program(comm: Any) -> Any:
+        assert comm.recv_any(tag=9, timeout=0) is None, "recv_any received what nobody has sent"
+        if comm.rank != 1:
+            comm.send(np.zeros(2), 1)
+            for size in sizes:
+                comm.send(np.full(size, float(comm.rank)), 1, tag=4)
+            return None
+        request = comm.irecv(2, tag=4)
+        got = [comm.recv_any(tag=4) for _ in range(2 * len(sizes) - 1)]
+        start = comm.now()
+        assert comm.recv_any(tag=4, timeout=0.01) is None, "recv_any received a message too many"
+        assert comm.now() >= start + 0.01, "recv_any returned before its timeout"
+        comm.recv(0)
+        assert comm.recv_any()[0] == 2, "recv_any named a source whose message was received"
+        return [(2, request.wait()), *got]
+
+    got = runner(program, 3)[1]
+    for rank in (0, 2):
+        received = [value for source, value in got if source == rank]
+        expected = [np.full(size, float(rank)) for size in sizes]
+        assert_same_bits(received, expected, f"recv_any from rank {rank}")
+
+
 def _exchanged(comm: Any, rank: Any, xs: Any, form: str) -> Any:
     n = comm.size
     sends = {(rank + k) % n: xs[rank][k] for k in range(min(3, n))} if comm.rank >= 0 else {}

@@ -139,6 +139,7 @@ STACKED = BackendRunner(
         "node",
         "one-sided sendrecv",
         "peers_across_nodes",
+        "recv_any",
         "split",
         "window",
     ),

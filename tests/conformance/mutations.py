@@ -362,6 +362,11 @@ MUTATIONS: dict[str, list[Mutation]] = {
     "sendrecv_needs_no_partner": [replace(Communicator, "isendrecv", wrapped_round)],
     "messages_are_matched_by_source_and_tag": [tagless],
     "messages_of_one_tag_keep_their_order": [newest_first],
+    "recv_any_takes_each_unexpected_message_once": [
+        instead(
+            _communicator, "check_timeout", lambda timeout: 0.0 if timeout is not None else np.inf
+        )
+    ],
     "messages_may_hold_anything_of_any_shape": [replace(_communicator, "_content", flattened)],
     "exchange_sends_to_many_and_receives_from_many": [
         replace(Communicator, "exchange", sources_mixed_up)

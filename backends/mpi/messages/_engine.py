@@ -15,7 +15,8 @@ from __future__ import annotations
 import contextvars
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import greenlet
@@ -105,6 +106,7 @@ class MPIEngine(MPIMailbox):
         self._current: BackgroundTask | None = None  # `None` while the program itself runs
         self._finishing = False  # whether this rank has announced its end
         self.is_polling = False  # whether the program waits, and calls MPI all the while
+        self.missing: Callable[[], Sequence[MPIReceipt]] | None = None  # of a wait without a limit
         self.all_returned = False  # set by `finish` if no rank has failed or was stopped
 
     def create_sibling(self, comm: MPI.Intracomm) -> MPIEngine:
@@ -227,10 +229,23 @@ class MPIEngine(MPIMailbox):
         # itself.
         was_polling = self.is_polling
         self.is_polling = pause is None
+        outer = self.missing
+        self.missing = missing if can_stall else None
         try:
             self._poll(done, missing, pause, can_stall)
         finally:
             self.is_polling = was_polling
+            self.missing = outer
+
+    @contextmanager
+    def limit_timeout(self, seconds: float) -> Iterator[None]:
+        """Let the waits of a block raise after at most this time without progress."""
+        usual = self._timeout
+        self._timeout = min(usual, seconds)
+        try:
+            yield
+        finally:
+            self._timeout = usual
 
     def _poll(
         self,
@@ -324,7 +339,8 @@ class MPIEngine(MPIMailbox):
         if waited <= GRACE:
             return False
         if self.stop_agreement is not None and self.stop_agreement.is_needed:
-            return self.stop_agreement.may_abandon_wait({r.source for r in missing()})
+            sources = {rank for receipt in missing() for rank in self._list_sources(receipt)}
+            return self.stop_agreement.may_abandon_wait(sources)
         return _stop.is_due()
 
     def _describe_wait(self, missing: Sequence[MPIReceipt]) -> str:
@@ -344,10 +360,13 @@ class MPIEngine(MPIMailbox):
 
     def _has_source_ended(self, receipt: MPIReceipt) -> bool:
         """Return whether all ranks that could complete a receipt have sent their last message."""
+        return all(map((receipt.engine or self).has_received_all, self._list_sources(receipt)))
+
+    def _list_sources(self, receipt: MPIReceipt) -> Iterable[int]:
+        """Return the ranks that could complete a receipt."""
         if type(receipt) is AnySourceReceipt:
-            me = self.comm.rank
-            return all(self.has_received_all(rank) for rank in receipt.members if rank != me)
-        return (receipt.engine or self).has_received_all(receipt.source)
+            return (rank for rank in receipt.members if rank != self.comm.rank)
+        return (receipt.source,)
 
     def ready(self, pending: Sequence[Any]) -> bool:
         """Make progress without blocking; return whether all receipts are complete."""

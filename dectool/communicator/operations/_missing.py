@@ -36,15 +36,19 @@ class Missing:
         self.told = told
         self.peer = peer
 
-    def error(self) -> MessageLostError:
-        """Return the error that reading it raises."""
+    def error(self, *, from_any: bool = False) -> MessageLostError:
+        """Return the error that reading it raises; with ``from_any``, that of ``recv_any``."""
         source, dest, channel = self.key
-        operation = describe_channel(channel)
+        operation = f"recv_any(tag={channel[-1]})" if from_any else describe_channel(channel)
         text = (
             f"rank {dest}: {operation} received nothing from rank {source}, {self.reason} "
             f"(detected at t = {self.told:.4g} s); "
         )
         kind = PeerLostError if self.peer else MessageLostError
+        if from_any:
+            return kind(
+                f"{text}pass missing='self' to the run to skip it, or catch {kind.__name__}"
+            )
         if "neighbor_alltoall" in operation:
             return kind(f"{text}pass the rows to use instead as missing=, or catch {kind.__name__}")
         if "neighbor" in operation or operation == "pair_gossip":
