@@ -170,6 +170,8 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.stacked
 	$(BIN)/python -m benchmarks.own_methods
 	$(BIN)/python -m benchmarks.paper_sizes
+	$(BIN)/python -m benchmarks.asynchronous
+	$(BIN)/python -m benchmarks.asynchronous_mpi
 	$(BIN)/python -m benchmarks.proofs
 	$(BIN)/python -m benchmarks.saved_proofs
 	$(BIN)/python -m benchmarks.networks

@@ -107,7 +107,8 @@ def _measure_spread(
         else:
             columns[name] = _norms(np.subtract(X, origin, out=scratch))
     if center is None:
-        columns |= {"worst_distance": np.full(count, math.nan), "worst_rank": _farthest(X, mean)}
+        columns["worst_distance"] = np.full(count, math.nan)
+        columns["worst_rank"] = _farthest(X, mean, scratch)
     return mean, columns
 
 
@@ -141,9 +142,9 @@ def _distances(X: _Array, center: _Array, scratch: _Array | None = None) -> _Arr
     return np.asarray(np.sqrt(away.sum(axis=2)))
 
 
-def _farthest(X: _Array, mean: _Array) -> _Array:
+def _farthest(X: _Array, mean: _Array, scratch: _Array) -> _Array:
     """Return the ranks that are farthest from the mean, or the first that are not finite."""
-    apart = _distances(X, mean[:, None])
+    apart = _distances(X, mean[:, None], scratch if scratch.dtype == X.dtype else None)
     if np.isfinite(apart).all():
         return np.asarray(apart.argmax(axis=1))
     finite = np.asarray(np.isfinite(X).all(axis=2))

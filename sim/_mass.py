@@ -119,7 +119,7 @@ class Mass:
         for k, (buffer, dtype) in enumerate(zip(buffers, self._dtypes, strict=True)):
             if not isinstance(buffer, Phantom):
                 wide = widen(buffer, dtype)
-                yield k, wide.astype("complex128" if dtype.startswith("complex") else "float64")
+                yield k, np.asarray(wide, complex if dtype.startswith("complex") else float)
 
 
 def _rounding(dtype: str) -> float:

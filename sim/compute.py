@@ -10,12 +10,14 @@ from __future__ import annotations
 import abc
 import math
 import operator
+from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
 from dectool._utils._checks import check_scalar
+from dectool._utils._origin import is_builtin
 from dectool._utils._seed_use import note_seed_use
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -118,6 +120,9 @@ class PerRank(ComputeModel):
 
     def draw(self, rng: np.random.Generator, size: int) -> Times:
         """Return the base model's times, each multiplied by its rank's factor."""
+        return self._list_factors(size) * self.base.draw(rng, size)
+
+    def _list_factors(self, size: int) -> Times:
         if self._length not in (None, size) or any(not 0 <= r < size for r in self.factors):
             raise ArgumentError(
                 f"PerRank: factors for ranks {sorted(self.factors)[:8]} do not match {size} "
@@ -125,7 +130,7 @@ class PerRank(ComputeModel):
             )
         scale = np.ones(size)
         scale[list(self.factors)] = list(self.factors.values())
-        return scale * self.base.draw(rng, size)
+        return scale
 
     def seconds(self, drawn: Any, flops: float | None) -> Any:
         """Apply the base model's ``seconds`` to the scaled draw."""
@@ -312,7 +317,12 @@ class ComputeTimes:
         self.model = model
         self._size = size
         self._seed = seed
-        self._drawn: dict[int, tuple[Times, list[int]]] = {}
+        self._drawn: OrderedDict[int, tuple[Times, list[int]]] = OrderedDict()
+        self._factors: Times | None = None
+        while type(model) is PerRank:
+            model = model.base
+        # A server or a straggler never uses its times. A built-in model can draw them again.
+        self._most_kept = max(1, _KEPT_TIMES // size) if is_builtin(type(model)) else math.inf
 
     def all_ranks(self, k: int, flops: float | None) -> Any:
         """Return the k-th times of all ranks [s], shape (n,)."""
@@ -326,6 +336,9 @@ class ComputeTimes:
             return 0.0
         if k not in self._drawn:
             self._drawn[k] = (self.drawn(k), [self._size])
+            if len(self._drawn) > self._most_kept:
+                self._drawn.popitem(last=False)
+        self._drawn.move_to_end(k)
         times, left = self._drawn[k]
         left[0] -= 1
         if not left[0]:
@@ -338,7 +351,7 @@ class ComputeTimes:
         stream = np.random.SeedSequence(self._seed, spawn_key=(_COMPUTE_STREAM, k))
         rng = np.random.default_rng(stream)
         note_seed_use(rng)
-        times = np.asarray(self.model.draw(rng, self._size), np.float64)
+        times = np.asarray(self._draw(self.model, rng), np.float64)
         if np.shape(times) != (self._size,):
             raise ArgumentError(
                 f"{self.model!r} drew times of shape {np.shape(times)}; draw must return one for "
@@ -351,5 +364,14 @@ class ComputeTimes:
             )
         return times
 
+    def _draw(self, model: ComputeModel, rng: np.random.Generator) -> Times:
+        if type(model) is not PerRank:
+            return model.draw(rng, self._size)
+        if self._factors is None:  # listing them takes far longer than a draw
+            self._factors = model._list_factors(self._size)
+        return self._factors * model.base.draw(rng, self._size)
 
+
+_KEPT_TIMES = 1 << 20
+"""Number of drawn times that wait for slower ranks."""
 _COMPUTE_STREAM = 0x636F6D70

@@ -83,11 +83,14 @@ def is_plain(value: Any) -> bool:
 
 def snapshot(value: Any) -> Any:
     """Return a copy that later changes in place do not affect; it shares windows and requests."""
-    return map_leaves(_copy, value)
-
-
-def _copy(leaf: Any) -> Any:
-    return leaf if isinstance(leaf, (*_SCALARS, Window)) else copy.deepcopy(leaf)
+    if type(value) is np.ndarray and not value.dtype.hasobject:
+        return value.copy("K")
+    if isinstance(value, _SCALARS) or type(value) is Window:
+        return value
+    if type(value) is State:
+        return _state({name: snapshot(item) for name, item in value._values.items()})
+    parts = _parts(value)
+    return copy.deepcopy(value) if parts is None else _like(value, [*map(snapshot, parts[1])])
 
 
 def gather(values: Sequence[Any], alive: Any = None) -> Any:

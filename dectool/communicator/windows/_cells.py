@@ -57,7 +57,7 @@ class Cell:
     received: int
     time: float
     has_adds = False
-    """Whether this process has applied a :meth:`Window.add` to it."""
+    """Whether any rank has applied a :meth:`Window.add` to it."""
 
     def __init__(self, buffers: tuple[Buffer, ...], weight: float) -> None:
         self.buffers = buffers
@@ -117,6 +117,8 @@ def parts(buffer: Buffer) -> list[Any]:
     if isinstance(buffer, Phantom):
         return []
     size = 1 << 24 if is_on_device(buffer) else 1 << 18
+    if 0 < buffer.size <= size:
+        return [slice(0, size)]
     return [slice(start, start + size) for start in range(0, buffer.size, size)]
 
 

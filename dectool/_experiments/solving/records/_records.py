@@ -150,7 +150,7 @@ class Records:
         # No call comes between these, at which Python would raise an interrupt.
         self.rows += [Row(number, norm, costs, own)]
         self.latest = number
-        self._before = self.x
+        self._before = self.x if "change" in self.limits else None
         self.x = x
         if nonfinite is not None:
             self.status = "diverged"
