@@ -1,6 +1,8 @@
 """Records that change what a gradient holds, metrics of finished runs, and advice."""
 
+import io
 import itertools
+import queue
 import warnings
 from collections import defaultdict
 from dataclasses import dataclass
@@ -35,6 +37,20 @@ def load_batches():
     return iter(torch.utils.data.DataLoader(SAMPLES))
 
 
+def read_queue():
+    samples = queue.Queue()
+    for sample in SAMPLES:
+        samples.put(sample)
+    return iter(samples.get, None)
+
+
+def count_in_tensor():
+    import torch
+
+    position = torch.zeros(1)
+    return iter(lambda: position.add_(1).item(), None)
+
+
 STREAMS = {
     "array": lambda: iter(SAMPLES),
     "generator": read_forever,
@@ -42,6 +58,9 @@ STREAMS = {
     "count": itertools.count,
     "cycle": lambda: itertools.cycle([1.0, 2.0, 3.0]),
     "map": lambda: map(abs, range(500)),
+    "file": lambda: io.TextIOWrapper(io.BufferedReader(io.BytesIO(b"1\n2\n3\n" * 99))),
+    "queue": read_queue,
+    "tensor": count_in_tensor,
     "loader": load_batches,
 }
 
@@ -50,7 +69,7 @@ STREAMS = {
 @pytest.mark.parametrize("kind", STREAMS)
 def test_a_record_that_consumes_a_stream_warns(kind, backend):
     stream = STREAMS[kind]()
-    with pytest.warns(RuntimeWarning, match="changes 'stream.*sample_grad") as caught:
+    with pytest.warns(RuntimeWarning, match=r"changes '(stream|position).*sample_grad") as caught:
         solve(from_gradient(lambda x, _: x - float(next(stream))), backend=backend)
     assert [warning.category for warning in caught] == [RuntimeWarning]
 
@@ -105,7 +124,7 @@ def test_a_position_in_a_shard_is_noticed():
 
 def test_real_processes_warn_too(cluster):
     for problem in Online(8), from_gradient(advance, [{"position": 0}] * 8, n=8):
-        with pytest.warns(RuntimeWarning, match="changes.*position") as caught:
+        with pytest.warns(RuntimeWarning, match=r"changes.*position") as caught:
             solve(problem, backend=cluster)
         assert len(caught) == 1
 
@@ -136,7 +155,7 @@ class Widening(algorithms.Algorithm):
 def test_advice_can_be_filtered_also_when_a_study_loads_it(tmp_path):
     options = {"x0": np.ones(2, np.float32), "compute": sim.Constant(1.0), "steps": 2}
     stored = {"topology": topology.ring(3), "directory": tmp_path, "processes": 1, **options}
-    with pytest.warns(AdviceWarning, match="float64|has had no effect") as caught:
+    with pytest.warns(AdviceWarning, match=r"float64|has had no effect") as caught:
         dectool.solve(Widening(), QUADRATIC, **options)
     assert len(caught) == 2
     with warnings.catch_warnings(action="ignore", category=AdviceWarning):

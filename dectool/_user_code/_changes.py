@@ -8,6 +8,8 @@ from __future__ import annotations
 import io
 import itertools
 import operator
+import queue
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -143,8 +145,18 @@ def _may_hold_position(value: Any, referent: Any) -> bool:
         return True
     if hasattr(kind, "_has_own_code"):  # the user may have assigned its methods
         return referent is vars(value) and callable(referent.get("grad"))
+    if kind is dict and referent is value.get("_buffers"):  # a module's running statistics
+        return False
     is_wrapper = issubclass(kind, Iterator) and not hasattr(value, "__dict__")
     return is_wrapper or _is_watched(value, referent)
+
+
+def hides_position(holder: Holder) -> bool:
+    """Return whether an object of :func:`take_problem_snapshot` can advance without a trace."""
+    value = holder.value
+    if issubclass(type(value), io.IOBase):
+        return not (holder.contents or value.closed or value.writable())
+    return type(value) is itertools.cycle
 
 
 def _read_position(value: Any) -> dict[Any, Any]:
@@ -152,6 +164,11 @@ def _read_position(value: Any) -> dict[Any, Any]:
     kind = type(value)
     if _is_users_problem(value if issubclass(kind, type) else kind):
         return _read_attributes(value)
+    if issubclass(kind, (queue.Queue, queue.SimpleQueue)):
+        return {0: value.qsize()}
+    if "torch" in sys.modules and kind is sys.modules["torch"].Tensor:
+        with suppress(RuntimeError, TypeError):  # it is on a GPU, or a part of autograd's graph
+            return {0: _digest(value.numpy())}
     if not issubclass(kind, Iterator) or kind is itertools.count or _has_users_attributes(value):
         return _read_contents(value)
     if kind is GeneratorType:
@@ -159,7 +176,7 @@ def _read_position(value: Any) -> dict[Any, Any]:
         return {} if frame is None else dict(enumerate([frame.f_lasti, *frame.f_locals.values()]))
     if issubclass(kind, io.IOBase):
         with suppress(OSError, ValueError):  # a pipe, a closed file, or one that next() has read
-            return {0: value.tell()}
+            return {0: value.tell()} if value.readable() else {}
         return {}
     if hasattr(value, "__dict__"):  # that of a DataLoader counts its batches
         return dict(enumerate(vars(value).values()))

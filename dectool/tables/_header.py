@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import NamedTuple
 
+from dectool._utils._warnings import warn
 from dectool.errors import DataError
 from dectool.tables._cells import is_missing, is_number
 from dectool.tables._lines import Record
@@ -152,6 +153,11 @@ def _is_header(
         return False
     if counted[0] == "1" and (not named or len(rest) == 1):
         # "1,2,3" is an ordinary sample, and in two samples of two classes no name can recur.
+        if fractions and len(counted) >= 6:
+            warn(
+                f"{name}, line {line} counts from 1 to {counted[-1]}, and is read as a sample; "
+                "pass header=True if it is a header, or header=False to confirm that"
+            )
         return False
     if named:
         for j in named:

@@ -303,3 +303,11 @@ def test_an_encoding_beyond_memory_names_its_cause(tmp_path, monkeypatch):
     data = load(tmp_path, text, "user", categories="one-hot")
     with pytest.raises(ArgumentError, match=r"1,500 classes.*memory.*label_column="):
         problems.SoftmaxRegression.from_data(data, n=2)
+
+
+def test_a_long_first_line_that_only_counts_stays_a_sample_with_a_warning(tmp_path):
+    file = tmp_path / "numbered.csv"
+    file.write_text("1,2,3,4,5,6\n" + "0.5,0.1,0.2,0.3,0.4,1\n" * 3)
+    with pytest.warns(RuntimeWarning, match=r"counts from 1 to 6.*header=True"):
+        assert len(problems.load_csv(file).y) == 4
+    assert len(problems.load_csv(file, header=False).y) == 4

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable
 from typing import Any, TypeVar, final
 
-from dectool._user_code._changes import Snapshot, list_changes, take_problem_snapshot
+from dectool._user_code._changes import (
+    Snapshot,
+    hides_position,
+    list_changes,
+    take_problem_snapshot,
+)
 from dectool.problems import Problem
 from dectool.problems._overrides import overrides
 
@@ -48,10 +52,10 @@ class SideEffectCheck:
             for holder, key, _ in changes
             if holder.contents.get(key) is not None
         ]
-        # A cycle hides its position, so it is assumed to have moved.
+        # A stream that hides its position is assumed to have moved.
         if not overrides(self._source, "sample_grad"):
-            cycles = [holder for holder in before.values() if type(holder.value) is itertools.cycle]
-            names += [holder.name_item(None) for holder in cycles]
+            streams = filter(hides_position, before.values())
+            names += [holder.name_item(None) for holder in streams]
         self._is_active = self._is_first and bool(changes) and not names
         self._is_first = False
         if names:
