@@ -7,13 +7,14 @@ import re
 import signal
 import traceback
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from dectool._display._tracebacks import SourceLine, lines_of, mark
 from dectool._utils._text import listing
-from dectool._utils._unpickling import unpickle
+from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._jobs._endings import PeerFailed, StalledError
 from dectool.backends._jobs._pack import dumps
 from dectool.backends._jobs._report import deadlock
@@ -37,6 +38,7 @@ class Failure(NamedTuple):
         text: The traceback, the rank's line of the report, or the exit code of the process.
         lines: The lines of the program in the traceback.
         message: The exception type and message, as at the end of a traceback.
+        history: The pickled records so far, from the rank that has the observer; else empty.
     """
 
     kind: str
@@ -44,6 +46,7 @@ class Failure(NamedTuple):
     text: str
     lines: Sequence[SourceLine] = ()
     message: str = ""
+    history: bytes = b""
 
 
 def failure_of(error: BaseException) -> Failure:
@@ -53,7 +56,8 @@ def failure_of(error: BaseException) -> Failure:
     """
     # These are no errors of the program: another rank has failed, or this one waited too long.
     if isinstance(error, (PeerFailed, StalledError)):
-        return Failure("stopped" if isinstance(error, PeerFailed) else "stalled", None, str(error))
+        kind = "stopped" if isinstance(error, PeerFailed) else "stalled"
+        return Failure(kind, None, str(error), history=vars(error).get("packed_history", b""))
     text = "".join(traceback.format_exception(type(error), error, _trim_backend_frames(error)))
     # The lines of the user's program in the traceback.
     lines = lines_of(error)
@@ -65,6 +69,19 @@ def failure_of(error: BaseException) -> Failure:
     # An exception with its own pickling may come back as another type.
     copy = copy if type(copy) is type(error) else None
     return Failure("failed", copy, text, lines, message)
+
+
+def pack_history(error: BaseException, observer: Any) -> None:
+    """Let the failure of an interrupted rank carry its observer's records, if it has any."""
+    with suppress(Exception):  # the interruption is the error to report
+        vars(error)["packed_history"] = dumps(observer.interrupted())
+
+
+def unpack_history(error: BaseException, failures: Mapping[int, Failure]) -> None:
+    """Give the caller's exception the attribute ``history``, if a failure has carried one."""
+    for failure in failures.values():
+        if failure.history:
+            vars(error)["history"] = unpickle_result(failure.history, "communicator")
 
 
 def _trim_backend_frames(error: BaseException) -> TracebackType | None:
@@ -100,7 +117,9 @@ def error_of(
             if failures[rank].kind == kind:
                 if kind == "stalled":
                     lines = [failures[rank].text for rank in sorted(failures)]
-                    return DeadlockError(deadlock([line for line in lines if line], size))
+                    error = DeadlockError(deadlock([line for line in lines if line], size))
+                    unpack_history(error, failures)
+                    return error
                 where = f"rank {rank} of {size}"
                 where += f" on host {hosts[rank]}" if has_several_hosts and rank in hosts else ""
                 if kind == "ended":

@@ -7,12 +7,15 @@ import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
+from dectool.backends._jobs._report import Awaited, waiting
 from dectool.communicator import Clock, Observation, Settings
 
 _OVERSLEEP = 1e-4
 """Time by which a sleep exceeds its duration [s]."""
+_STALL = 0.5
+"""Time after which ranks that all wait, while no data move, are taken to be in a deadlock [s]."""
 
 
 class StepRecord(NamedTuple):
@@ -37,6 +40,27 @@ def observation(records: Sequence[StepRecord]) -> Observation:
     )
 
 
+class Alarm(Protocol):
+    """Takes a rank's records at given times, whatever step it is in."""
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the rank has taken its last record."""
+        ...
+
+    def take_records(self) -> None:
+        """Pass the records that are due to :meth:`Clock.observe`."""
+        ...
+
+    def hold_costs(self) -> None:
+        """Hear that the rank is about to count a message, in any thread."""
+        ...
+
+    def get_sent(self, record: int) -> tuple[int, int]:
+        """Return the messages and payload bytes that the rank had sent at the time of a record."""
+        ...
+
+
 class WallClock(Clock):
     """Wall-clock time, in which a rank sleeps for the computations of the run's compute model.
 
@@ -44,6 +68,8 @@ class WallClock(Clock):
         start: Reading of ``time.perf_counter`` at time 0 [s].
         delay: Time by which this rank was behind the earliest at the last record [s]. All ranks
             have left that record together, so it must wait this long before it communicates.
+        alarm: That of :meth:`ringing`.
+        stall: With an alarm, the line for the report of a deadlock, while the rank has long waited.
     """
 
     def __init__(self, settings: Settings, rank: int) -> None:
@@ -52,6 +78,12 @@ class WallClock(Clock):
         self.delay = 0.0
         self._paused_at: float | None = None
         self._draw = _draw_compute_times(settings, rank)
+        self.alarm: Alarm | None = None
+        self.stall = ""
+        self._is_ringing = False
+        self._world_rank = rank
+        self._wait: Callable[[], Sequence[Awaited]] = tuple
+        self._waits_since = 0.0
 
     def now(self) -> float:
         """Return the seconds since the run began."""
@@ -73,6 +105,43 @@ class WallClock(Clock):
     @abstractmethod
     def uncounted(self) -> AbstractContextManager[None]:
         """Return a context whose messages are left out of the run's counts."""
+
+    @property
+    @abstractmethod
+    def sent(self) -> tuple[int, int]:
+        """Messages and payload bytes that this rank has sent."""
+
+    @property
+    @abstractmethod
+    def has_stopped(self) -> bool:
+        """Whether the observer has ended a run with an alarm."""
+
+    @abstractmethod
+    def ringing(self, alarm: Alarm) -> AbstractContextManager[None]:
+        """Return a context in which the rank calls :meth:`ring` as it waits, polls or sleeps."""
+
+    @abstractmethod
+    def ring(self) -> None:
+        """Let the alarm, if any, take its records; after the last, wait for those of all ranks.
+
+        Raises:
+            StopRun: The observer has ended the run.
+        """
+
+    def get_sent(self, record: int) -> tuple[int, int]:
+        """Return the messages and payload bytes that belong in the record being taken."""
+        return self.sent if self.alarm is None else self.alarm.get_sent(record)
+
+    def _note_wait(self, missing: Callable[[], Sequence[Awaited]]) -> None:
+        """Note the wait that only another rank's program can end, or ``tuple`` if there is none."""
+        if missing is not self._wait:
+            self._wait = missing
+            self._waits_since = self.now()
+            self.stall = ""
+        elif not (awaited := missing()):
+            self.stall = ""
+        elif not self.stall and self.now() > self._waits_since + _STALL:
+            self.stall = waiting(self._world_rank, awaited, ())
 
     def await_turn(self) -> None:
         """Wait for :attr:`delay`, with the clock stopped."""

@@ -107,6 +107,7 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
         self._connection = connection
         # `None` without an observer; otherwise whether the observer may stop the run.
         self._observes = assignment.observes
+        self._has_stopped = False
         self._send_lock = threading.Lock()
         self._signals = SignalLog()
         # `progress` is the descriptor of a file, which the launcher reads if this process dies.
@@ -133,13 +134,20 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
     def was_terminated(self) -> bool:
         return self._signals.read()
 
+    def has_stopped(self) -> bool:
+        if not self._has_stopped and self._connection.poll():
+            self._has_stopped, _ = unpickle(self._connection.recv_bytes(), "parent or child")
+        return self._has_stopped
+
     def observe(self, step: int, *record: object) -> float | None:
         """Send a record to the launcher; a live observer answers whether the run stops."""
         # `_observes` is `None` without an observer, and true for one that answers each record.
         if self._observes is None:
             return None
         self.send("record", step, *record)
-        if not (self._observes or self._connection.poll()):
+        if not self._observes:
+            if self.has_stopped():
+                raise StopRun
             return None
         stops, earliest = unpickle(self._connection.recv_bytes(), "parent or child")
         if stops:

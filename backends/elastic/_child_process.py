@@ -22,6 +22,7 @@ class ChildProcess:
         outcome: The result or the failure that came with that message.
         records: What it has observed, by step, until the other ranks have too.
         is_observed: Whether observations wait for it.
+        is_stopped: Whether it was told that the observer has ended the run.
         kill_at: When it is killed, once it has raised.
         remainder: What it has left behind then, if the others can go on.
     """
@@ -30,6 +31,7 @@ class ChildProcess:
     connection: Connection
     records: dict[int, StepRecord]
     is_observed: bool
+    is_stopped: bool = False
     handle: int = 0
     ending: Ending | None = None
     outcome: RankResult | Failure | None = None

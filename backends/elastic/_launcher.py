@@ -105,6 +105,7 @@ class Launcher:
         # Set once the site stops: no worker starts any more, and the rest are killed at this time.
         self._kill_at: float | None = None
         self._last_observed_step = -1
+        self._sent: dict[ChildProcess, tuple[int, int]] = {}  # messages and bytes, as last observed
         self._observer_stops = False  # whether the observer has ended the run
         self._dead: list[ChildProcess] = []  # ended, with records yet to reach the observer
         self._has_ended = threading.Event()
@@ -526,13 +527,18 @@ class Launcher:
                 records = [StepRecord(step, None, 0.0, 0, 0)] * self._settings.size
                 for process, record in at_step.items():
                     records[process.rank] = record
+                    self._sent[process] = record.messages, record.bytes
+                seen = observation(records)
+                if not observer.waits:  # what lost workers have sent stays in the counts
+                    seen.messages, seen.bytes = map(sum, zip(*self._sent.values(), strict=True))
                 self._last_observed_step = step
-                self._observer_stops = observer.collect(observation(records))
+                self._observer_stops = observer.collect(seen)
             answered = list(at_step) if observer.live else []
-            if is_new and self._observer_stops and not (observer.live or observer.waits):
-                answered = live
+            if self._observer_stops and not (observer.live or observer.waits):
+                answered = [one for one in live if one.is_observed and not one.is_stopped]
             earliest = min(record.time for record in at_step.values())
             for process in answered:
+                process.is_stopped = self._observer_stops
                 with suppress(OSError):
                     process.connection.send((self._observer_stops, earliest))
         self._dead = dead

@@ -47,6 +47,7 @@ class WorkerMailbox(Mesh):
         self.on_stall: Callable[[float, float], None] = lambda start, end: None
         self.messages = 0  # sent by the program
         self.bytes = 0  # their payload
+        self.before_count: Callable[[], None] | None = None
         self._unclaimed_bytes = 0  # of messages that have arrived before their receive
         self._revoked: set[str] = set()  # member sets (views) whose collectives were aborted
         self._calls = itertools.count()  # ids that match answers to requests
@@ -107,6 +108,8 @@ class WorkerMailbox(Mesh):
 
     def count(self, messages: int, nbytes: int) -> None:
         """Count messages of the program, and their payload."""
+        if self.before_count is not None:
+            self.before_count()
         with self.lock:
             self.messages += messages
             self.bytes += nbytes

@@ -76,6 +76,8 @@ class Mesh:
             ),
         }
         self.stalls = StallWatch(self)
+        # Called with the lock and with what a thread waits for; returns how long it may sleep [s].
+        self.on_wait: Callable[[Callable[[], Sequence[WorkerReceipt]]], float] = lambda _: 1.0
         self.observers: list[Callable[[Peer], None]] = []
         self.on_delay: Callable[[list[Peer], float], None] = lambda peers, seconds: None
         self.recorder: TraceRecorder | None = None
@@ -475,7 +477,8 @@ class Mesh:
                     # A wait with its own timeout can end by itself, so it is no part of a deadlock.
                     self.stalls.poll(tuple if has_deadline else missing, waited)
                     self.stalls.check()
-                    waiter.wait(min(timeout - waited, 1.0))
+                    longest = self.on_wait(tuple if has_deadline else missing)
+                    waiter.wait(min(timeout - waited, longest))
             finally:
                 self.stalls.end_wait()
                 del self._waiters[waiter]

@@ -8,13 +8,15 @@ the mailbox.
 from __future__ import annotations
 
 import contextvars
+import math
 import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
 
-from dectool.backends._jobs._records import WallClock
+from dectool.backends._jobs._probe import is_programs_thread
+from dectool.backends._jobs._records import Alarm, WallClock
 from dectool.backends._jobs._report import deadlock
 from dectool.backends.bulk._operations import StreamingOperations
 from dectool.backends.bulk._receiving import IncomingTransfer
@@ -25,7 +27,7 @@ from dectool.backends.elastic._peers import PENDING, WorkerReceipt
 from dectool.backends.elastic._stalls import OPERATION
 from dectool.backends.elastic._windows import MessageStore
 from dectool.backends.elastic._wire import decode_channel, encode_channel
-from dectool.communicator import Channel, Clock, Message, Pending
+from dectool.communicator import Channel, Clock, Message, Pending, StopRun
 from dectool.communicator.arrays._devices import all_of_host, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, pack
 from dectool.communicator.operations import Missing
@@ -45,6 +47,9 @@ from dectool.errors import DeadlockError
 
 if TYPE_CHECKING:
     from dectool.backends.elastic._worker import Worker
+
+_RING = 5e-3
+"""Time between two rings of a worker that sleeps or waits [s]."""
 
 
 @final
@@ -67,8 +72,65 @@ class ElasticClock(WallClock):
 
     def elapse(self, seconds: float) -> None:
         """Sleep, except in the dry steps of a rank that catches up."""
-        if not self._worker.is_replaying:
+        if self._worker.is_replaying:
+            return
+        if self.alarm is None:
             time.sleep(seconds)
+            return
+        end = self.now() + seconds
+        self.ring()
+        while (left := end - self.now()) > 0.0:
+            time.sleep(min(left, _RING))
+            self.ring()
+
+    @property
+    def sent(self) -> tuple[int, int]:
+        """Messages and payload bytes that this worker has sent."""
+        return self._worker.mailbox.messages, self._worker.mailbox.bytes
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the launcher has ended the run; a peer that has finished has heard so first."""
+        mailbox = self._worker.mailbox
+        with mailbox.lock:
+            is_told = self._worker.host.has_stopped()
+            return is_told or any(peer.has_finished for peer in mailbox.peers.values())
+
+    @contextmanager
+    def ringing(self, alarm: Alarm) -> Iterator[None]:
+        """Ring in the waits of a block."""
+        mailbox = self._worker.mailbox
+        self.alarm = alarm
+        mailbox.before_count = alarm.hold_costs
+        mailbox.on_wait = self._ring_in_wait
+        try:
+            yield
+        finally:
+            self.alarm = None
+
+    def ring(self, missing: Callable[[], Sequence[WorkerReceipt]] = tuple) -> None:
+        """Take the records that are due; ``missing`` returns what the program waits for."""
+        if self.alarm is None or self._is_ringing or not is_programs_thread():
+            return
+        self._is_ringing = True
+        try:
+            self._note_wait(missing)
+            self.alarm.take_records()
+            if self.alarm.is_over:
+                self._worker.mailbox.block(lambda: self.has_stopped, timeout=math.inf)
+            if self.has_stopped:
+                raise StopRun
+        finally:
+            self._is_ringing = False
+
+    def _ring_in_wait(self, missing: Callable[[], Sequence[WorkerReceipt]]) -> float:
+        if threading.current_thread().name == OPERATION and self.has_stopped:
+            raise StopRun  # its peers may never begin this operation
+        # Transfers and requests end by themselves, and so does the wait for a silent peer.
+        is_served = any(one.convert and one.channel[-1] != "lock" for one in missing())
+        may_end = is_served or any(peer.is_suspect for peer in self._worker.mailbox.others)
+        self.ring(tuple if may_end else missing)
+        return _RING
 
     @property
     def bytes_sent(self) -> int:
@@ -76,14 +138,17 @@ class ElasticClock(WallClock):
         return self._worker.mailbox.bytes
 
     def _discount(self, nbytes: int) -> None:
-        self._worker.mailbox.count(-1, -nbytes)
+        mailbox = self._worker.mailbox
+        with mailbox.lock:  # not by `count`, in which a record could keep the message
+            mailbox.messages -= 1
+            mailbox.bytes -= nbytes
 
     def observe(self, step: int, value: object) -> None:
         """Pass ``value`` to the run's observer; the time this takes is subtracted."""
         mailbox = self._worker.mailbox
         with self.paused():
             now = self.now()
-            earliest = self._worker.host.observe(step, value, now, mailbox.messages, mailbox.bytes)
+            earliest = self._worker.host.observe(step, value, now, *self.get_sent(step))
         # The clock of a restarted worker includes the pauses before its start.
         if earliest is not None and not mailbox.survives:
             self.delay = now - earliest
@@ -153,6 +218,7 @@ class ElasticOperations(StreamingOperations):
 
     def ready(self, pending: Sequence[Pending]) -> bool:
         """Return whether all receipts are complete."""
+        cast(WallClock, self.clock).ring()
         if self.mailbox.error is not None:
             raise self.mailbox.error
         if all(map(self.arrived, pending)):

@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, cast, final
 
 from dectool.backends.elastic._mailbox import WorkerMailbox
 from dectool.backends.elastic._peers import Peer, WorkerReceipt
@@ -35,6 +35,7 @@ from dectool.communicator.windows._cells import (
 from dectool.errors import WindowError
 
 if TYPE_CHECKING:
+    from dectool.backends._jobs._records import WallClock
     from dectool.backends.elastic._operations import ElasticOperations
 
 
@@ -184,6 +185,7 @@ class MessageStore(Store):
 
     def settle(self) -> None:
         """Let the receiving thread apply what has arrived, if the program only polls."""
+        cast("WallClock", self._ops.clock).ring()
         time.sleep(0)
 
     def _find(self, rank: int) -> Peer:

@@ -73,6 +73,10 @@ class WorkerProcess(abc.ABC):
         """Return when a signal has come that the program does not handle itself, if one has [s]."""
         return _stop.get_request_time()
 
+    def has_stopped(self) -> bool:
+        """Return whether an observer that does not answer each record has ended the run."""
+        return False
+
     def observe(self, step: int, *record: object) -> float | None:  # noqa: B027 (only for `solve`)
         """Pass the value, time, messages and bytes of a step to the run's observer.
 

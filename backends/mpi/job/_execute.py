@@ -19,6 +19,7 @@ from dectool.backends._jobs._endings import (
     PeerFailed,
     StalledError,
 )
+from dectool.backends._jobs._failure import pack_history
 from dectool.backends._jobs._pack import pack_value
 from dectool.backends._jobs._records import StepRecord
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
@@ -202,6 +203,8 @@ def execute(
         except BaseException as error:
             # STOPPED: interrupted by another rank's failure. UNWOUND, above: asked to stop.
             ending = STOPPED if isinstance(error, PeerFailed) else FAILED
+            if world.rank == 0 and settings and isinstance(error, (PeerFailed, StalledError)):
+                pack_history(error, settings.observer)
             failed(error)
         # However the program has ended, tell all ranks, and wait until they have ended too.
         unreceived = [(source, world.rank, channel) for source, channel in engine.finish(ending)]
@@ -270,16 +273,19 @@ def _run(
         if not records.has_stopped:
             raise
         value = None
-    # Wait for the work on the GPU before reading the clock.
-    engine.devices.finish()
+    # Wait for the work on the GPU before reading the clock. Operations that an alarm has
+    # interrupted may never end, so they are abandoned, as after a failure.
+    if not clock.interrupts:
+        engine.devices.finish()
     seconds = comm.now()
     if engine.recorder is not None:
         engine.recorder.start = began
         engine.recorder.end = time.perf_counter()
     # Peers may depend on the non-blocking operations and window requests that remain.
-    engine.complete_background()
-    if engine.windows is not None:
-        engine.windows.drain()
+    if not clock.interrupts:
+        engine.complete_background()
+        if engine.windows is not None:
+            engine.windows.drain()
     packed = pack_value(value, rank)
     messages, nbytes = engine.sent
     return RankOutcome(
@@ -291,7 +297,7 @@ def _run(
         records=records.kept,
         was_cut_short=records.has_stopped and records.is_asynchronous,
         transports=engine.devices.transports,
-        checksums=engine.ledger.checksums if engine.ledger else {},
+        checksums=engine.ledger.checksums if engine.ledger and not clock.interrupts else {},
         recorder=engine.recorder,
     )
 

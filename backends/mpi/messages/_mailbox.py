@@ -77,6 +77,7 @@ class MPIMailbox:
         self.failed = False  # whether any rank has ended with an error
         self.messages = 0  # messages that the program has sent
         self.bytes = 0  # their payload
+        self.before_count: Callable[[], None] | None = None
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -128,11 +129,17 @@ class MPIMailbox:
                 self.send(packet, dest, _wire.DATA)
         self._keep_sending()
 
+    def count(self, messages: int, nbytes: int) -> None:
+        """Count messages of the program, and their payload."""
+        if self.before_count is not None:
+            self.before_count()
+        self.messages += messages
+        self.bytes += nbytes
+
     def _count(self, message: Message, dest: int, channel: Channel, *, counted: bool) -> None:
         """Add a send to the trace and, if it is the program's (``counted``), to the counters."""
         if counted:
-            self.messages += 1
-            self.bytes += message.nbytes
+            self.count(1, message.nbytes)
         if self.recorder is not None:
             self.recorder.sent(dest, channel, message.nbytes if counted else None)
 

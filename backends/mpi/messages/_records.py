@@ -16,9 +16,10 @@ import pickle
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
-from dectool.backends._jobs._endings import UNWOUND
+from dectool.backends._jobs._endings import GRACE, UNWOUND, PeerFailed, StalledError
 from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._engine import MPIEngine
@@ -138,13 +139,19 @@ class StepRecorder:
         self._taken += 1
         now = self._clock.now()
         if not (self.has_stopped and self.is_asynchronous):
-            self.kept.append(StepRecord(step, value, now, *self._engine.sent))
+            self.kept.append(StepRecord(step, value, now, *self._clock.get_sent(step)))
         if self.has_stopped:
-            self._stop_if_due()
+            self.stop_if_due()
             return
         if self._is_first:
             self._reached(step)
-        is_due = not self.is_asynchronous or now > self._paused_at + _INTERVAL
+        if self._clock.alarm is None:  # else the clock knows when a pause does no harm
+            self.flush_if_due()
+
+    def flush_if_due(self) -> None:
+        """Call :meth:`flush` if the block is full, or a live observer is to get it."""
+        assert self._observer is not None
+        is_due = not self.is_asynchronous or self._clock.now() > self._paused_at + _INTERVAL
         if (is_due and self._observer.live) or len(self.kept) >= self._length:
             self.flush()
 
@@ -156,7 +163,13 @@ class StepRecorder:
         """
         if self.kept and not self.has_stopped:
             self._request_pause()
-        self._stop_if_due()
+        self.stop_if_due()
+
+    def salvage(self) -> None:
+        """Pass on the records of all asynchronous ranks before an error, if they still answer."""
+        if not (self._is_pausing or self._engine.failed):
+            with suppress(PeerFailed, StalledError), self._engine.limit_timeout(GRACE):
+                self._request_pause()
 
     def poll(self) -> None:
         """Take part in a pause that an asynchronous rank has asked for.
@@ -165,9 +178,10 @@ class StepRecorder:
             StopRun: The observer has ended the run.
         """
         self._engine.ready(())
-        self._stop_if_due()
+        self.stop_if_due()
 
-    def _stop_if_due(self) -> None:
+    def stop_if_due(self) -> None:
+        """Raise ``StopRun`` if the observer has ended the run, and this rank may stop here."""
         if self._taken >= self._last:
             raise StopRun
 
@@ -206,7 +220,11 @@ class StepRecorder:
 
     def _pause_in_wait(self) -> tuple[()]:
         if self._is_requested and not (self._is_pausing or self._engine.in_background):
-            self._pause()
+            try:
+                self._pause()
+            except PeerFailed:
+                if self._engine.missing is None:  # else that wait raises, and names its messages
+                    raise
         return ()
 
     def _pause(self) -> None:

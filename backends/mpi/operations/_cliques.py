@@ -96,8 +96,7 @@ class CliqueAverage:
                 product_in_place(self._W, [row[shard] for row in X], layout.dtypes[0])
                 self._allgather_bytes(b"\1")  # a barrier: all shards of this array are written
                 # Count the traffic of the messages that this replaces.
-                ops.engine.messages += n - 1
-                ops.engine.bytes += (n - 1) * x.nbytes
+                ops.engine.count(n - 1, (n - 1) * x.nbytes)
                 if (recorder := ops.engine.recorder) is not None:
                     sources = [ops.world(j) for j in self._plan.sources]
                     for source in sources:

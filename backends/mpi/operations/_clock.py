@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, final
 
-from dectool.backends._jobs._records import WallClock
+from dectool.backends._jobs._endings import PeerFailed
+from dectool.backends._jobs._records import Alarm, WallClock
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._records import StepRecorder
 from dectool.communicator import Settings
@@ -23,6 +24,7 @@ class MPIClock(WallClock):
 
     Attributes:
         records: Passes observed values to the run's observer.
+        interrupts: Whether the run has had an alarm, which ends ranks within their operations.
     """
 
     def __init__(
@@ -31,10 +33,12 @@ class MPIClock(WallClock):
         super().__init__(settings, engine.comm.rank)
         self._engine = engine
         self.records = StepRecorder(engine, self, settings.observer, reached)
+        self.interrupts = False
 
     def elapse(self, seconds: float) -> None:
         """Sleep, and receive messages meanwhile."""
         end = self.now() + seconds
+        self.ring()
         self._engine.sleep(seconds)
         # A pause for records may have interrupted the sleep, and does not count toward it.
         while self._paused_at is None and (left := end - self.now()) > 0.0:
@@ -44,6 +48,61 @@ class MPIClock(WallClock):
     def bytes_sent(self) -> int:
         """Payload bytes that this rank has sent."""
         return self._engine.sent[1]
+
+    @property
+    def sent(self) -> tuple[int, int]:
+        """Messages and payload bytes that this rank has sent."""
+        return self._engine.sent
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether the observer has ended the run."""
+        return self.records.has_stopped
+
+    @contextmanager
+    def ringing(self, alarm: Alarm) -> Iterator[None]:
+        """Ring whenever the engine polls during a block."""
+        engine = self._engine
+        self.alarm = alarm
+        self.interrupts = True
+        engine.meanwhile.append(self._ring_in_poll)
+        engine.before_count = alarm.hold_costs
+        if engine.progress_thread is not None:
+            engine.progress_thread.engine.before_count = alarm.hold_costs
+        try:
+            yield
+        finally:
+            self.alarm = None
+
+    def ring(self) -> None:
+        """Poll, if there is an alarm; that takes its records, and joins a pause."""
+        if self.alarm is not None and self._may_ring():
+            self._engine.ready(())
+            if self._engine.failed:
+                raise PeerFailed("")
+
+    def _may_ring(self) -> bool:
+        engine = self._engine
+        if self._is_ringing or self._paused_at is not None or engine.in_background:
+            return False
+        return engine.windows is None or not engine.windows.awaits_cell
+
+    def _ring_in_poll(self) -> tuple[()]:
+        engine = self._engine
+        if self.alarm is None or engine.failed or not self._may_ring():
+            return ()
+        self._is_ringing = True
+        try:
+            self._note_wait(tuple if engine.is_receiving else engine.missing or tuple)
+            self.alarm.take_records()
+            if self.alarm.is_over:
+                self.records.finish()
+            elif engine.missing is None:  # a pause would restart the timeout of a wait
+                self.records.flush_if_due()
+            self.records.stop_if_due()
+        finally:
+            self._is_ringing = False
+        return ()
 
     def _discount(self, nbytes: int) -> None:
         self._engine.messages -= 1

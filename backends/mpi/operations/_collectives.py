@@ -395,8 +395,7 @@ class SharedMemoryCollectives:
             finally:
                 group.leave()
         # Count and trace the messages that the same collective would have sent by MPI.
-        self._engine.messages += len(prepared.sends)
-        self._engine.bytes += prepared.bytes
+        self._engine.count(len(prepared.sends), prepared.bytes)
         if recorder is not None:
             me = group.members[self._rank]
             for dest, nbytes in prepared.sends:

@@ -153,8 +153,7 @@ class NodeExchange:
             engine.block(lambda: self._outbox.has_room or time.monotonic() > until, list)
             state = start(number, *described, buffers, out, patience)
         if state != BUSY:
-            engine.messages += self._messages
-            engine.bytes += self._bytes
+            engine.count(self._messages, self._bytes)
         # If the layouts disagree, `complete` collects all messages so that the error can be raised.
         return WAITING if state == DISAGREE else state
 

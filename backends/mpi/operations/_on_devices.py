@@ -477,8 +477,7 @@ class DeviceMessages:
     def _count(self, dest: int, nbytes: int, channel: Channel, messages: int = 1) -> None:
         """Add a transfer between devices to the counters and to the trace."""
         ops = self._ops
-        ops.engine.messages += messages
-        ops.engine.bytes += nbytes
+        ops.engine.count(messages, nbytes)
         if (recorder := ops.engine.recorder) is not None:
             # The host sees only the start of a transfer between devices.
             recorder.record_transfer(ops.me, ops.world(dest), nbytes, time.perf_counter(), channel)

@@ -182,6 +182,15 @@ class SharedCell(Cell):
         self._line.received = count
 
     @property
+    def has_adds(self) -> bool:
+        """Whether any rank has added to the owner's value; only slots need ``received`` itself."""
+        return bool(self._line.received)
+
+    @has_adds.setter
+    def has_adds(self, value: bool) -> None:
+        self._line.received = int(value)
+
+    @property
     def weight(self) -> float:
         """The push-sum weight."""
         return self._line.weight

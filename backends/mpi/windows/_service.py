@@ -112,6 +112,7 @@ class WindowService:
         self._calls = 0  # calls of `progress`, which polls once in `_calls_per_poll`
         self._calls_per_poll = _CALLS_PER_POLL
         self._pauses = 0  # nonzero while the program waits for a lock and must not serve
+        self._is_drained = False
 
     # -- windows of this rank ------------------------------------------------------------------
 
@@ -119,6 +120,11 @@ class WindowService:
     def is_in_use(self) -> bool:
         """Whether this rank has a window, or awaits a response from one."""
         return bool(self._open or self._pending)
+
+    @property
+    def awaits_cell(self) -> bool:
+        """Whether the program waits for a cell, and so may hold another."""
+        return bool(self._pauses)
 
     @property
     def has_thread(self) -> bool:
@@ -178,6 +184,7 @@ class WindowService:
             lambda: not self._pending and (self._transport is None or not self._transport.sending),
             lambda: list(self._pending.values()),
         )
+        self._is_drained = True
 
     def close(self, *, settled: bool) -> None:
         """Close all windows, and free the communicator.
@@ -193,14 +200,14 @@ class WindowService:
             window.store.close()
         self._end_thread()
         if settled:
-            # A rank that returns has awaited all its responses; one that failed or stopped has not.
-            if not self._engine.all_returned:
-                self._drain_failed_run()
+            # Either all ranks that return have awaited their responses, or none has.
+            if not (self._engine.all_returned and self._is_drained):
+                self._discard_in_flight()
             self._comm.Free()
         self._transport = None
 
-    def _drain_failed_run(self) -> None:
-        """Drain the messages that a failed run has left in flight."""
+    def _discard_in_flight(self) -> None:
+        """Drain the messages that an interrupted run has left in flight."""
         # Every rank must announce its end, even one that has never opened a window.
         transport = self._transport or WindowTransport(self._comm, self._engine.shared_buffers.near)
         transport.end()

@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
 
@@ -60,6 +60,7 @@ from dectool.communicator.windows._cells import (
 from dectool.errors import WindowError
 
 if TYPE_CHECKING:
+    from dectool.backends._jobs._records import WallClock
     from dectool.backends.mpi.operations._operations import MPIOperations
 
 _INVITATION = struct.Struct("<3q16sq?")
@@ -178,6 +179,7 @@ class MPIStore(Store):
 
     def settle(self) -> None:
         """Handle pending requests; writes through shared memory have already been applied."""
+        cast("WallClock", self._ops.clock).ring()
         if self.device is not None and self._service.has_thread:
             time.sleep(0)  # the thread does the copies, even if the program only polls
         elif self._remote or self.device is not None:
@@ -204,8 +206,7 @@ class MPIStore(Store):
         bytes to count besides the message's. Only requests have receipts; direct writes are
         complete on return.
         """
-        self._engine.messages += len(shares)
-        self._engine.bytes += len(shares) * (message.nbytes + extra)
+        self._engine.count(len(shares), len(shares) * (message.nbytes + extra))
         # `_remote` has the ranks whose memory is not mapped here, each with its window number.
         remote = [share for share in shares if share[0] in self._remote]
         mapped = [share for share in shares if share[0] in self._mapped]
@@ -253,8 +254,9 @@ class MPIStore(Store):
 
     def read(self, sources: Sequence[int]) -> list[Pending]:
         """Copy the values of mapped ranks directly, and request those of the others."""
-        self._engine.messages += len(sources)
-        self._engine.bytes += len(sources) * sum(buffer.nbytes for buffer in self.own.buffers)
+        self._engine.count(
+            len(sources), len(sources) * sum(buffer.nbytes for buffer in self.own.buffers)
+        )
         return [self._read_one(source) for source in sources]
 
     def read_at_once(self, source: int, into: Sequence[Any]) -> bool:
@@ -262,8 +264,7 @@ class MPIStore(Store):
         if source in self._remote and self.device is None:
             return False
         nbytes = sum(buffer.nbytes for buffer in into)
-        self._engine.messages += 1
-        self._engine.bytes += nbytes
+        self._engine.count(1, nbytes)
         if source in self._remote:
             header = RequestHeader("read", self._remote[source], 0)
             self._await(self._ask_into(source, header, into))
@@ -279,8 +280,7 @@ class MPIStore(Store):
     def read_mean(self, source: int, number: int, into: Sequence[Any]) -> MPIReceipt:
         """Request the mean of a rank's slots; :meth:`settle` looks for that of a mapped rank."""
         if source != self._ops.rank:
-            self._engine.messages += 1
-            self._engine.bytes += sum(buffer.nbytes for buffer in into)
+            self._engine.count(1, sum(buffer.nbytes for buffer in into))
         if source in self._remote:
             header = RequestHeader("mean", self._remote[source], 0, number=number)
             return self._ask_into(source, header, into)

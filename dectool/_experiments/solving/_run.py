@@ -29,6 +29,7 @@ from dectool._experiments.solving.records._shard_meter import Measurement
 from dectool._runtime._run import start
 from dectool._user_code._effects import is_stateless
 from dectool._utils._warnings import warn
+from dectool.backends._jobs._report import deadlock
 from dectool.errors import BackendError, DeadlockError
 from dectool.metrics import _list_replaced, _select_measured, _takes_state
 from dectool.problems.objectives._on_device import evaluate_on
@@ -76,9 +77,10 @@ class Run:
             try:
                 return execute(self._program, request.backend, begin, new_recorder)
             except (KeyboardInterrupt, DeadlockError) as error:
-                recorder = self._recorder
-                if getattr(error, "history", None) is None:  # else another process has recorded it
-                    attach_history(error, None if recorder is None else recorder.interrupted())
+                history = getattr(error, "history", None)  # another process may have recorded it
+                if history is None and self._recorder is not None:
+                    history = self._recorder.interrupted()
+                attach_history(error, history)
                 raise
 
     def finish(self, conclusion: Conclusion) -> History:
@@ -90,6 +92,11 @@ class Run:
                 "must pass them to settings.observer, and its start function return that as "
                 "Outcome.observer"
             )
+        if conclusion.stalls:
+            error = DeadlockError(deadlock(conclusion.stalls, request.problem.size))
+            conclusion.history.status = "interrupted"
+            attach_history(error, conclusion.history)
+            raise error
         # The steps before a resume may have had graphs or collectives that a shorter part lacks.
         least = max(count_period(request.algorithm), request.first)
         split = request.options.check and conclusion.describe_split(request.schedule, least)

@@ -81,15 +81,17 @@ def solve(
             default: a ring.
         steps: Total number of steps per rank, including those completed before ``resume``.
         duration: Time to run [s], instead of ``steps``: virtual time in a simulation, wall-clock
-            time on "mpi". If ``algorithm.waits`` is false, each rank takes as many steps as it
-            can. Otherwise the run ends with the last step that all ranks complete in that time. On
-            real processes, each of its steps then takes as long as its slowest rank.
+            time on real processes. If ``algorithm.waits`` is false, each rank takes as many steps
+            as it can, and the last record ends the run, even for ranks that wait, poll or sleep.
+            Otherwise the run ends with the last step that all ranks complete in that time. On real
+            processes, each of its steps then takes as long as its slowest rank.
         backend: "stacked" (fast, synchronous), "sim" (discrete-event simulation), "sim-processes"
             (the same with a process per rank), "mpi" (real processes), "elastic" (the same without
             MPI), or an open :class:`dectool.Cluster`.
-            Default: "stacked", or "sim" if ``network`` is a :class:`dectool.sim.Fabric`. If your
-            algorithm does something that "stacked" cannot do for all ranks at once, it runs on
-            "sim", and a warning names the line; see :doc:`/custom_algorithms`.
+            Default: "sim" if the algorithm is asynchronous or ``network`` is a
+            :class:`dectool.sim.Fabric`, and otherwise "stacked". If your algorithm does something
+            that "stacked" cannot do for all ranks at once, it runs on "sim", and a warning names
+            the line; see :doc:`/custom_algorithms`.
         device: "cpu" (default) or "cuda", which needs PyTorch. On "mpi", each rank keeps its shard,
             state and messages on its own GPU. The other backends compute the gradients and the
             objective there, and the steps on the CPU. Results agree with the CPU's up to rounding;
@@ -140,8 +142,8 @@ def solve(
             Default: 1, or 1/50 of the steps for a :class:`dectool.problems.Network`. A record reads
             the whole dataset, so a long run with minibatches warns of the default.
         record_interval: Logging interval [s] when ``duration`` is used; default:
-            ``duration / 100``. Each record reflects the states of all ranks at that time, and its
-            "step" is their mean number of steps.
+            ``duration / 100``. The last record is at ``duration``, even if its interval is shorter.
+            For what a record holds, see the note below.
         stop: Early stopping criterion, checked at each record: thresholds such as ``{"gap": 1e-6}``
             (every named metric must be at or below its threshold), or a function of the record. A
             gap that is negative by more than rounding error counts by its size.
@@ -187,14 +189,40 @@ def solve(
         ArgumentError: An argument is invalid or conflicts with another, the problem lacks an
             oracle that the algorithm requires, or the device is missing or cannot evaluate it.
         TopologyError: The topology violates an assumption of the algorithm.
-        UnsupportedOperation: The algorithm is asynchronous and cannot run on "stacked", or cannot
-            be resumed.
+        UnsupportedOperation: The algorithm is asynchronous and ``backend`` is "stacked", or it
+            cannot be resumed.
+        DeadlockError: Ranks wait for messages that cannot arrive. The exception's ``history`` has
+            the records so far, or is ``None``. Real processes raise it after ``timeout``, or at the
+            end of ``duration`` if all of them have then been waiting for 0.5 s.
+        LivelockError: Steps take no simulated time, so ``duration`` never elapses.
         OSError: A checkpoint cannot be written. The exception's ``history`` has its content, which
             you can save elsewhere or pass as ``resume``.
         KeyboardInterrupt: The user has interrupted the run. The exception's ``history`` has the
             records so far; it is ``None`` on "mpi", where they end with the processes. In a
             notebook, get it as ``sys.last_value.history``. Its state usually has only ``x``, so
             pass ``checkpoint`` to a run that you may want to resume.
+
+    Note:
+        With ``duration`` and ``algorithm.waits = False``, a record shows the run at its time:
+
+        - Each live rank has the state of its last finished step, or x0 while it is in ``init``.
+        - If a window's value equals the x that this step has returned, and ranks ``add`` to it, x
+          is its current value. Zeros count only for a window that has held x before, or that
+          ``init`` has opened with x itself.
+        - Steps and communication rounds count when a step ends, each as 1 / (live ranks).
+        - Gradients count when they are finished, and messages when they are sent. Opening a window
+          does not count.
+
+        A real process cannot be read while it computes, or calls ``time.sleep`` instead of
+        ``comm.elapse``. It takes its records once it waits, polls, or ends a gradient or a step:
+
+        - They have the state and the costs of their times. But if a neighbor has added to its
+          window more than 20 ms after such a time, that record keeps the rank's earlier x.
+        - The run returns, and ``stop`` takes effect, only after that computation.
+        - If the process is lost before then, those records already lack it.
+        - On a GPU, steps and gradients count when they are queued, and windows are compared with x
+          once per record. A collective that the GPU has begun is a computation, so all ranks must
+          join it.
 
     Note:
         A metric named "distance", "gap", "objective", "grad_norm", "worst_distance",

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import current_device
 from dectool.algorithms._states import is_plain, map_leaves
 from dectool.communicator import Window
 from dectool.communicator._request import BaseRequest
+from dectool.communicator.arrays._devices import all_of_host, is_on_device
+from dectool.communicator.windows._cells import look
 from dectool.errors import UnsupportedOperation
 
 if TYPE_CHECKING:
@@ -84,16 +87,16 @@ class WindowTracker:
         """Return the windows that have not been freed."""
         return [window for window in self._windows if window._open]
 
-    def find_models(self, x: Any) -> list[Window]:
+    def find_models(self, x: Any, known: Collection[Window] = ()) -> list[Window]:
         """Return the windows that hold the model, given the x that a step or init has returned.
 
         Their value equals x. Zeros are also the value of an empty sum, so they count only for a
-        window that has held the model before.
+        window that has held the model before. Those in ``known`` are not compared.
         """
         self._models = [
             window
             for window in self._windows
-            if _has_value(window, x) and (window in self._models or x.any())
+            if window in known or (_has_value(window, x) and (window in self._models or x.any()))
         ]
         return self._models
 
@@ -102,7 +105,17 @@ def _has_value(window: Window, x: Any) -> bool:
     if window.push_sum or not window._open:  # nobody can add to it
         return False
     first, *others = window._store.own.buffers
-    return not others and np.array_equal(first, x)
+    return not others and np.array_equal(read_value(window)[0] if is_on_device(first) else first, x)
+
+
+def read_value(window: Window) -> tuple[Any, float]:
+    """Return a host copy of a window's first array, and when another rank last added to it [s]."""
+    content = look(window._store.own)
+    token = current_device.set(None)  # or the copy would count as a fallback of the step
+    try:
+        return all_of_host(content.buffers)[0], content.time
+    finally:
+        current_device.reset(token)
 
 
 class _MissingWindowError(UnsupportedOperation, KeyError):

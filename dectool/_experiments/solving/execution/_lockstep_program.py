@@ -56,7 +56,9 @@ def run_in_lockstep(program: Program, comm: Communicator) -> None:
             reporter.report(k, gathered)
 
         comm.topology = program.schedule.at(program.first)
-        program.take_steps(comm, step, observe, lockstep.run([rank.begin for rank in ranks]))
+        program.take_steps(
+            comm, step, observe, lambda: lockstep.run([rank.begin for rank in ranks])
+        )
         lockstep.check_delivered()
 
 

@@ -78,15 +78,14 @@ def by_common_time(
 def until_ended(
     comm: Communicator, step: Step, publish: Observe, state: State, duration: Duration
 ) -> None:
-    """Do and publish steps, until the simulator has taken the last record and ends the rank.
+    """Do and publish steps, until the last record ends the rank.
 
     Raises:
         LivelockError: Steps take no time, so the run would never end.
     """
     ops = unaltered(comm)._operations
     membership = ops if isinstance(ops, Membership) else None
-    # A server may take a step for each of the messages that arrive at one time.
-    standstill = Standstill(f"rank {comm.rank}", max(duration.most_at_one_time, 10 * comm.size))
+    standstill = _create_standstill(comm, duration)
     publish(0, state)
     for k in itertools.count():
         state = step(k, state)
@@ -101,7 +100,8 @@ def by_time(
 ) -> None:
     """Do steps until the time is over; observe, at each interval, the state after the last step.
 
-    A step that ends at the time of a record, to rounding, belongs to it.
+    This serves backends that cannot take a record within a step. A step that ends at the time of a
+    record, to rounding, belongs to it.
 
     Raises:
         LivelockError: Steps take no time, so the run would never end.
@@ -109,7 +109,7 @@ def by_time(
     observe(0, state)
     due, k = 1, 0
     ops = unaltered(comm)._operations
-    standstill = Standstill(f"rank {comm.rank}", duration.most_at_one_time)
+    standstill = _create_standstill(comm, duration)
     while due <= duration.records:
         later = step(k, state)
         k += 1
@@ -121,3 +121,8 @@ def by_time(
         if isinstance(ops, Membership):
             ops.reach_step(k)
         standstill.check(time)
+
+
+def _create_standstill(comm: Communicator, duration: Duration) -> Standstill:
+    # A server may take a step for each of the messages that arrive at one time.
+    return Standstill(f"rank {comm.rank}", max(duration.most_at_one_time, 10 * comm.size))

@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, cast, final
+from typing import TYPE_CHECKING, Any, cast, final
 
 from dectool._device_arrays._placement import to_host
 from dectool._experiments.solving.arguments._checkpoint import describe_other_objective
 from dectool._experiments.solving.execution._reporter import Reporter
 from dectool._experiments.solving.execution._signals import SaveOnSignal
+from dectool._experiments.solving.execution._timed_report import TimedReporter
 from dectool._experiments.solving.records._report import Report
 from dectool._experiments.solving.records._shard_meter import ShardMeter
 from dectool.communicator import StopRun
+from dectool.errors import DeadlockError, DectoolError
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
+    from dectool._experiments.solving.arguments._duration import Duration
     from dectool._experiments.solving.arguments._start import RankStart
     from dectool.algorithms import State
     from dectool.backends._jobs._records import WallClock
@@ -73,6 +76,8 @@ class ProcessReporter:
     @property
     def poll(self) -> Callable[[], None] | None:
         """What to call before each step, if anything."""
+        if self._program.duration is not None:  # the clock rings after each step
+            return None
         return self._records.poll if self._records and self._is_asynchronous else None
 
     @property
@@ -89,6 +94,26 @@ class ProcessReporter:
             yield
             if self._records is not None:
                 self._records.finish()
+
+    @contextmanager
+    def record_times(self, duration: Duration, x0: Any) -> Iterator[Callable[[int, State], None]]:
+        """Take the records of given times during a block; yield what gets each new state.
+
+        Raises:
+            StopRun: The run has had its last record.
+        """
+        timed = TimedReporter(self._reporter, self._report, duration, x0)
+        if self._records is not None:
+            self._records.begin()
+        try:
+            with self._clock.ringing(timed):
+                yield timed.publish
+        except DectoolError as error:
+            if self._clock.has_stopped:  # a peer has only heard of that sooner
+                raise StopRun from None
+            if isinstance(error, DeadlockError) and self._records is not None:
+                self._records.salvage()
+            raise
 
     def report(self, step: int, state: State) -> None:
         """Report the state after a number of steps, if that is recorded or a signal has come."""
@@ -156,5 +181,6 @@ class ProcessReporter:
         assert self._program.measurement is not None
         summary = self._meter.measure(report.state["x"], is_extra=report.is_extra)
         is_needed = report.is_whole or self._program.measurement.needs_iterates
+        is_needed |= self._program.duration is not None  # a deadlock may end its history here
         state = report.state if is_needed or summary.nonfinite is not None else {}
         return report._replace(summary=summary, state=state)

@@ -212,6 +212,11 @@ class Program:
             wrap = device.upload_state
 
         comm.topology = self.schedule.at(self.first)
+        if process is not None and self.duration is not None:
+            with process.record_times(self.duration, start.x) as publish:
+                init = partial(windows.watch_init, partial(call, 0, "init"), wrap(start.x))
+                until_ended(comm, step, publish, _join_after(comm, init), self.duration)
+            return
         if self.resume is None:
             state = windows.watch_init(partial(call, 0, "init"), wrap(start.x))
         else:
@@ -220,16 +225,17 @@ class Program:
             if stacked and len(set(self.past_draws)) > 1:
                 raise NotVectorized("has drawn different numbers of minibatches on its ranks", "")
             state = self.restore(comm, start, wrap)
-        del start
+        take_state = [state].pop  # a variable would keep the first state for the whole run
+        del start, state
         report = (process or on_host).report
         with on_host.confirm_records() if process is None else process.record():
             if self.duration is not None and self.is_sampled:
-                until_ended(comm, step, on_host.publish, state, self.duration)
+                until_ended(comm, step, on_host.publish, take_state(), self.duration)
             elif self.duration is not None:
-                by_time(comm, step, report, state, self.duration)
+                by_time(comm, step, report, take_state(), self.duration)
             else:
                 every_step = process is not None and process.sees_every_step
-                self.take_steps(comm, step, report, state, every_step=every_step)
+                self.take_steps(comm, step, report, take_state, every_step=every_step)
 
     def _prepare_process(self, comm: Communicator) -> RankStart:
         """Load a real process's shard, and return what it starts from; that takes no run time."""
@@ -281,19 +287,19 @@ class Program:
         comm: Communicator,
         step: Callable[[int, Any], Any],
         observe: Callable[[int, Any], None],
-        state: Any,
+        take_state: Callable[[], Any],
         *,
         every_step: bool = False,
     ) -> None:
         """Take the steps from :attr:`first` on, and observe all states or the recorded ones."""
         if self.common_duration is not None:
-            by_common_time(comm, step, observe, state, self.common_duration)
+            by_common_time(comm, step, observe, take_state(), self.common_duration)
             return
         by_steps(
             comm,
             step,
             observe,
-            state,
+            take_state(),
             first=self.first,
             stop=self.steps,
             record_every=1 if every_step else self.record_every,
@@ -319,6 +325,14 @@ def bind_hyperparameters(algorithm: Algorithm) -> Callable[[int], Algorithm]:
         return algorithm.at
     names = algorithm._schedules()
     return partial(algorithm._evaluate_schedules, names) if names else lambda k: algorithm
+
+
+def _join_after(comm: Communicator, init: Callable[[], State]) -> State:
+    """Return the first state; a restarted rank joins once it has opened its windows again."""
+    state = init()
+    if comm.rejoining:
+        comm._operations.enter(0)
+    return state
 
 
 def _select_recorders_start(recorder: HistoryRecorder, rank: int) -> RankStart:

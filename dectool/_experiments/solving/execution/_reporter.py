@@ -69,7 +69,7 @@ class Reporter:
     def __post_init__(self) -> None:
         self._stacked = bool(np.ndim(self.comm.rank))
         self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
-        self._held: tuple[int, int] | None = None
+        self.held: dict[str, Any] = {}  # fields of a report, as they were at the time of its record
         self._records = 0
         self.notes: list[str] = []  # warnings for the caller
         self._clock = cast(Any, self.comm._clock)
@@ -81,7 +81,7 @@ class Reporter:
 
     def hold_counts(self, step: int) -> None:
         """Keep the counts from before a step, for the records whose times fall within it."""
-        self._held = step, self.comm._exchanges.rounds
+        self.held = {"steps": step, "rounds": self.comm._exchanges.rounds}
 
     def report(
         self, step: int, state: State, *, is_saved: bool = False, is_extra: bool = False
@@ -128,7 +128,7 @@ class Reporter:
             raise
 
     def _count_rounds(self) -> Any:
-        shared = self.comm._exchanges.rounds if self._held is None else self._held[1]
+        shared = self.comm._exchanges.rounds
         if self.rank_logs:
             return shared + np.array([log.rounds for log in self.rank_logs])
         return shared
@@ -160,7 +160,6 @@ class Reporter:
             keep,
             [*self.notes, *fallbacks, *self._list_doubts()],
             rounds=self._count_rounds(),
-            steps=0 if self._held is None else self._held[0],
             wall_time=self._clock.now() if self.omits_waits else None,
             graphs=[log.graphs for log in logs if log.graphs is not None],
             work=(*self._clock.work,),
@@ -168,7 +167,7 @@ class Reporter:
             unreceived=sum(log.unreceived for log in logs),
             **fields,
         )
-        self._clock.observe(step, report)
+        self._clock.observe(step, report._replace(**self.held) if self.held else report)
 
     def _list_doubts(self) -> list[str]:
         """Warn of a window that is opened anew, since checkpoints up to 0.7 do not list theirs."""

@@ -45,11 +45,13 @@ class Conclusion(NamedTuple):
         history: The history, or ``None`` if there is no record.
         warnings: Those that have not been given yet.
         graphs: The graphs that each rank has used.
+        stalls: What each rank waits for, if a duration has ended in a deadlock.
     """
 
     history: History | None
     warnings: list[str]
     graphs: list[UsedGraphs]
+    stalls: tuple[str, ...] = ()
 
     def describe_split(self, schedule: Schedule, least: int) -> str | None:
         """Return a warning if the graphs of at least this many steps do not connect the ranks."""
@@ -135,7 +137,8 @@ class HistoryRecorder:
         """Take the records of an observation; return whether to stop."""
         with self.around_record():
             if self._timer is None:
-                return self._record(Reports(observation))
+                is_last = self.duration is not None and observation.step == self.duration.records
+                return self._record(Reports(observation)) or is_last
             for steps, selected in self._timer.select(observation):
                 if self._record(Reports(selected), steps):
                     return True
@@ -263,7 +266,8 @@ class HistoryRecorder:
         if "faults" in about and not is_modeled and "elapsed" not in work:
             history.about["untimed"] = True  # only the failure detector has moved the clocks
         graphs = [used for report in reports for used in report.graphs]
-        return Conclusion(history, messages, graphs)
+        stalls = tuple(report.stall for report in reports)
+        return Conclusion(history, messages, graphs, stalls if all(stalls) else ())
 
     def interrupted(self) -> History | None:
         """Return the history up to an interrupt, which may have come in the middle of a record.

@@ -40,6 +40,7 @@ class Report(NamedTuple):
         unreceived: Its point-to-point sends minus its receives.
         model_windows: The windows in which other ranks may change x until the next report.
         is_blank: Whether the rank is still in ``init``.
+        stall: At the end of a duration, what a real process has long been waiting for, if anything.
     """
 
     state: dict[str, Any]
@@ -62,6 +63,7 @@ class Report(NamedTuple):
     unreceived: int = 0
     model_windows: Sequence[Channel] = ()
     is_blank: bool = False
+    stall: str = ""
 
     @staticmethod
     def create_blank(x: Any) -> Report:

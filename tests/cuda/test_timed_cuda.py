@@ -1,0 +1,35 @@
+"""Timed runs on GPUs whose ranks step at their own pace."""
+
+from contextlib import nullcontext
+
+import pytest
+
+from benchmarks.asynchronous_mpi import CASES
+from dectool.errors import AdviceWarning
+from tests import timed_processes as facts
+from tests.cuda.checks import read_counters
+
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
+
+
+@pytest.fixture(autouse=True)
+def _no_races(gpus):
+    before = gpus.run(lambda comm: read_counters().races).values
+    yield
+    assert gpus.run(lambda comm: read_counters().races).values == before
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_classes_of_the_manual_train_with_stragglers(gpus, name):
+    # Point-to-point messages, and the compression of float64, go through the host.
+    uses_host = name.startswith("Ringmaster") or name == "Gossip, compressed"
+    with pytest.warns(AdviceWarning, match="falls back") if uses_host else nullcontext():
+        facts.check_trains(gpus, name, device="cuda")
+
+
+def test_stop_sees_what_was_added_to_a_waiting_rank(gpus):
+    facts.check_stop_sees_the_window(gpus, device="cuda")
+
+
+def test_a_deadlock_has_the_history(gpus):
+    facts.check_deadlock_has_history(gpus, device="cuda", **facts.DEADLOCKS["timeout"])
