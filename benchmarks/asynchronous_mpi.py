@@ -1,7 +1,7 @@
 """Steps of the manual's asynchronous classes on four MPI processes, against the simulator's.
 
 The classes are read from the page. Ranks sleep for their gradients, one of them ten times as long
-as the fastest.
+as the fastest. The real time of a run with a network includes tracing its first gradient.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
 
 
 PARSER = argparse.ArgumentParser(description=__doc__)
-PARSER.add_argument("--duration", type=float, default=10.0, help="seconds of each run")
+PARSER.add_argument("--duration", type=float, default=20.0, help="seconds of each run")
 
 if __name__ == "__main__":
     main("Asynchronous runs on MPI", measure, unit="mean steps of a rank", parser=PARSER)
