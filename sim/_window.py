@@ -166,6 +166,7 @@ class SimStore(Store):
         self._state = ops.task.state
         self._peers: dict[int, SimStore] = {}
         self._inbox: list[Arriving] = []
+        self._seen: tuple[Buffer, ...] | None = None  # the value before adds that the rank missed
         self._newest: dict[int, float] = {}
         self._last: dict[int, list[Arriving]] = {source: [] for source in opening.sources}
         self._waiting: Receipt | None = None
@@ -234,12 +235,21 @@ class SimStore(Store):
         """Let all ranks catch up with this one's clock, then apply the writes that have arrived."""
         task = self._ops.task
         self._engine.catch_up(task)
-        self._drain(task.clock)
+        self._drain(task.clock, by_owner=True)
+        self._seen = None
 
-    def _drain(self, until: float) -> None:
+    @property
+    def seen(self) -> tuple[Buffer, ...]:
+        """This rank's value when it last used the window; kept only in a sampled run."""
+        return self._seen or self.own.buffers
+
+    def _drain(self, until: float, *, by_owner: bool = False) -> None:
+        keeps_seen = not by_owner and self._engine.sampler is not None
         inbox = self._inbox
         while inbox and inbox[0].arrival <= until:
             message = heapq.heappop(inbox)
+            if keeps_seen and self._seen is None and message.remote.kind == "add":
+                self._seen = own(self.own.buffers)
             last = self._last[message.source]
             if last and last[0].arrival == message.arrival:
                 last.clear()

@@ -174,8 +174,8 @@ def test_a_channel_sees_every_message(name) -> None:
     history = solve(name, channel=record, steps=3)
     if name not in ("CHOCO", "BroadcastGossip", "BoundedStaleness"):
         assert sum(nbytes for *_, nbytes in seen) == history.last["bytes"]
-    else:  # payloads are smaller than their values; the seed and the handshake are no values
-        control = {"CHOCO": 0, "BroadcastGossip": N - 1, "BoundedStaleness": 2 * N}[name]
+    else:  # payloads are smaller than their values; the seed is no value
+        control = {"CHOCO": 0, "BroadcastGossip": N - 1, "BoundedStaleness": 0}[name]
         assert len(seen) == history.last["messages"] - control
     assert {step for _, _, step, _ in seen} == {0, 1, 2}
 

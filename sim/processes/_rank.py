@@ -439,6 +439,7 @@ class RemoteStore(Store):
     on_collect = _forward("on_collect")
     record_ages = _forward("record_ages")
     close = _forward("close")
+    seen = _read_attribute("seen")
 
     def __init__(self, mirror: Proxy, opening: Opening, clock: RemoteClock) -> None:
         self.clock = clock

@@ -4,12 +4,14 @@ import pytest
 
 from tests.sim import timed_runs
 
+ADDS_DURING_INIT = 243
+
 pytestmark = pytest.mark.slow
 each_family = pytest.mark.parametrize("seed", range(4), ids=timed_runs.FAMILIES)
 each_network = pytest.mark.parametrize("network", timed_runs.NETWORKS)
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", [*range(24), ADDS_DURING_INIT])
 def test_records_equal_those_of_a_loop_over_events(seed):
     timed_runs.check_against_loop(seed)
 

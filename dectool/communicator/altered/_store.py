@@ -16,7 +16,8 @@ from dectool.communicator.windows._cells import Opening, Remote, Snapshot, look
 UNCHANGED = frozenset(
     {
         "absent", "acquire", "close", "connect", "invitation", "layout", "on_answer", "on_collect",
-        "on_inject", "own", "reconnect", "record_ages", "release", "settle", "slots", "wait",
+        "on_inject", "own", "reconnect", "record_ages", "release", "seen", "settle", "slots",
+        "wait",
     }
 )  # fmt: skip
 """The attributes of a :class:`Store` that move no values between ranks."""

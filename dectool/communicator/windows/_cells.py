@@ -231,6 +231,11 @@ class Store(abc.ABC):
     def invitation(self) -> bytes:
         """Address of this part for the neighbors; at most 64 bytes."""
 
+    @property
+    def seen(self) -> tuple[Buffer, ...]:
+        """This rank's value when it last used the window, or the current one if that is unknown."""
+        return self.own.buffers
+
     def reconnect(self) -> bool:
         """Replace the part that this rank had before a crash; return whether there was one."""
         return False

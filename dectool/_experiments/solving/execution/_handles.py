@@ -104,8 +104,11 @@ class WindowTracker:
 def _has_value(window: Window, x: Any) -> bool:
     if window.push_sum or not window._open:  # nobody can add to it
         return False
-    first, *others = window._store.own.buffers
-    return not others and np.array_equal(read_value(window)[0] if is_on_device(first) else first, x)
+    first, *others = window._store.seen
+    if others:
+        return False
+    value: Any = read_value(window)[0] if is_on_device(first) else first
+    return np.array_equal(value, x)
 
 
 def read_value(window: Window) -> tuple[Any, float]:

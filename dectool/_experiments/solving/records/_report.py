@@ -122,7 +122,8 @@ class Reports:
     def list_unsaved(self) -> list[str]:
         """Return the parts of the run that a history lacks, as a warning names them."""
         parts = [*dict.fromkeys(part for report in self.each for part in report.unsaved)]
-        if not parts and self.alive is None and sum(report.unreceived for report in self.each):
+        unreceived = sum(report.unreceived for report in self.each)
+        if unreceived and self.alive is None and not parts:
             return ["messages that have not been received yet"]
         return parts
 
