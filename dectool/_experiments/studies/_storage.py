@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
+import functools
 import json
 import os
 import re
@@ -19,6 +19,7 @@ import numpy as np
 
 from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
+from dectool._user_code._files import has_changed
 from dectool._utils._memory import available_bytes, memory_limit
 from dectool._utils._system import avoid_device_name, try_lock
 from dectool._utils._warnings import advise, warn
@@ -63,25 +64,6 @@ _KEY = 16
 """Digits of a key in the name of a directory."""
 _EARLIER_KEY = 12
 """The same for versions 0.3 and 0.4."""
-_HASHED = 64 << 20
-"""Size up to which a file is known by its content, and not by its date [byte]."""
-
-
-def digest(path: str) -> str:
-    """Return what changes when a file does; empty if it cannot be read."""
-    with suppress(OSError):
-        return _read_digest(path)
-    return ""
-
-
-def _read_digest(path: str) -> str:
-    try:
-        status = os.stat(path)
-        if status.st_size > _HASHED:
-            return f"{status.st_size} {status.st_mtime_ns}"
-        return hashlib.sha256(Path(path).read_bytes()).hexdigest()
-    except (*ABSENT, IsADirectoryError):
-        return ""
 
 
 def _open_marker(root: Path) -> IO[bytes] | None:
@@ -216,7 +198,7 @@ class Reader:
     """Loads stored runs; it reads each of their input files once."""
 
     def __init__(self) -> None:
-        self._digests: dict[str, str] = {}
+        self._has_changed = functools.cache(has_changed)
 
     def find(self, place: Path, trial: Trial, earlier: EarlierRuns) -> Outcome | str | None:
         """Return a trial's outcome, why it cannot be used, or ``None`` if none is stored.
@@ -262,9 +244,7 @@ class Reader:
             inputs = content["outcome"].get("inputs", {})
             inputs = {move_path(path, origin, here): known for path, known in inputs.items()}
             for path, expected in inputs.items():
-                if path not in self._digests:
-                    self._digests[path] = _read_digest(path) if expected else digest(path)
-                if self._digests[path] != expected:
+                if self._has_changed(path, expected):
                     with suppress(ValueError):  # it is on another drive
                         path = os.path.relpath(path)
                     return f"{path} has changed"

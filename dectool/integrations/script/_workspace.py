@@ -18,6 +18,7 @@ from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
 from dectool._experiments.studies._storage import MARKER
+from dectool._user_code._files import MOST_FILES, WRITES, to_absolute
 from dectool._utils._code import is_user_module
 
 _ENTRIES = 1000
@@ -25,9 +26,6 @@ _BUDGET = 10_000
 """Entries above which a directory is linked as a whole, and the most that are recreated in all."""
 _SMALL = 4 << 20
 """Size up to which a file may be copied [byte]."""
-_INPUTS = 2000
-"""Most files that are noted as read."""
-_WRITES = os.O_WRONLY | os.O_RDWR
 
 
 @contextmanager
@@ -134,17 +132,17 @@ class FileWatch:
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         """Note the files that are read, and protect the user's from writes; an audit hook."""
         # The arguments of "open" are the path, the mode and the flags of os.open.
-        if event == "open" and args[2] & _WRITES:
+        if event == "open" and args[2] & WRITES:
             # The old contents are needed unless the file is truncated.
             self.before_write(args[0], keep=not args[2] & os.O_TRUNC)
-        # A stored run is outdated once one of these inputs changes; _INPUTS limits their number.
-        elif event == "open" and len(self._read) < _INPUTS and (path := _to_absolute(args[0])):
+        # A stored run is outdated once one of these inputs changes.
+        elif event == "open" and len(self._read) < MOST_FILES and (path := to_absolute(args[0])):
             self._read.update(self._find_original(path))
         # These change a file without an "open" event.
         elif event in ("sqlite3.connect", "os.truncate"):
             self.before_write(args[0], keep=True)
         elif event == "os.rename":
-            self._follow_rename(*map(_to_absolute, args[:2]))
+            self._follow_rename(*map(to_absolute, args[:2]))
 
     def _follow_rename(self, old: str | None, new: str | None) -> None:
         """Note the new names of written files, or a cache would count as an input that changed."""
@@ -172,7 +170,7 @@ class FileWatch:
         needed, and is removed otherwise. A write to a user's file outside that directory is only
         recorded.
         """
-        if (path := _to_absolute(file)) is None:
+        if (path := to_absolute(file)) is None:
             return
         folder = os.path.realpath(os.path.dirname(path))
         if not folder.startswith(self._run + os.sep):
@@ -208,12 +206,6 @@ def _is_users(name: str, module: object) -> bool:
     if not isinstance(file, str) or file.startswith(LIBRARIES) or "/site-packages/" in file:
         return False
     return os.path.isabs(file) and is_user_module(name)
-
-
-def _to_absolute(file: object) -> str | None:
-    return (
-        os.path.abspath(os.fsdecode(file)) if isinstance(file, (str, bytes, os.PathLike)) else None
-    )
 
 
 active: FileWatch | None = None

@@ -10,6 +10,7 @@ from typing import Any, final
 import numpy as np
 from numpy.typing import NDArray
 
+from dectool._user_code._files import ReadFiles
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
@@ -41,17 +42,19 @@ class Loader:
 
     Attributes:
         shards: The loaded shards, by rank.
+        files: The files that each of them was read from.
         single: The problems of single shards, by rank.
         whole: The problem of all shards, once several ranks have been evaluated together.
         largest: Number of samples in the largest shard, if the ranks have told each other.
     """
 
-    __slots__ = ("function", "largest", "seed", "shards", "single", "whole")
+    __slots__ = ("files", "function", "largest", "seed", "shards", "single", "whole")
 
     def __init__(self, function: Callable[[int], Any], seed: int) -> None:
         self.function = function
         self.seed = seed
         self.shards: dict[int, Any] = {}
+        self.files: dict[int, ReadFiles] = {}
         self.single: dict[int, Problem] = {}
         self.whole: Problem | None = None
         self.largest: int | None = None
@@ -64,14 +67,17 @@ class Loader:
         if rank not in self.shards:
             if message := _refusal.get():
                 raise ArgumentError(message)
+            files = ReadFiles()
             try:
-                shard = self.function(rank)
+                with files.watch():
+                    shard = self.function(rank)
             except Exception as error:
                 error.add_note(f"in data({rank}), which loads the shard of rank {rank}")
                 raise
             if shard is None:
                 raise ArgumentError(f"data({rank}) returned None; it must return the rank's shard")
             self.shards[rank] = shard
+            self.files[rank] = files
         return self.shards[rank]
 
 

@@ -19,9 +19,9 @@ import numpy as np
 
 from dectool._experiments.studies._arguments import filled, placeholders
 from dectool._experiments.studies._execution import Outcome
-from dectool._experiments.studies._storage import digest
 from dectool._experiments.training._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.training._training import StrategyEntry, Trainable
+from dectool._user_code._files import digest
 from dectool._utils._processes import start_method
 from dectool._utils._text import listing
 from dectool.backends._jobs._workers import WorkerPool, call_in_new_process, record_runtime_warnings
