@@ -71,6 +71,17 @@ class _JobResult(NamedTuple):
         return self.value
 
 
+@final
+class Part(NamedTuple):
+    """An item of a job that returns a generator; it is sent at once, to survive an interrupt."""
+
+    item: Any
+
+    def __call__(self) -> list[Any]:
+        """Return the item in a list, which can be iterated like the generator."""
+        return [self.item]
+
+
 class _Submission(NamedTuple):
     """The caller's message that starts a job in a worker.
 
@@ -126,6 +137,8 @@ class WorkerPool:
         time. The result of a job whose process died is a ``BackendError``.
 
         Each item is the index of a job, and a function that returns its value or raises its error.
+        If a job returns a generator, a :class:`Part` comes for each item, again if the job is
+        repeated, and its value is empty.
 
         Args:
             jobs: What to do.
@@ -168,6 +181,9 @@ class WorkerPool:
                 for worker in [busy for busy in running if busy.connection in ready]:
                     if isinstance(outcome := worker.receive(self._owner), str):
                         advise(outcome)
+                        continue
+                    if isinstance(outcome, Part):
+                        yield running[worker], outcome
                         continue
                     # A job that ran out of memory may fit when fewer run beside it.
                     if count > 1 and _lacks_memory(outcome.error):
@@ -247,16 +263,16 @@ class _WorkerHandle(abc.ABC):
         with suppress(OSError):  # receive() reports its death
             self.connection.send(submission)
 
-    def receive(self, owner: str) -> _JobResult | str:
+    def receive(self, owner: str) -> _JobResult | Part | str:
         """Block until the job has advice or a result; if the worker has died, that is an error."""
-        self._is_busy = False
         try:
             data = self.connection.recv_bytes()
         except (EOFError, OSError):
+            self._is_busy = False
             text = f"a worker process of {owner} died with {self._describe_death()}"
             return _JobResult(error=BackendError(text))
-        outcome: _JobResult | str = unpickle_result(data, "parent or child")
-        self._is_busy = isinstance(outcome, str)
+        outcome: _JobResult | Part | str = unpickle_result(data, "parent or child")
+        self._is_busy = not isinstance(outcome, _JobResult)
         return outcome
 
     @abc.abstractmethod
@@ -410,33 +426,47 @@ def _serve(caller: Connection) -> None:
     # give its ranks time to stop.
     signal.signal(signal.SIGINT, lambda number, frame: signal.default_int_handler(number, frame))
     adviser.set(caller.send)
+    with exit_like_an_interpreter(), suppress(EOFError, OSError, KeyboardInterrupt):
+        try:
+            _run_jobs(caller)
+        except KeyboardInterrupt:  # if the caller still listens, it has not caused this
+            caller.send(_JobResult(error=KeyboardInterrupt()))
+        finally:
+            # The caller's signal may come after the end of its connection, in an exit handler.
+            signal.signal(signal.SIGINT, lambda number, frame: None)
+    os._exit(0)
+
+
+def _run_jobs(caller: Connection) -> None:
+    """Answer each submission with its result, until the connection raises an error."""
     packed = b""
     jobs = list[Job]()
-    with exit_like_an_interpreter(), suppress(EOFError, OSError, KeyboardInterrupt):
-        while True:
-            submission: _Submission = unpickle(caller.recv_bytes(), "parent or child")
-            # This limits the cores that the job's simulations use.
-            os.environ["DECTOOL_CORES"] = str(submission.cores)
-            # Only the first submission carries the command line and the pickled batch of jobs.
-            if submission.argv is not None:
-                sys.argv = submission.argv
-                packed = submission.jobs
-            with record_runtime_warnings() as warned:
-                try:
-                    with UsersTraceback():
-                        # The batch is unpickled once, and here, so that an error in it is reported
-                        # as the job's.
-                        jobs = jobs or unpack_code(packed)
-                        packed = b""
-                        data = cloudpickle.dumps(
-                            _JobResult(jobs[submission.number](), warned=warned)
-                        )
-                except (Exception, SystemExit) as error:
-                    data = _pack_error(error, warned)
-            sys.stdout.flush()
-            sys.stderr.flush()
-            caller.send_bytes(data)
-    os._exit(0)
+    while True:
+        submission: _Submission = unpickle(caller.recv_bytes(), "parent or child")
+        # This limits the cores that the job's simulations use.
+        os.environ["DECTOOL_CORES"] = str(submission.cores)
+        # Only the first submission carries the command line and the pickled batch of jobs.
+        if submission.argv is not None:
+            sys.argv = submission.argv
+            packed = submission.jobs
+        with record_runtime_warnings() as warned:
+            try:
+                with UsersTraceback():
+                    # The batch is unpickled once, and here, so that an error in it is reported
+                    # as the job's.
+                    jobs = jobs or unpack_code(packed)
+                    packed = b""
+                    value = jobs[submission.number]()
+                    if isinstance(value, Generator):
+                        for item in value:
+                            caller.send_bytes(cloudpickle.dumps(Part(item)))
+                        value = ()
+                    data = cloudpickle.dumps(_JobResult(value, warned=warned))
+            except (Exception, SystemExit) as error:
+                data = _pack_error(error, warned)
+        sys.stdout.flush()
+        sys.stderr.flush()
+        caller.send_bytes(data)
 
 
 def _pack_error(error: BaseException, warned: Sequence[str]) -> bytes:

@@ -175,17 +175,18 @@ def _solve_all(
     by_seed = {seed: instance for (_, seed), instance in problems.items()}
     kinds = {"algorithms": algorithms, **places, "problems": by_seed}
     parts = {f"{kind}[{k!r}]": part for kind, many in kinds.items() for k, part in many.items()}
-    runs, _, noted = run_solves(execution, trials, parts | options)
     timed = "duration" in options
     length = {"duration": float(options["duration"])} if timed else {"steps": int(options["steps"])}
-    about = {"problem": first.name, "backend": backend, **length, "tolerance": limits, **noted}
+    about = {"problem": first.name, "backend": backend, **length, "tolerance": limits}
     if starting_points(first, given(sizes[0], seeds[0]).get("x0")).dtype == np.float32:
         about["dtype"] = "float32"
     if "device" in options:
         about["device"] = options["device"]
     if "among" in options:
         about["among"] = given(sizes[0], seeds[0])["among"]
-    return Comparison(runs, about)
+    return run_solves(
+        execution, trials, parts | options, lambda runs, _, noted: Comparison(runs, about | noted)
+    )
 
 
 def _check_options(

@@ -15,7 +15,7 @@ from dectool.backends._jobs._fingerprint import Variable
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._modules import prepare_to_send
 from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
-from dectool.backends._jobs._workers import Job, Results, WorkerPool
+from dectool.backends._jobs._workers import Job, Part, Results, WorkerPool
 from dectool.errors import ArgumentError
 
 DOUBT = "other_code"
@@ -63,6 +63,9 @@ class Dispatcher:
             jobs = [partial(run, self._manifest, self._jobs[number]) for number in numbers]
             with closing(workers.run(jobs, count, self._pack)) as results:
                 for index, result in results:
+                    if isinstance(result, Part):
+                        yield numbers[index], result
+                        continue
                     answer: Job
                     try:
                         answer = partial(dict, result())

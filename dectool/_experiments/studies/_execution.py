@@ -299,11 +299,14 @@ class Execution:
             for index, outcome in chain.from_iterable(map(_run_share, shares)):
                 yield index, partial(dict, outcome)
             return
-        jobs = [partial(_collect_share, share) for share in shares]
+        jobs = [partial(_run_share, share) for share in shares]
+        seen = set[int]()  # a worker that runs out of memory repeats its share
         with closing(self._results(jobs, parts, workers)) as results:
             for _, result in results:
-                for index, outcome in result().items():
-                    yield index, partial(dict, outcome)
+                for index, outcome in result():
+                    if index not in seen:
+                        seen.add(index)
+                        yield index, partial(dict, outcome)
 
     def _results(
         self, jobs: Sequence[Job], parts: Mapping[str, Any], workers: WorkerPool
@@ -326,7 +329,3 @@ def _run_share(share: Mapping[int, _Placed]) -> Iterator[tuple[int, Outcome]]:
         if (place := share[index][1]) is not None:
             save(place, outcome)
         yield index, outcome
-
-
-def _collect_share(share: Mapping[int, _Placed]) -> dict[int, Outcome]:
-    return dict(_run_share(share))

@@ -75,14 +75,17 @@ def run_experiment(
         errors.append(error)
         return replace(run, status="refused", error=str(error))
 
+    def conclude(runs: list[Run], warned: list[str], noted: dict[str, Any]) -> Comparison:
+        name = getattr(getattr(experiment, "func", experiment), "__name__", "an experiment")
+        about = {"problem": name, "across": [*columns[0].labels], **noted}
+        about["assumptions"] = [f"Warning: {text}." for text in warned]
+        return Comparison(load_iterates(_unify_names(runs)), about)
+
     parts = {"experiment": experiment, "tune": methods, "across": columns}
-    runs, warned, noted = run_solves(execution, trials, parts, refuse)
-    if errors and all(run.status == "refused" for run in runs):
+    comparison = run_solves(execution, trials, parts, conclude, refuse)
+    if errors and all(run.status == "refused" for run in comparison.runs):
         raise errors[0]
-    name = getattr(getattr(experiment, "func", experiment), "__name__", "an experiment")
-    about = {"problem": name, "across": [*columns[0].labels], **noted}
-    about["assumptions"] = [f"Warning: {text}." for text in warned]
-    return Comparison(load_iterates(_unify_names(runs)), about)
+    return comparison
 
 
 def _clear_stale_caches(jobs: Sequence[Any]) -> None:

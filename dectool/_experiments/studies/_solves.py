@@ -11,10 +11,11 @@ from typing import Any
 
 import numpy as np
 
+from dectool._experiments.solving.records._interrupt import attach_comparison, expect_errors
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._utils._warnings import Advice, advise_once, warn
 from dectool.backends._jobs._workers import record_runtime_warnings
-from dectool.comparison import Run
+from dectool.comparison import Comparison, Run
 from dectool.history import History
 from dectool.metrics import COLUMNS
 
@@ -57,12 +58,17 @@ def run_solves(
     execution: Execution,
     trials: Sequence[Trial],
     parts: Mapping[str, Any],
+    conclude: Callable[[list[Run], list[str], dict[str, Any]], Comparison],
     failed: Callable[[Run, Exception], Run] | None = None,
-) -> tuple[list[Run], list[str], dict[str, Any]]:
-    """Return the runs of some trials, their warnings, and what they add to ``Comparison.about``.
+) -> Comparison:
+    """Return the comparison of some trials, and show each of their warnings once.
 
-    Each warning is shown once.
+    ``conclude`` creates it from runs, their warnings, and what they add to ``Comparison.about``.
+
+    Raises:
+        KeyboardInterrupt: With the finished runs as its attribute ``comparison``, if any.
     """
+    finished: dict[str, Run] = {}
     replaced: set[str] = set()
     untimed: set[tuple[str, str]] = set()
     is_shown: dict[str, bool] = {}
@@ -83,14 +89,33 @@ def run_solves(
         if records := fields.get("records"):  # earlier versions have stored fewer columns
             fields["records"] = {name: np.full(len(records["step"]), np.nan) for name in COLUMNS}
             fields["records"].update(records)
+        name = _identify(run)
         run = dataclasses.replace(run, **fields)
+        finished[name] = run
         replaced.update(json.loads(outcome.get("replaced", "[]")))
         if "untimed" in outcome:
             untimed.add((run.network, run.compute))
         return run
 
-    with warnings.catch_warnings() if may_have_threads else nullcontext(), advise_once():
-        runs = execution.run(trials, finish, parts, failed)
+    def compare(runs: list[Run]) -> Comparison:
+        about = {"replaced": sorted(replaced), "untimed": [*map(list, sorted(untimed))]}
+        noted = {name: value for name, value in about.items() if value}
+        return conclude(runs, sorted(map(str, is_shown)), noted)
+
+    restores_handler = warnings.catch_warnings() if may_have_threads else nullcontext()
+    try:
+        with restores_handler, advise_once(), expect_errors():
+            runs = execution.run(trials, finish, parts, failed)
+    except KeyboardInterrupt as interrupt:
+        names = [_identify(trial.run) for trial in trials]
+        if kept := [finished.pop(name) for name in names if name in finished]:
+            attach_comparison(interrupt, compare(kept))
+        raise
     show_warnings()
-    about = {"replaced": sorted(replaced), "untimed": [*map(list, sorted(untimed))]}
-    return runs, sorted(map(str, is_shown)), {name: value for name, value in about.items() if value}
+    return compare(runs)
+
+
+def _identify(run: Run) -> str:
+    """Return what tells a planned run from the others of its study."""
+    place = run.topology, run.network, run.compute
+    return repr((run.algorithm, place, run.seed, run.settings, run.across))
