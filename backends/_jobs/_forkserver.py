@@ -324,6 +324,8 @@ def _become_worker(main: str, connection: int, stdout: int, stderr: int, *files:
             os.close(descriptor)
             stream.reconfigure(line_buffering=True, write_through=False)  # type: ignore[union-attr]
         pkgutil.resolve_name(main)(Connection(connection), *files)
+    except KeyboardInterrupt:  # the caller has ended a worker that was still starting
+        pass
     except BaseException:
         traceback.print_exc()
     finally:

@@ -199,7 +199,8 @@ def compare(
         ArgumentError: An argument is invalid, or cannot be sent to another process.
         BackendError: A process died while it ran an algorithm.
         Exception: That of the baseline's first training run, if it fails in all its settings.
-        KeyboardInterrupt: For training, its attribute ``comparison`` has the finished runs, if any.
+        KeyboardInterrupt: Its attribute ``comparison`` has the finished runs, if any. In a
+            notebook, so has a new variable that the message names.
 
     Notes:
         These rules apply to studies of training.

@@ -68,6 +68,8 @@ def study(
     Raises:
         ArgumentError: An argument is invalid, or cannot be sent to another process.
         DectoolError: That of the first run, if all are refused.
+        KeyboardInterrupt: Its attribute ``comparison`` has the finished runs, if any. In a
+            notebook, so has a new variable that the message names.
 
     Note:
         The fingerprint of a run covers its values, and your functions, classes and variables that

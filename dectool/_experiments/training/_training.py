@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, final
 
 from dectool import optim
+from dectool._experiments.solving.records._interrupt import attach_comparison
 from dectool._experiments.studies._arguments import format_swept
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._families import Retiming
@@ -270,7 +271,7 @@ class Study:
                 make_runs(session)
             except KeyboardInterrupt as interrupt:
                 if session.has_results():
-                    vars(interrupt)["comparison"] = session.conclude()
+                    attach_comparison(interrupt, session.conclude())
                 raise
         if not session.has_results():
             session.errors[0].add_note(f"all {len(session.done)} runs have failed")
