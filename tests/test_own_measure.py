@@ -434,3 +434,44 @@ def test_a_step_for_a_matrix_is_told_first_that_x_is_flat():
 
     with pytest.warns(RuntimeWarning, match=r"^x is flat .* s\.x\.reshape\(3, 2\)"):
         dectool.solve(Own(move), x0=RNG.normal(size=(4, 3, 2)), steps=2)
+
+
+def stop_at_the_start(problem, x0, **stop):
+    history = dectool.solve(Own(descend_ascend), problem, x0=x0, steps=3, stop=stop)
+    assert (history.status, history.step) == ("stopped", 0)
+    return history
+
+
+def test_a_game_that_stops_where_its_gap_vanishes_warns():
+    with pytest.warns(RuntimeWarning, match="stopped at step 0 .* at distance 2.83"):
+        stop_at_the_start(SADDLE, [1.0, 1.0], gap=1e-8)
+
+
+def test_a_start_at_a_solution_is_silent():
+    stop_at_the_start(SADDLE, [0.0, 0.0], gap=1e-8)
+    stop_at_the_start(SADDLE, [1e-9, 1e-9], gap=0.0)
+    stop_at_the_start(SADDLE, [1.0, 1.0], distance=3.0)
+    valley = problems.from_functions(
+        lambda z, c: z[0] ** 2 / 2,
+        [np.zeros(1)] * 4,
+        shape=(2,),
+        grad=lambda z, c: z * [1.0, 0.0],
+        optimum=[0.0, 0.0],
+    )
+    for x0 in ([0.0, 5.0], [1e-4, 5.0], [0.04, 0.0]):
+        stop_at_the_start(valley, x0, gap=1e-3)
+
+
+@pytest.mark.parametrize("name", ["accuracy", "test_acc"])
+def test_a_study_shows_the_accuracy_of_its_best_runs(name):
+    def experiment(method, seed, lr):
+        metrics = {name: lambda X: 1 - lr, "accepted": lambda X: 1.0}
+        return dectool.solve(
+            method(lr), problems.Averaging(np.ones((4, 1))), x0=[0.0], steps=3, metrics=metrics
+        )
+
+    study = dectool.study(experiment, {algorithms.NIDS: {"lr": [0.001, 0.25]}}, processes=1)
+    tuned, accuracy, _ = str(study).split("\n\n")
+    assert "lr=0.25" in tuned
+    assert accuracy.split() == ["final", *name.split("_"), "NIDS", "0.75"]
+    assert "0.75" in study._repr_html_()

@@ -122,7 +122,8 @@ class Comparison:
     def __str__(self) -> str:
         if self._is_study:
             grid = self._tabulate()
-            return "\n".join([grid.to_text(), "", *map(bullet, grid.list_notes())]).rstrip()
+            tables = "\n\n".join(one.to_text() for one in [grid, *grid.tabulate_accuracies()])
+            return "\n".join([tables, "", *map(bullet, grid.list_notes())]).rstrip()
         if not (self._is_training and any(run.records for run in self)):
             return repr(self)
         lines = [repr(self).strip("<>"), "", repr(self.ranking())]

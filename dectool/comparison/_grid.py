@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, final
@@ -23,6 +24,8 @@ from dectool.plotting._sweeps import format_values
 if TYPE_CHECKING:
     import pandas as pd
 
+_ACCURACY = re.compile(r"accuracy|(?<![a-z])acc(?![a-z])", re.IGNORECASE)
+
 
 @final
 class Grid:
@@ -32,16 +35,26 @@ class Grid:
         runs: All runs.
         tuning: Their best settings.
         shows_costs: Whether a cell has the cost to the target, instead of the final value.
+        metric: The column to show in a further table, which does not repeat the settings.
 
     Attributes:
         names: What distinguishes the columns.
         columns: The runs of each method, by the values of these names.
     """
 
-    def __init__(self, runs: Sequence[Run], tuning: Tuning, *, shows_costs: bool = False) -> None:
+    def __init__(
+        self,
+        runs: Sequence[Run],
+        tuning: Tuning,
+        *,
+        shows_costs: bool = False,
+        metric: str | None = None,
+    ) -> None:
         self._runs = runs
         self._tuning = tuning
         self._shows_costs = shows_costs
+        self._metric = metric or tuning.metric
+        self._shows_settings = metric is None
         self._methods = [*dict.fromkeys(run.algorithm for run in runs)]
         across = (name for run in runs for name in run.across)
         self.names = [*dict.fromkeys([*across, *_run.distinguishing(runs)])]
@@ -53,10 +66,21 @@ class Grid:
         targets = [tuning.get_target(group[0]) for group in tuning.best if group[0].records]
         self._costs = [*dict.fromkeys(target.unit for target in targets)]
         goals = {str(target) for target in targets}
-        self._title = f"final {_run.spell(tuning.metric)}"
+        self._title = f"final {_run.spell(self._metric)}"
         if shows_costs:
             goal = goals.pop() if len(goals) == 1 else "the target"
             self._title = f"{' or '.join(self._costs)} to {goal}"
+
+    def tabulate_accuracies(self) -> list[Grid]:
+        """Return a table of the same runs for each recorded accuracy that this one lacks."""
+        best = [run for group in self._tuning.best for run in group]
+        return [
+            Grid(self._runs, self._tuning, metric=name)
+            for name in _run.list_columns(best)
+            if _ACCURACY.search(name)
+            and (self._shows_costs or name != self._metric)
+            and select_finite(list_finals(best, name))
+        ]
 
     def list_titles(self) -> list[str]:
         """Return the title of each column, such as "skew=8"."""
@@ -122,7 +146,7 @@ class Grid:
         if lost.total() == len(group):
             return ", ".join(lost)
         remarks = [f"{count} {status}" for status, count in lost.items()]
-        values = select_finite(list_finals(group, self._tuning.metric))
+        values = select_finite(list_finals(group, self._metric))
         unit = ""
         if self._shows_costs:
             target = self._tuning.get_target(group[0])
@@ -135,7 +159,8 @@ class Grid:
         text = _format_mean(values) + unit if values else "not reached" * self._shows_costs or "-"
         edges = self._tuning.list_edges(group)
         chosen = []
-        for name, value in group[0].settings.items():
+        settings = group[0].settings if self._shows_settings else {}
+        for name, value in settings.items():
             tried = (run.settings[name] for run in self._runs if name in run.settings)
             shown = format_values([value, *dict.fromkeys(tried)])[0]
             chosen.append(f"{name}={shown}{'*' * (name in edges)}")

@@ -46,7 +46,8 @@ def html(comparison: Comparison) -> str:
     if comparison._is_study:
         title = repr(comparison).strip("<>")
         grid = comparison._tabulate()
-        return panel(title, grid.to_html(), notes=grid.list_notes())
+        tables = "".join(one.to_html() for one in [grid, *grid.tabulate_accuracies()])
+        return panel(title, tables, notes=grid.list_notes())
     failed = [run for run in comparison.runs if run.status in _FAILED]
     drawn = type(comparison)(
         [run for run in comparison.runs if run.status not in _FAILED], comparison.about

@@ -199,6 +199,8 @@ def _create_history(records: Records) -> History:
     """Return a history with the records and the status, but without the final state."""
     if has_negative_gap(columns := records.complete()):
         raise NotVectorized("has a negative gap, of which a separate run warns", "")
+    if records.has_stopped_falsely():
+        raise NotVectorized("stops at step 0, of which a separate run warns", "")
     return History(columns, {"x": records.start}, records.start, records.status, {})
 
 

@@ -262,6 +262,13 @@ class HistoryRecorder:
                 f"{about['problem']} is no minimizer of f, but perhaps a saddle point or a "
                 "local minimum. Judge the run by 'distance', which your own metric may replace"
             )
+        elif records.has_stopped_falsely():
+            messages.append(
+                f"{about['algorithm']} has stopped at step 0 with a gap of "
+                f"{history.last['gap']:.3g}, but at distance {history.last['distance']:.3g} from "
+                "the optimum. The gap of a game can be 0 far from its saddle point; stop by "
+                "'distance' or 'grad_norm' instead"
+            )
         is_modeled = about["network"] != "None" or about["compute"] != "None"
         if "faults" in about and not is_modeled and "elapsed" not in work:
             history.about["untimed"] = True  # only the failure detector has moved the clocks

@@ -163,6 +163,22 @@ class Records:
             if not is_far and self.stop(self._complete_last()):
                 self.status = "stopped"
 
+    def has_stopped_falsely(self) -> bool:
+        """Return whether a gap near 0 has stopped the run at a start that is no solution.
+
+        Near a minimizer, the gap is about ‖∇f‖ times the distance, and at least ‖∇f‖² / 2L if there
+        are several. That of a game can vanish anywhere.
+        """
+        if self.status != "stopped" or self.latest != 0 or "gap" in self.metrics:
+            return False
+        if self.limits.keys() - {"gap", "objective", "consensus_error"}:
+            return False  # the start has also passed a test that suits a game
+        start = {name: abs(float(column[-1])) for name, column in self.complete().items()}
+        slope = start["grad_norm"]
+        expected = slope * start["distance"]
+        negligible = max(self.limits.get("gap", 0.0), 1e-6 * max(start["objective"], 1.0))
+        return expected > negligible and start["gap"] < 1e-4 * min(expected, slope * slope)
+
     def extend(self, X: _Array, costs: Columns) -> None:
         """Add the iterates (records, n, dim) and their costs, up to the end of the run."""
         mask = self.among.mask
