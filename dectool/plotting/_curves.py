@@ -21,6 +21,7 @@ from dectool.errors import ArgumentError
 from dectool.plotting._axes import label_axes, literal, new_axes
 from dectool.plotting._data import ComparisonData, HistoryData, TrainingData
 from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
+from dectool.plotting._labels import distinguish_labels, shorten_labels
 from dectool.plotting._looks import CurveStyles
 from dectool.plotting._sweeps import name_settings
 
@@ -34,6 +35,10 @@ _BEYOND = 30.0
 """Diverged curves are cut off at this multiple of the largest other value."""
 _CROWD = 12
 """With more curves than this, each gets half as many markers."""
+_SETTINGS = ("weights", "problem", "channel", "network", "compute", "batch_size", "seed")
+"""Entries of a history's ``about`` that may tell its curve from another."""
+_NAMED = "_dectool_named"
+"""Attribute of a line with a default label: its name, its settings, and that label."""
 
 
 def draw_history(
@@ -47,11 +52,20 @@ def draw_history(
     axes = new_axes() if ax is None else ax
     shown = np.isfinite(values) & (values > set_scale(axes, y, [history.records]))
     label_axes(axes, x, y, history.about.get("replaced", ()))
-    draw_line(axes, along[shown], values[shown], name, line)
+    settings = {key: history.about[key] for key in _SETTINGS if key in history.about}
+    settings = {**history.about.get("parameters", {}), **settings, "y": y}
+    draw_line(axes, along[shown], values[shown], name, settings, line)
     return axes
 
 
-def draw_line(axes: Axes, along: _Array, values: _Array, name: str, line: dict[str, Any]) -> None:
+def draw_line(
+    axes: Axes,
+    along: _Array,
+    values: _Array,
+    name: str,
+    settings: Mapping[str, Any],
+    line: dict[str, Any],
+) -> None:
     """Draw one curve in a style that the axes do not use yet, and update the legend."""
     drawn = _count_styles(axes)
     look = {
@@ -59,8 +73,24 @@ def draw_line(axes: Axes, along: _Array, values: _Array, name: str, line: dict[s
         "markevery": space_markers(drawn),
         "label": wrap_label(axes, name),
     }
-    axes.plot(along, values, **{**look, **normalize_line(line)})
+    (curve,) = axes.plot(along, values, **{**look, **normalize_line(line)})
+    if "label" not in line:
+        vars(curve)[_NAMED] = (name, settings, curve.get_label())
+        _relabel_lines(axes)
     draw_legend(axes, [collect_labels(axes)])
+
+
+def _relabel_lines(axes: Axes) -> None:
+    """Make the default labels distinct; a label that the user has set stays."""
+    curves = {}
+    for curve in axes.lines:
+        if _NAMED in vars(curve):
+            name, settings, label = vars(curve)[_NAMED]
+            if label == curve.get_label():
+                curves[curve] = (name, settings)
+    for curve, text in zip(curves, distinguish_labels([*curves.values()]), strict=True):
+        curve.set_label(wrap_label(axes, text))
+        vars(curve)[_NAMED] = (*curves[curve], curve.get_label())
 
 
 def draw_training(
@@ -73,7 +103,7 @@ def draw_training(
     axes = new_axes() if ax is None else ax
     label_axes(axes, x, y)
     logged = ~np.isnan(values)
-    draw_line(axes, along[logged], values[logged], curves.name, line)
+    draw_line(axes, along[logged], values[logged], curves.name, {"y": y}, line)
     return axes
 
 
@@ -90,6 +120,9 @@ def draw_comparison(
             groups[key] = tables
             settings.append(runs[0].settings)
             check_clock(y, x, tables, f"the run {', '.join(key)}")
+    fields = [field for key in groups for field in key]
+    short = dict(zip(fields, shorten_labels(fields), strict=True))
+    groups = {tuple(short[field] for field in key): tables for key, tables in groups.items()}
     axes = new_axes() if ax is None else ax
     before, drawn = collect_labels(axes), _count_styles(axes)
     line, ways = normalize_line(line), _assign_styles(list(groups))

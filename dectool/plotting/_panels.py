@@ -12,6 +12,7 @@ from dectool._utils._optional import require
 from dectool.errors import ArgumentError
 from dectool.plotting import _curves
 from dectool.plotting._axes import label_axes, literal, new_figure
+from dectool.plotting._labels import shorten_labels
 from dectool.plotting._looks import CurveStyles
 from dectool.plotting._sweeps import format_values
 
@@ -42,7 +43,7 @@ def draw_panels(
     grid = _create_axes(len(panels), min(width, _WIDEST), ax)
     methods = [*dict.fromkeys(method for panel in panels.values() for method in panel)]
     styles = CurveStyles(len(methods))
-    for axes, (title, panel) in zip(grid, panels.items(), strict=True):
+    for axes, title, panel in zip(grid, shorten_labels(panels), panels.values(), strict=True):
         bottom = _curves.set_scale(axes, y, recorded)
         top = _curves.find_cutoff([run for group in panel.values() for run in group], y)
         for method, group in panel.items():
@@ -93,7 +94,7 @@ def _label(method: str, panels: Sequence[Panel]) -> str:
     settings = [panel[method][0].settings if method in panel else {} for panel in panels]
     parts = [method]
     for name in dict.fromkeys(name for own in settings for name in own):
-        texts = format_values(own.get(name, "-") for own in settings)
+        texts = shorten_labels(format_values(own.get(name, "-") for own in settings))
         texts = texts[:1] if len(set(texts)) == 1 else texts
         if len(texts) <= _WIDEST:
             parts.append(f"{name}={' / '.join(texts)}")

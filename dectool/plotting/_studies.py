@@ -12,6 +12,7 @@ from dectool._utils._text import duration
 from dectool.plotting._axes import label_axes, literal, new_axes
 from dectool.plotting._curves import _count_styles, normalize_line, space_markers
 from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
+from dectool.plotting._labels import shorten_labels
 from dectool.plotting._looks import INK, CurveStyles
 from dectool.plotting._sweeps import (
     format_values,
@@ -140,7 +141,7 @@ def draw_sweep(
     if not linear:
         scale_results(axes, seen)
     _fit_limits(axes, list(places.values()), seen, min(crossed, _ROWS))
-    texts = [literal(text) for text in format_values(swept)]
+    texts = [literal(text) for text in shorten_labels(format_values(swept))]
     axes.set_xticks(list(places.values()), thin_labels(texts) if numeric else texts)
     axes.set_xticks([], minor=True)
     axes.set(xlabel=literal(x), ylabel=literal(f"final {y}"))
@@ -238,10 +239,13 @@ class _Legend:
         self._colored, self._dashed = ([*dict.fromkeys(one[k] for one in chosen)] for k in (0, 1))
         self._looks = CurveStyles(len(self._colored), len(self._dashed), first=_count_styles(axes))
         self._chosen = dict(zip(chosen, name_settings(list(chosen.values())), strict=True))
+        texts = [*self._colored, *self._dashed]
+        self._short = dict(zip(texts, shorten_labels(texts), strict=True))
 
     def look(self, names: Names) -> dict[str, Any]:
         look = self._looks.of(self._colored.index(names[0]), self._dashed.index(names[1]))
-        parts = [*(names if len(self._dashed) > 1 else names[:1]), self._chosen[names]]
+        shown = names if len(self._dashed) > 1 else names[:1]
+        parts = [*(self._short[name] for name in shown), self._chosen[names]]
         text = ", ".join(filter(None, parts))
         return {**look, "label": wrap_label(self._axes, text), **self._line}
 
@@ -259,7 +263,7 @@ class _Legend:
             LegendSection(
                 "",
                 [
-                    (Line2D([], [], **look(k)), wrap_label(self._axes, n))
+                    (Line2D([], [], **look(k)), wrap_label(self._axes, self._short[n]))
                     for k, n in enumerate(names)
                 ],
             )

@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from dectool.plotting._labels import shorten_labels
+
 _DECADE = 10.0
 """Values whose magnitudes differ by more than this factor get a logarithmic axis."""
 _TICKS = 9
@@ -39,7 +41,7 @@ def _format_value(value: Any, digits: int) -> str:
 def name_settings(settings: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return each setting as text, such as "lr=0.1, momentum=0.9"; empty if nothing was swept."""
     texts = {
-        name: iter(format_values(one[name] for one in settings if name in one))
+        name: iter(shorten_labels(format_values(one[name] for one in settings if name in one)))
         for name in {name for one in settings for name in one}
     }
     return [", ".join(f"{name}={next(texts[name])}" for name in one) for one in settings]
