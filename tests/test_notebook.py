@@ -76,12 +76,15 @@ def test_what_a_reader_sees() -> None:
         "dectool.solve(algorithms.Gossip(), problem, topology=ring, steps=5, stop=slow)",
         "dectool.run(program, n=2)",
         "%tb",
+        "topology.ring(-3)",
+        "%tb",
+        "%env DECTOOL_TRACEBACK=full\ntopology.ring(-3)",
     ]
     notebook = nbformat.v4.new_notebook(cells=list(map(nbformat.v4.new_code_cell, cells)))
     nbclient.NotebookClient(
         notebook, timeout=50, kernel_name="python3", allow_errors=True
     ).execute()
-    _, solved, failed, everything = (cell.outputs for cell in notebook.cells)
+    _, solved, failed, everything, refused, *unabridged = (cell.outputs for cell in notebook.cells)
     bar, history = solved
     assert not any(bar.data.values())
     assert "<table" in history.data["text/html"]
@@ -91,6 +94,11 @@ def test_what_a_reader_sees() -> None:
     assert "ZeroDivisionError: division by zero" in lines
     assert len(lines) <= 12
     assert "_scheduler.py" in "\n".join(everything[0].traceback)
+    _, line, _, message, _, _ = refused[0].traceback
+    assert line.strip() == "topology.ring(-3)"
+    assert message.endswith(refused[0].evalue)
+    for shown in unabridged:
+        assert ", in ring" in "\n".join(shown[-1].traceback)
 
 
 def outputs(cell: Any, kind: str) -> list[str]:

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+import dectool
+from dectool import algorithms, problems, theory, topology
 from dectool._display import _progress
 from dectool._display._progress import progress_bar
 
@@ -99,3 +101,47 @@ def test_ipython_in_a_terminal_is_no_notebook(
         advance(10)
     assert not notebook.seen
     assert "EXTRA" in capsys.readouterr().err
+
+
+def test_each_bar_of_a_loop_has_its_own_place(notebook: Kernel) -> None:
+    for _ in range(20):
+        with progress_bar(None, "A", 10) as advance:
+            advance(1)
+        del advance
+    assert len(notebook.shown) == 20
+
+
+RING = topology.ring(4)
+PROBLEM = problems.Quadratic.random(4, 2, seed=0)
+NIDS = algorithms.NIDS(0.1)
+SEARCHES = {
+    "certify NIDS: 0:": lambda: theory.certify(NIDS, rho=0.5, mu=1, L=10),
+    "certify ATC: 0:": lambda: theory.certify(algorithms.ATC(0.01), rho=0.5, mu=-1, L=1),
+    "tune NIDS: 2 trials": lambda: theory.tune(NIDS, topology=RING, problem=PROBLEM),
+    "plot_rates: 2/2 proofs": lambda: theory.plot_rates(
+        NIDS, rho=[0.0, 0.5], mu=1, L=10, ax=pytest.importorskip("matplotlib.figure").Figure().gca()
+    ),
+    "fastest_mixing weights: 0:": lambda: topology.star(4, weights="fastest_mixing"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("text", SEARCHES)
+def test_a_search_has_one_bar(notebook: Kernel, text: str) -> None:
+    pytest.importorskip("cvxpy", reason="needs the extra opt")
+    SEARCHES[text]()
+    assert any(seen.startswith(text) for seen in notebook.seen)
+    assert len(notebook.shown) == 1
+    assert notebook.seen.index("") == len(notebook.seen) - 1
+
+
+def test_a_search_inside_a_run_has_no_bar(notebook: Kernel) -> None:
+    metrics = {"rho": lambda X: topology.star(4, weights="fastest_mixing").rho}
+    dectool.solve(NIDS, PROBLEM, steps=1, metrics=metrics)
+    assert len(notebook.shown) == 1
+
+
+def test_a_terminal_shows_no_search(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    topology.star(4, weights="fastest_mixing")
+    assert capsys.readouterr() == ("", "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
@@ -21,6 +22,10 @@ _PERIOD = 0.2
 """Seconds between two pictures of a bar in a notebook, each a message to the browser."""
 
 _is_hidden = ContextVar("dectool_hides_progress", default=False)
+_redraw: ContextVar[Callable[[], None] | None] = ContextVar("dectool_redraw", default=None)
+"""Draws the bar of the search that is under way."""
+_open_bars: set[_Advance] = set()
+"""The bars of a notebook. No context variable, since a bar may be closed in another cell."""
 
 
 @contextmanager
@@ -54,6 +59,49 @@ def progress_bar(
     if not show:
         return nullcontext(lambda step, note="", total=None, left=None: None)
     return (_notebook_bar if notebook else _terminal_bar)(label, total, unit)
+
+
+@contextmanager
+def search_progress(label: str, unit: str = "", total: int = 0) -> Iterator[Callable[[], None]]:
+    """Show a search in a notebook, unless it is part of something that has its own bar.
+
+    The loops of the search call :func:`refresh_progress`. A terminal shows nothing, since its bar
+    appears at once, and would flicker in a loop of short searches.
+
+    Args:
+        label: What is under way.
+        unit: What is counted, if anything.
+        total: The last count, or 0 if it is unknown.
+
+    Yields:
+        A function that counts one unit.
+    """
+    if _open_bars or _is_hidden.get() or not _in_notebook():
+        yield refresh_progress
+        return
+    began = time.monotonic()
+    done = 0
+
+    def redraw() -> None:
+        advance(done, left=f"{_format_time(time.monotonic() - began)} elapsed")
+
+    def count() -> None:
+        nonlocal done
+        done += 1
+        redraw()
+
+    with _notebook_bar(label, total, unit) as advance, hide_progress():
+        token = _redraw.set(redraw)
+        try:
+            yield count
+        finally:
+            _redraw.reset(token)
+
+
+def refresh_progress() -> None:
+    """Draw the bar of the enclosing :func:`search_progress`, if there is one and it is due."""
+    if (redraw := _redraw.get()) is not None:
+        redraw()
 
 
 def _in_notebook() -> bool:
@@ -107,14 +155,16 @@ def _notebook_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
             left = _left(now - first[0], step - first[1], total - step)
         picture = _picture(f"{label} {note}".rstrip(), step, total, unit, left)
         if name is None:
-            name = f"dectool-{id(first)}"
+            name = f"dectool-{uuid.uuid4().hex}"
             screen.display(picture, raw=True, display_id=name)
         else:
             screen.update_display(picture, raw=True, display_id=name)
 
     try:
+        _open_bars.add(advance)
         yield advance
     finally:
+        _open_bars.discard(advance)
         if name is not None:
             screen.update_display({"text/plain": "", "text/html": ""}, raw=True, display_id=name)
 
@@ -122,12 +172,19 @@ def _notebook_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
 def _left(seconds: float, done: int, remaining: int) -> str:
     if not done:
         return ""
-    left = round(seconds / done * remaining)
-    return f"{left // 60}:{left % 60:02} left"
+    return f"{_format_time(seconds / done * remaining)} left"
+
+
+def _format_time(seconds: float) -> str:
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes}:{rest:02}"
 
 
 def _picture(label: str, step: int, total: int, unit: str, left: str) -> dict[str, Any]:
     """Return a bar as a notebook takes it: for the browser, and as text for all others."""
-    count = ", ".join(filter(None, [f"{step}/{total} {unit}", left]))
-    bar = f'<progress value="{step}" max="{total}" style="vertical-align: middle"></progress>'
+    reached = f"{step}/{total} {unit}" if total else f"{step} {unit}"
+    count = ", ".join(filter(None, [reached if unit else "", left]))
+    # Without a value, the browser draws a bar of unknown length.
+    value = f'value="{step}" max="{total}" ' if total else ""
+    bar = f'<progress {value}style="vertical-align: middle"></progress>'
     return {"text/plain": f"{label}: {count}", "text/html": f"{escape(label)} {bar} {count}"}

@@ -3,6 +3,8 @@
 An error that leaves ``run``, ``solve`` or ``Cluster.run`` has passed a dozen functions of dectool,
 and on real processes its lines are in another process. ``error.full_traceback`` has everything as
 text. With the environment variable ``DECTOOL_TRACEBACK=full``, nothing is left out.
+
+IPython shows every ``DectoolError`` in this way, also one that has left no run.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from dectool._display._tracebacks import (
     select_frames,
     shell,
 )
+from dectool.errors import DectoolError
 
 _PASSED = "_dectool_passed"
 
@@ -45,7 +48,7 @@ class UsersTraceback:
     ) -> None:
         if not isinstance(error, Exception | KeyboardInterrupt):
             return
-        if os.environ.get("DECTOOL_TRACEBACK") == "full":
+        if _wants_all_frames():
             return
         origin = find_origin(error)
         text = "".join(traceback.format_exception(error))
@@ -59,6 +62,24 @@ class UsersTraceback:
             linked.__traceback__ = _link_frames(select_frames(linked))
         if shell() is not None:
             vars(error)["_render_traceback_"] = Rendering(error)
+
+
+def _render_traceback(error: DectoolError) -> list[str]:
+    """Return the lines that IPython shows. The error keeps its frames, for ``%debug``."""
+    if _wants_all_frames() or shell() is None:
+        return "".join(traceback.format_exception(error)).splitlines()
+    vars(error).setdefault("full_traceback", "".join(traceback.format_exception(error)))
+    rendering = Rendering(error)
+    vars(error)["_render_traceback_"] = rendering  # which %tb calls again
+    return rendering()
+
+
+# Set here, because dectool.errors lies below all that a rendering needs.
+DectoolError._render_traceback_ = _render_traceback  # type: ignore[attr-defined]
+
+
+def _wants_all_frames() -> bool:
+    return os.environ.get("DECTOOL_TRACEBACK") == "full"
 
 
 def _process() -> tuple[str, int]:

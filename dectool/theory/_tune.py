@@ -15,6 +15,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._display._html import display, panel, table_of
+from dectool._display._progress import search_progress
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -140,7 +141,8 @@ def tune(
     if problem is None:
         setting = define_class(topology, rho, mu, L, None)
         if not setting.is_strongly_convex:
-            return _tune_step_size(algorithm, start, setting)
+            with search_progress(f"tune {algorithm.name}"):
+                return _tune_step_size(algorithm, start, setting)
         rates = _ClassRates(setting)
     elif topology is None or (rho, mu, L) != (None, None, None):
         raise ArgumentError(
@@ -151,7 +153,18 @@ def tune(
     else:
         check_problem(problem)
         rates = _choose_rates(algorithm, problem, topology)
-    search = _Search(algorithm, rates)
+    with search_progress(f"tune {algorithm.name}", "trials") as count:
+        return _tune_rate(algorithm, start, rates, count)
+
+
+def _tune_rate(
+    algorithm: Algorithm,
+    start: Values,
+    rates: _ProblemRates | _ClassRates,
+    count: Callable[[], None],
+) -> Tuning:
+    """Return the values with the best rate; call ``count`` for each trial."""
+    search = _Search(algorithm, rates, count)
     values = search.find_best(search.find_stable(start))
     remarks = []
     if isinstance(rates, _ProblemRates):
@@ -316,12 +329,16 @@ def _choose_rates(
 class _Search:
     """Varies fields of an algorithm. Values that cause an error count as unstable."""
 
-    def __init__(self, algorithm: Algorithm, rates: _ProblemRates | _ClassRates) -> None:
+    def __init__(
+        self, algorithm: Algorithm, rates: _ProblemRates | _ClassRates, count: Callable[[], None]
+    ) -> None:
         self._algorithm = algorithm
         self._rates = rates
+        self._count = count
         self._errors: list[Exception] = []
 
     def _evaluate(self, method: Callable[[Algorithm], Any], values: Values, failed: Any) -> Any:
+        self._count()
         try:
             return method(dataclasses.replace(self._algorithm, **values))
         except (ValueError, ArithmeticError, AssertionError) as error:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 import scipy.sparse.linalg
 
+from dectool._display._progress import refresh_progress
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._blocks import Block, build_block, find_kernel, find_span, fits
 from dectool.theory.proofs._operators import Operator
@@ -58,6 +59,7 @@ def search_blocks(
         ranks = np.arange(size)[:, None]
         patterns = [ranks % 2 == 0, ranks < size / 2, ranks > 0, *(ranks == ranks[:, None])]
         for flipped in patterns[: _TRIES_IF_RANDOM if phases.is_random else _TRIES]:
+            refresh_progress()
             other = np.where(flipped, -levels, levels)
             if (slower := whole.compute(other, turn)) > rate + 1e-9:
                 rate = slower

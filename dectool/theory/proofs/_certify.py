@@ -11,6 +11,7 @@ from typing import final
 
 import numpy as np
 
+from dectool._display._progress import search_progress
 from dectool._utils._warnings import advise
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
@@ -165,7 +166,8 @@ def certify(
         2020.
     """
     check_algorithm(algorithm)
-    return prove(algorithm, define_class(topology, rho, mu, L, problem))
+    with search_progress(f"certify {algorithm.name}"):
+        return prove(algorithm, define_class(topology, rho, mu, L, problem))
 
 
 def prove(algorithm: Algorithm, setting: ProblemClass) -> Proof:

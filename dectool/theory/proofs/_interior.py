@@ -17,6 +17,7 @@ import scipy.linalg
 import scipy.sparse
 import scipy.sparse.linalg
 
+from dectool._display._progress import refresh_progress
 from dectool.theory._arguments import Floats
 
 _ITERATIONS = 50
@@ -52,6 +53,7 @@ def maximize(
     # A factorization fails when the iterates reach the boundary, to rounding error.
     with np.errstate(all="ignore"), suppress(np.linalg.LinAlgError, RuntimeError):
         for _ in range(_ITERATIONS):
+            refresh_progress()
             gap = sum(float(np.vdot(group.X, group.S)) for group in groups)
             value = float(b @ y)
             is_close = gap < accuracy * abs(value) or value + 2 * gap < least

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._display._progress import search_progress
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -61,6 +62,7 @@ def plot_rates(
         >>> ax.lines[0].get_ydata().round(3)
         array([0.9, 0.9])
     """
+    from dectool.plotting._labels import distinguish_labels
     from dectool.plotting._rates import draw_rates
 
     axes: dict[str, Any] = {**hyperparameter, **({"rho": rho} if isinstance(rho, Iterable) else {})}
@@ -75,23 +77,35 @@ def plot_rates(
     x = as_floats(name, values)
     given: Any = [algorithms] if not isinstance(algorithms, Iterable) else algorithms
     labeled = given.items() if isinstance(given, Mapping) else [("", method) for method in given]
+    names = []
     curves = []
-    for label, method in labeled:
-        proofs = []
-        for value in values:
-            algorithm = method(value) if callable(method) else _vary(method, hyperparameter, value)
-            bound: Any = rho if hyperparameter else value
-            proofs.append(
-                certify(algorithm, topology=topology, rho=bound, mu=mu, L=L, problem=problem)
-            )
-        if all(proof.slowest is None for proof in proofs):
-            raise ArgumentError(
-                f"{proofs[0].algorithm.name} has no rates to plot; "
-                f"{proofs[0].reason or 'a linear rate needs mu > 0'}"
-            )
-        rates = [(proof.rate, proof.slowest.rate if proof.slowest else np.inf) for proof in proofs]
-        curves.append((label or proofs[0].algorithm.name, np.array(rates)))
-    return draw_rates(name, x, curves, ax)
+    with search_progress("plot_rates", "proofs", len(labeled) * len(values)) as count:
+        for label, method in labeled:
+            proofs = []
+            for value in values:
+                algorithm = (
+                    method(value) if callable(method) else _vary(method, hyperparameter, value)
+                )
+                bound: Any = rho if hyperparameter else value
+                proofs.append(
+                    certify(algorithm, topology=topology, rho=bound, mu=mu, L=L, problem=problem)
+                )
+                count()
+            if all(proof.slowest is None for proof in proofs):
+                raise ArgumentError(
+                    f"{proofs[0].algorithm.name} has no rates to plot; "
+                    f"{proofs[0].reason or 'a linear rate needs mu > 0'}"
+                )
+            rates = [
+                (proof.rate, proof.slowest.rate if proof.slowest else np.inf) for proof in proofs
+            ]
+            first = proofs[0].algorithm
+            # A parameter that changes along the axis does not describe the curve.
+            last = proofs[-1].algorithm.parameters()
+            fixed = {k: v for k, v in first.parameters().items() if repr(v) == repr(last.get(k))}
+            names.append((str(label or first.name), fixed))
+            curves.append(np.array(rates))
+    return draw_rates(name, x, [*zip(distinguish_labels(names), curves, strict=True)], ax)
 
 
 def _vary(algorithm: Algorithm, names: Iterable[str], value: float) -> Algorithm:

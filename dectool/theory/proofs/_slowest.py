@@ -13,6 +13,7 @@ from typing import Any, Literal, final
 
 import numpy as np
 
+from dectool._display._progress import refresh_progress
 from dectool.problems import Curvature, Problem
 from dectool.theory._arguments import Floats
 from dectool.theory._iteration import Iteration
@@ -104,6 +105,7 @@ def find_slowest(
     schedule = mixing.graphs or as_schedule(represent(mixing.high))
     search = _Search(system, mixing, schedule)
     for curvature in np.geomspace(mu, L, _CURVATURES if system.uses_gradient else 1):
+        refresh_progress()
         search.try_equal(curvature)
     if unequal and system.uses_gradient and mu < L:
         search.try_unequal(mu, L)
@@ -155,6 +157,7 @@ class _Search:
         calls = max(len(step.mixings) for step in self._system.period)
         budget = min(budget, int(3 * _WORK / (size * max(calls, 1)) ** 2))
         for _, is_steep in zip(range(budget), self._list_patterns(L), strict=False):
+            refresh_progress()
             self._try(np.where(is_steep, L, mu))
 
     def _list_patterns(self, L: float) -> Iterator[Any]:

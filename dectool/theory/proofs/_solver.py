@@ -8,6 +8,7 @@ from typing import Any, TypeVar, final
 
 import numpy as np
 
+from dectool._display._progress import refresh_progress
 from dectool._utils._optional import require
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._block_certificate import BlockCertificate, Key, Program
@@ -87,6 +88,7 @@ class Prover:
 
     def prove(self, rate: float) -> Certificate | None:
         """Return a verified certificate of a rate, or ``None``."""
+        refresh_progress()
         self._factor.value = rate**2
         try:
             with warnings.catch_warnings():

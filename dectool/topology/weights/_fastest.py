@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dectool._display._progress import search_progress
 from dectool.errors import TopologyError
 from dectool.topology._edges import Edges, Matrix, list_pairs, to_matrix
 from dectool.topology._validation import explain_largest_component
@@ -86,12 +87,13 @@ def fastest(edges: Edges, weights: str) -> Weighed:
     if edges.size == 1:
         return Weighed(problem.matrix(np.zeros(0)), 0.0)
     small = max(edges.size, problem.first.size) <= EXACT
-    if small:
-        w, bound = barrier(problem)
-    else:
-        # The best nonnegative weights are a warm start for the unconstrained problem.
-        first = () if problem.mixing else (smooth(_make_problem(edges, True))[0],)
-        w, bound = smooth(problem, *first)
+    with search_progress(f"{weights} weights"):
+        if small:
+            w, bound = barrier(problem)
+        else:
+            # The best nonnegative weights are a warm start for the unconstrained problem.
+            first = () if problem.mixing else (smooth(_make_problem(edges, True))[0],)
+            w, bound = smooth(problem, *first)
     return Weighed(problem.matrix(w), bound)
 
 

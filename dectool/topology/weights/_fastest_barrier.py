@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from dectool._display._progress import refresh_progress
 from dectool.topology._edges import Floats
 from dectool.topology.weights._fastest_problem import Multipliers, WeightProblem
 
@@ -145,6 +146,7 @@ def _center(problem: WeightProblem, w: Floats, s: float, force: float) -> tuple[
     assert at is not None
     before = np.inf
     for steps in range(_STEPS):
+        refresh_progress()
         step, decrease = _newton(problem, at, force)
         if not decrease > _CENTERED or (before < _CLOSE and decrease > before / 4):
             return at, steps

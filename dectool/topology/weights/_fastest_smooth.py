@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from dectool._display._progress import refresh_progress
 from dectool.topology._edges import Floats, Matrix
 from dectool.topology.weights._fastest_problem import WeightProblem
 
@@ -94,6 +95,7 @@ class _SmoothDescent:
     def warm(self, w: Floats) -> None:
         """Let V converge for one matrix."""
         for _ in range(_WARM):
+            refresh_progress()
             self._evaluate_norm(w, 1.0)
 
     def descend(self, w: Floats, mu: float, steps: int) -> tuple[Floats, list[_Dual]]:
@@ -102,6 +104,7 @@ class _SmoothDescent:
         momentum, trace, stretch = 1.0, 0.0, np.zeros_like(w)
         at = self._evaluate_norm(y, mu)
         for k in range(steps):
+            refresh_progress()
             share = 2.0 / (k + 2)
             trace += share * (at.trace - trace)
             stretch = stretch + share * (at.stretch - stretch)

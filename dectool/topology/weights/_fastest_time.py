@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._display._progress import search_progress
 from dectool._utils._checks import check_float
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, TopologyError
@@ -140,7 +141,8 @@ def fastest_consensus(
             "fastest_consensus needs a graph that is connected by edges of finite time, but "
             f"{base.name} is not; assign a finite time to more edges"
         )
-    return search.parallel() if port == "parallel" else search.serial()
+    with search_progress("fastest_consensus"):
+        return search.parallel() if port == "parallel" else search.serial()
 
 
 @dataclass

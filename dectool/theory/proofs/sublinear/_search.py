@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._display._progress import refresh_progress
 from dectool.algorithms import Algorithm
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._block_certificate import (
@@ -116,6 +117,7 @@ def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: boo
     failure = Refusal("no proof found", "a mixing matrix has rho = 1, so it may not contract")
     uses_graph = any(" = W(" in step for step in text.start + text.period)
     for W in list_classes(given.mixing, uses_graph):
+        refresh_progress()
         data: Data = {
             "claim": {"error": "value" if given.mu >= 0 else "gradient", "bound": {}},
             "class": assumed | {"W": W, "compressors": compressors},
@@ -190,6 +192,7 @@ def _minimize(exact: Inequalities, floats: _Floats, margin: float, rounds: int) 
         return None
     for number, (values, gap) in reversed([*enumerate(islice(solutions, rounds), start=1)]):
         for variant in floats.list_variants(values):
+            refresh_progress()
             if (solution := _check(exact, variant)) is not None:
                 return solution._replace(is_loose=number < rounds or not gap < _STALLED)
     return first._replace(is_loose=True)
