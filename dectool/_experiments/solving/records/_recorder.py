@@ -279,17 +279,20 @@ class HistoryRecorder:
     def interrupted(self) -> History | None:
         """Return the history up to an interrupt, which may have come in the middle of a record.
 
-        It is ``None`` if this process has taken no record, or the iterates are still on GPUs.
+        It is ``None`` if this process has taken no record. Iterates that it lacks are NaN.
         """
         records = self.records
         last = self._last
-        if last is None or records.x is None:
+        if last is None:
             return None
         records.truncate(len(records.rows), records.x)
         history = self._create_history("interrupted")
-        if last.observation.step < records.latest or not last.first.is_whole:
+        if last.observation.step != records.latest or not last.first.is_whole:
             # Only x was copied, and the next step may have changed the rest in place.
-            history.state = {"x": records.x}
+            x = records.x
+            if x is None:
+                x = np.full((records.problem.size, records.problem.dim), np.nan, history.x0.dtype)
+            history.state = {"x": x}
             history.about["partial_state"] = True
         return history
 
