@@ -105,6 +105,26 @@ def test_a_metric_gets_the_fields_of_a_rank_that_is_still_in_init():
     assert not history["bytes"].any()
 
 
+def test_a_history_keeps_the_fields_of_a_server(tmp_path):
+    def begin(comm, x):
+        comm.elapse(20.0 if comm.rank == 3 else 0.0)
+        return State(x=x, k=7) if comm.rank else State(x=x, k=7, version=5)
+
+    solve(Own(descend, begin)).save(tmp_path / "run.npz")
+    state = dectool.History.load(tmp_path / "run.npz").state
+    assert state["version"] == [5, None, None, None]
+    assert state["k"].tolist() == [7, 7, 7, 0]
+
+
+def test_an_unhandled_crash_keeps_the_history():
+    def rule(comm, s, grad):
+        return comm.recv(0) if comm.rank else descend(comm, s, grad)
+
+    with pytest.raises(PeerLostError) as caught:
+        solve(Own(rule), faults=[sim.Crash(0, at=4.5)], detection=0.1)
+    assert caught.value.history.last["time"] == 4
+
+
 def test_a_window_of_sums_is_not_taken_for_the_model():
     def begin(comm, x):
         comm.window(np.zeros_like(x), "sum")

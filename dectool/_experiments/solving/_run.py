@@ -30,7 +30,7 @@ from dectool._runtime._run import start
 from dectool._user_code._effects import is_stateless
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._report import deadlock
-from dectool.errors import BackendError, DeadlockError
+from dectool.errors import BackendError, DeadlockError, MessageLostError
 from dectool.metrics import _list_replaced, _select_measured, _takes_state
 from dectool.problems.objectives._on_device import evaluate_on
 
@@ -76,7 +76,7 @@ class Run:
             new_recorder = partial(self._create_recorder, advance)
             try:
                 return execute(self._program, request.backend, begin, new_recorder)
-            except (KeyboardInterrupt, DeadlockError) as error:
+            except (KeyboardInterrupt, DeadlockError, MessageLostError) as error:
                 history = getattr(error, "history", None)  # another process may have recorded it
                 if history is None and self._recorder is not None:
                     history = self._recorder.interrupted()

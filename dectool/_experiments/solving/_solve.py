@@ -194,6 +194,7 @@ def solve(
         DeadlockError: Ranks wait for messages that cannot arrive. The exception's ``history`` has
             the records so far, or is ``None``. Real processes raise it after ``timeout``, or at the
             end of ``duration`` if all of them have then been waiting for 0.5 s.
+        MessageLostError: A step has not handled a fault; the exception has that ``history`` too.
         LivelockError: Steps take no simulated time, so ``duration`` never elapses.
         OSError: A checkpoint cannot be written. The exception's ``history`` has its content, which
             you can save elsewhere or pass as ``resume``.
@@ -206,6 +207,8 @@ def solve(
         With ``duration`` and ``algorithm.waits = False``, a record shows the run at its time:
 
         - Each live rank has the state of its last finished step, or x0 while it is in ``init``.
+          Its other fields are then those that ``init`` will return, or else NaN or 0.
+        - A field that only some ranks have, such as a server, is a list with ``None`` for the rest.
         - If a window's value equals the x that this step has returned, and ranks ``add`` to it, x
           is its current value. Zeros count only for a window that has held x before, or that
           ``init`` has opened with x itself.

@@ -201,6 +201,7 @@ class Reporter:
             aliases={},
             windows=windows,
             is_whole=True,
+            is_at_time=True,
             warnings=() if device is None else device.fallbacks,
             rounds=log.rounds,
             graphs=() if log.graphs is None else (log.graphs,),

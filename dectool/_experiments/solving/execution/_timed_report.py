@@ -128,6 +128,7 @@ class TimedReporter:
                     self._state = State(**{**self._state, "x": x})
         self._reporter.held |= {
             "gradients": self._spent[record].gradients,
+            "is_at_time": True,
             "is_blank": self._is_in_init,
             "stall": self._clock.stall if record == self._duration.records else "",
         }

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from numbers import Number
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
 from dectool._experiments.solving._streams import UNUSED
-from dectool.algorithms._states import gather
+from dectool.algorithms._states import ByRank, gather
 from dectool.communicator import Channel, Observation
 from dectool.communicator._used_graphs import UsedGraphs
 
@@ -40,6 +41,7 @@ class Report(NamedTuple):
         unreceived: Its point-to-point sends minus its receives.
         model_windows: The windows in which other ranks may change x until the next report.
         is_blank: Whether the rank is still in ``init``.
+        is_at_time: Whether it shows a rank at a time, and not after a step that all ranks take.
         stall: At the end of a duration, what a real process has long been waiting for, if anything.
     """
 
@@ -63,12 +65,13 @@ class Report(NamedTuple):
     unreceived: int = 0
     model_windows: Sequence[Channel] = ()
     is_blank: bool = False
+    is_at_time: bool = False
     stall: str = ""
 
     @staticmethod
     def create_blank(x: Any) -> Report:
         """Return the report of a rank that has only a starting point."""
-        return Report({"x": x}, 0, 0, [], {}, [], is_whole=True, is_blank=True)
+        return Report({"x": x}, 0, 0, [], {}, [], is_whole=True, is_blank=True, is_at_time=True)
 
 
 @final
@@ -109,14 +112,20 @@ class Reports:
             values = [x.astype(np.result_type(*dtypes)) for x in values]  # a step has widened some
         if len(values) == len(given):
             return gather(values)
+        if any(name not in report.state and not report.is_blank for report in self.each):
+            return ByRank(None if report is None else report.state.get(name) for report in given)
+        if len(values) < len(self.each) and all(isinstance(value, Number) for value in values):
+            values = [*map(np.asarray, values)]  # one number would stand for ranks in init too
         has_field = [report is not None and name in report.state for report in given]
         return gather(values, np.array(has_field))
 
     def gather_state(self) -> dict[str, Any]:
-        """Return the fields that all ranks have, apart from those that are still in ``init``."""
-        states = [report.state for report in self.each if not report.is_blank]
-        states = states or [report.state for report in self.each]
-        names = [name for name in states[0] if all(name in state for state in states)]
+        """Return the fields that all ranks have, or at a time those of any, such as a server."""
+        states = [report.state for report in self.each]
+        if self.first.is_at_time:
+            names = [*dict.fromkeys(name for state in states for name in state)]
+        else:
+            names = [name for name in states[0] if all(name in state for state in states)]
         return {name: self.gather(name) for name in names}
 
     def list_unsaved(self) -> list[str]:
