@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import final
 
+from dectool._user_code._caches import check_caches, hold_caches, holds_caches
 from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_builtin
@@ -26,7 +27,7 @@ class _SeededSteps:
         self.generators = OwnGenerators(make, seed)
 
     def __call__(self, k: int) -> Topology:
-        with seed_globals(self._seed, f"schedule {k}"):
+        with hold_caches(checks=False), seed_globals(self._seed, f"schedule {k}"):
             self.generators.turn(("schedule", k))
             try:
                 return self._make(k)
@@ -34,6 +35,7 @@ class _SeededSteps:
                 self.generators.forget()
 
 
+@holds_caches
 def seed_schedule(schedule: Schedule, seed: int, *, is_copied: bool = True) -> Schedule:
     """Return a schedule whose step k is the same wherever and whenever it is requested.
 
@@ -45,14 +47,15 @@ def seed_schedule(schedule: Schedule, seed: int, *, is_copied: bool = True) -> S
     Raises:
         TopologyError: A step differs between two calls, because of a generator without a seed.
     """
+    check_caches(schedule)
     reached = find_reachable(schedule)
     is_seeded = isinstance(schedule._make, _SeededSteps)
     if is_seeded or not any(list_names(one) or _is_foreign(one) for one in reached):
-        return schedule
+        return schedule._freeze() if schedule._is_editable else schedule
     if is_copied and schedule.period is not None and schedule.period <= _CACHED:
         for k in range(schedule.period):  # the copies have the steps that the caller sees
             schedule.at(k)
-        return schedule
+        return schedule._freeze()
     make = _SeededSteps(schedule._make, seed)
     seeded = schedule._with_steps(make)
     repeated = min(_REPEATED, schedule.period or _REPEATED) if make.generators.unseeded else 0

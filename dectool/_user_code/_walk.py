@@ -22,7 +22,6 @@ import numpy as np
 
 from dectool._utils._code import globals_in, is_dectool, is_user_module, names_in
 from dectool._utils._origin import is_builtin
-from dectool.topology import Schedule
 
 Edges = Iterable[tuple[Any, Any]]
 """The referents of an object, each with its name or key there, or else ``None``."""
@@ -128,7 +127,7 @@ def _list_first(value: Any) -> Edges:
         return [(k, m) for k, m in members if k == "__call__" or not k.startswith(("__", "_abc_"))]
     if issubclass(kind, (ModuleType, np.ndarray, random.Random)):
         return ()
-    if kind is Schedule:
+    if is_builtin(kind) and kind.__name__ == "Schedule":  # its module imports this one
         return [(None, value._make)]
     if is_builtin(kind) and not (hasattr(kind, "_has_own_code") or _has_step(value)):
         # It may only wrap functions of the user.

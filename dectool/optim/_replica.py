@@ -497,7 +497,7 @@ class Replica:
     def select_graph(self, step: int) -> None:
         """Set the communicator's topology to that of a step, if there is a schedule."""
         if self._schedule is not None:
-            self.comm.topology = self._schedule.at(step)
+            self.comm.topology = self._schedule._at_turn(step)
 
     def average(self, x: Buckets, topology: Topology | Schedule | None, turn: int) -> Buckets:
         """Return the average with the weights of a topology, or the exact mean without one.
@@ -509,7 +509,7 @@ class Replica:
         """
         if topology is None:
             return self.comm.allreduce(x)  # type: ignore[no-any-return]
-        graph = topology.at(turn) if isinstance(topology, Schedule) else topology
+        graph = topology._at_turn(turn) if isinstance(topology, Schedule) else topology
         return self.comm.neighbor_allreduce(x, graph)  # type: ignore[no-any-return]
 
     def mix(self) -> None:

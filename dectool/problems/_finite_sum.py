@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from dectool._user_code._caches import follows_edits
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import Rows
@@ -20,6 +21,7 @@ class FiniteSum(Problem):
     """A problem with minibatches: it sets ``_shard_sizes``, and implements ``_batch_grads``."""
 
     @property
+    @follows_edits
     def samples(self) -> NDArray[np.int64]:
         """Number of samples of each rank, (n,).
 

@@ -41,6 +41,12 @@ def overrides(problem: Problem, name: str) -> bool:
     return name in names or callable(vars(problem).get(name))
 
 
+def forget_overrides(problem: Problem) -> None:
+    """Look up the overrides of a problem's class again, since it may have gained a method."""
+    if not is_builtin(type(problem)):
+        _DEFINED.pop(type(problem), None)
+
+
 def values_of(problem: Problem, X: FloatArray, rows: Rows) -> FloatArray:
     """Return the local values (k, batch) of the ranks in ``rows`` at X (k, batch, dim)."""
     if overrides(problem, "value"):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-import warnings
 from abc import ABC
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, ClassVar, NamedTuple
 
@@ -13,8 +13,20 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dectool._device_arrays._placement import as_array
+from dectool._user_code._caches import (
+    CacheOwner,
+    accept_caches,
+    drop_properties,
+    export_state,
+    follows_edits,
+    list_assigned,
+    remembered,
+)
+from dectool._user_code._inputs import read_attributes
+from dectool._user_code._walk import read_slots
 from dectool._utils._checks import check_int
 from dectool._utils._origin import is_builtin
+from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import Rank, enter, enter_point, select
@@ -25,6 +37,7 @@ from dectool.problems._overrides import (
     changes,
     difference_hessians,
     difference_product,
+    forget_overrides,
     gradient_of,
     grads_of,
     hessians_of,
@@ -38,6 +51,8 @@ from dectool.problems._sampling import Draw, current_batch, estimates_of
 
 MODIFIERS: dict[str, Callable[..., Problem]] = {}
 """What ``with_penalty`` and ``with_noise`` call; ``objectives._modified`` has their subclasses."""
+_METHODS = frozenset({"value", "grad", "hessian", "objective", "gradient"})
+"""The methods that change cached results if they are assigned to an instance."""
 
 
 class Curvature(NamedTuple):
@@ -57,7 +72,7 @@ class Curvature(NamedTuple):
     mu_min: float = 0.0
 
 
-class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs of methods)
+class Problem(CacheOwner, ABC):
     r"""Minimize the mean of n local functions, one per rank.
 
     .. math:: \min_x f(x) = \frac1n \sum_{i=0}^{n-1} f_i(x)
@@ -79,6 +94,12 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
     Overriding a public method of any problem changes everything that uses it: minibatch gradients,
     metrics, and the optimum if the objective changes. During a minibatch, ``super().grad`` and
     ``super().value`` evaluate only its samples.
+
+    The optimum and the constants are computed again after an edit of the problem's methods, its
+    attributes, or the variables and files that they read. A value that you have assigned, or cache
+    yourself, stays. Beyond 128 MiB of arrays or 50,000 items of a container, an edit in place is
+    noticed only if it changes most entries. Outside a run, each access makes this check, so read
+    `optimum` or `L` before a loop.
 
     On real processes, a subclass is called only with the process's own rank, so it may read its
     shard from a local disk. That holds unless the run needs the optimum, or the class overrides
@@ -108,6 +129,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
     """Whether a record costs as much as many steps, so that few are taken."""
 
     def __init__(self, size: int, shape: tuple[int, ...], name: str) -> None:
+        forget_overrides(self)
         for public, private in (("value", "_values"), ("grad", "_grads")):
             if getattr(type(self), private) is getattr(Problem, private) and not overrides(
                 self, public
@@ -123,6 +145,18 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name}, n={self.size}, shape={self.shape})"
+
+    def __getstate__(self) -> Any:
+        state = export_state(self)
+        return (state, slots) if (slots := read_slots(self)) else state
+
+    def __setstate__(self, state: Any) -> None:
+        attributes, slots = state if type(state) is tuple else (state, {})
+        vars(self).update(attributes)
+        for name, value in slots.items():
+            object.__setattr__(self, name, value)
+        with suppress(AttributeError):  # in a cycle of references, a part may still be empty
+            accept_caches(self)
 
     @property
     def size(self) -> int:
@@ -155,6 +189,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         return None
 
     @property
+    @follows_edits
     def has_optimum(self) -> bool:
         """Whether the global minimizer is known, so that a run records its distance by default.
 
@@ -330,6 +365,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         starts = self._starts(rows)
         return starts.reshape(self._shape if k is None else (k, *self._shape))
 
+    @follows_edits
     def objective(self, x: ArrayLike) -> Any:
         r"""Return f(x), the mean of the local values at one common x.
 
@@ -352,6 +388,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
             return call.answer(mean_over_ranks(values_of, self, call.X), ())
         return call.answer(self._objective(call.X), ())
 
+    @follows_edits
     def gradient(self, x: ArrayLike) -> Any:
         r"""Return the gradient of f at one common x, in the shape of x.
 
@@ -374,6 +411,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
             return call.answer(mean_over_ranks(grads_of, self, call.X), self._shape)
         return call.answer(self._gradient(call.X), self._shape)
 
+    @follows_edits
     def gap(self, x: ArrayLike) -> Any:
         r"""Return the optimality gap f(x) - f(x*); quadratics compute it without cancellation.
 
@@ -450,7 +488,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         """
         return MODIFIERS["noise"](self, std)
 
-    @cached_property
+    @remembered
     def optimum(self) -> NDArray[np.float64]:
         """Minimizer x* of f, read-only, to a gradient norm of 1e-12 relative to its terms.
 
@@ -465,12 +503,12 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         found.flags.writeable = False
         return found
 
-    @cached_property
+    @remembered
     def optimal_value(self) -> float:
         """The optimal value f(x*)."""
         return float(self.objective(self.optimum))
 
-    @cached_property
+    @remembered
     def _curvature_once(self) -> Curvature:
         if not self._has_curvature:
             raise ArgumentError(
@@ -478,11 +516,9 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
                 "the hyperparameters explicitly, or pass curvature= to problems.from_functions"
             )
         if self._redefined and not overrides(self, "_curvature"):
-            warnings.warn(
+            warn(
                 f"{type(self).__name__} overrides value, but L and mu are those of its base class; "
-                "override the properties L, L_max, mu and mu_min too, or use with_penalty",
-                RuntimeWarning,
-                stacklevel=4,
+                "override the properties L, L_max, mu and mu_min too, or use with_penalty"
             )
         return self._curvature()
 
@@ -511,7 +547,7 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         """Condition number L / mu; infinite for mu = 0."""
         return self.L / self.mu if self.mu > 0 else math.inf
 
-    @cached_property
+    @remembered
     def heterogeneity(self) -> float:
         r"""Heterogeneity of the local functions: :math:`\frac1n\sum_i\|\nabla f_i(x^*)\|^2`."""
         X = np.repeat(np.reshape(self.optimum, (1, 1, -1)), self.size, axis=0)
@@ -536,6 +572,18 @@ class Problem(ABC):  # noqa: B024 (the constructor accepts either of two pairs o
         X[:, 1] = np.random.default_rng(0).normal(size=self.dim)
         change = np.diff(grads_of(self, X, slice(None), exact=True), axis=1)
         return float(np.linalg.norm(change, axis=-1).max() / np.linalg.norm(X[0, 1]))
+
+    @property
+    def _is_editable(self) -> bool:
+        return not (is_builtin(type(self)) and vars(self).keys().isdisjoint(_METHODS))
+
+    def _list_cache_inputs(self) -> dict[str, Any]:
+        return read_attributes(self) | {name: vars(self).get(name) for name in list_assigned(self)}
+
+    def _drop_caches(self) -> None:
+        forget_overrides(self)
+        drop_properties(self, "optimum", "optimal_value", "heterogeneity")
+        drop_properties(self, "_curvature_once", "_redefined", "_stiffness")
 
     @property
     def _has_own_code(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._user_code._caches import check_caches
 from dectool._utils._text import nearest
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -62,8 +63,9 @@ def check_fields(algorithm: Algorithm, names: Iterable[str]) -> None:
 
 
 def check_problem(problem: object) -> None:
-    """Raise ArgumentTypeError unless given a Problem."""
+    """Raise ArgumentTypeError unless given a Problem; drop the caches of an edited one."""
     if not isinstance(problem, Problem):
         raise ArgumentTypeError(
             f"problem is a {type(problem).__name__}; expected a problem from dectool.problems"
         )
+    check_caches(problem)

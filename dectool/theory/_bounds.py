@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from dectool._user_code._caches import holds_caches
 from dectool.algorithms import (
     ATC,
     CTA,
@@ -69,6 +70,7 @@ _MAKERS: dict[type[Algorithm], _Maker] = {
 _VARYING = {Gossip, DIGing, AllReduceGD}
 
 
+@holds_caches
 def bounds(
     algorithm: Algorithm, problem: Problem, topology: Topology | Schedule
 ) -> tuple[Bound, ...]:

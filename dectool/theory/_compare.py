@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, final
 import numpy as np
 
 from dectool._display._html import display, panel, picture_of, table_of
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_real
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.history import History
@@ -123,6 +124,7 @@ class Agreement:
         return axes
 
 
+@holds_caches
 def compare(
     history: History,
     prediction: Prediction,

@@ -19,6 +19,7 @@ from typing import Any, Literal, final
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count, check_float
 from dectool.algorithms import Algorithm
 from dectool.communicator.operations._rounds import choose_allreduce
@@ -85,6 +86,7 @@ class Cost:
         )
 
 
+@holds_caches
 def cost_to_accuracy(
     algorithm: Algorithm,
     topology: Topology | Schedule,

@@ -16,6 +16,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse import csgraph
 
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count
 from dectool.errors import ArgumentError
 from dectool.theory._arguments import Floats, Ints, as_floats, check_seconds
@@ -23,6 +24,7 @@ from dectool.theory._jump_chain import wait_edges
 from dectool.topology import Schedule, Topology, as_schedule
 
 
+@holds_caches
 def cycle_time(
     topology: Topology | Schedule,
     seconds: float | Sequence[float] | Floats,
@@ -76,6 +78,7 @@ def cycle_time(
     return _solve(topology, seconds, delay, staleness)[0]
 
 
+@holds_caches
 def critical_circuit(
     topology: Topology | Schedule,
     seconds: float | Sequence[float] | Floats,

@@ -8,6 +8,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._user_code._caches import holds_caches
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -40,6 +41,7 @@ class FixedPoint:
     state: Mapping[str, Floats]
 
 
+@holds_caches
 def fixed_point(
     algorithm: Algorithm, problem: Problem, topology: Topology | Schedule, x0: Any = None
 ) -> FixedPoint:

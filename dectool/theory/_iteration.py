@@ -17,6 +17,7 @@ from typing import Any, final
 import numpy as np
 import scipy.linalg
 
+from dectool._user_code._caches import holds_caches
 from dectool.algorithms import Algorithm
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats, Ints
@@ -138,6 +139,7 @@ def _count_conserved(core: Floats, tolerance: float) -> int:
     return count_near_zero(R, tolerance)
 
 
+@holds_caches
 def iteration(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> Iteration:
     r"""Return the affine map of one period of an algorithm, by running it on unit states.
 
@@ -173,6 +175,7 @@ def iteration(algorithm: Algorithm, problem: Problem, topology: Topology | Sched
     return Iteration.of(found, period)
 
 
+@holds_caches
 def iteration_matrix(
     algorithm: Algorithm, problem: Problem, topology: Topology | Schedule
 ) -> Floats:
@@ -195,6 +198,7 @@ def iteration_matrix(
     return iteration(algorithm, problem, topology).matrix
 
 
+@holds_caches
 def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> float:
     r"""Return the predicted asymptotic contraction factor per step near the limit.
 

@@ -10,6 +10,7 @@ import numpy as np
 from scipy import sparse
 from scipy.sparse import csgraph
 
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count
 from dectool.errors import ArgumentError, TopologyError
 from dectool.theory._arguments import Floats, Ints, check_seconds
@@ -53,6 +54,7 @@ _AHEAD = 250
 _SWEEPS = 20_000
 
 
+@holds_caches
 def exponential_cycle_time(
     topology: Topology | Schedule,
     mean: float | Sequence[float] | Floats = 1.0,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from dectool._user_code._caches import holds_caches
 from dectool.errors import ArgumentError
 from dectool.problems import Problem, Quadratic
 from dectool.problems._overrides import grads_of, hessians_of
@@ -11,6 +12,7 @@ from dectool.problems.objectives._modified import Noisy, Penalized
 from dectool.theory._arguments import Floats, check_problem
 
 
+@holds_caches
 def linearize(problem: Problem) -> Quadratic:
     r"""Return the quadratic problem that matches a problem to second order at its optimum.
 

@@ -9,6 +9,7 @@ import numpy as np
 import scipy.linalg
 
 from dectool._runtime._run import run
+from dectool._user_code._caches import holds_caches
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
@@ -46,6 +47,7 @@ class SteadyState:
     mean_variance: float
 
 
+@holds_caches
 def steady_state(
     algorithm: Algorithm,
     problem: Problem,

@@ -8,6 +8,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
@@ -121,6 +122,7 @@ class Prediction:
         return {name: np.array([row[name] for row in rows]) for name in COLUMNS}
 
 
+@holds_caches
 def predict(
     algorithm: Algorithm, problem: Problem, topology: Topology | Schedule, x0: Any = None
 ) -> Prediction:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from dectool._runtime._run import run
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError
@@ -23,6 +24,7 @@ _DENSE, _MOST = 8, 256
 _MESSAGES = 2**15
 
 
+@holds_caches
 def seconds_per_round(
     topology: Topology | Schedule,
     network: Any,

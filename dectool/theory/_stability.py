@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._user_code._caches import holds_caches
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
@@ -29,6 +30,7 @@ _FIELDS, _TRIES = 3, 65
 """Typical numbers of state arrays and of step sizes tried, for the run time estimate."""
 
 
+@holds_caches
 def largest_stable_lr(
     algorithm: Algorithm, quadratic: Problem, topology: Topology | Schedule
 ) -> float:

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from dectool._experiments.solving.arguments._start import starting_points
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count, check_float
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm, AllReduceGD
@@ -28,6 +29,7 @@ from dectool.theory._period_map import WARM
 from dectool.topology import Schedule, Topology
 
 
+@holds_caches
 def mean_square_error(
     algorithm: Algorithm,
     problem: Problem,
@@ -73,6 +75,7 @@ def mean_square_error(
     return _error_after(spread, algorithm, problem, k)
 
 
+@holds_caches
 def transient_time(
     algorithm: Algorithm,
     problem: Problem,

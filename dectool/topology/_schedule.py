@@ -6,14 +6,25 @@ the same step k without communication, in any order, and after a run is resumed.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterable
 from functools import cached_property
-from typing import TYPE_CHECKING, final
+from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._user_code._caches import (
+    CacheOwner,
+    accept_caches,
+    check_caches,
+    drop_properties,
+    export_state,
+    follows_edits,
+    hold_caches,
+    note_files,
+    remembered,
+)
 from dectool._utils._checks import check_index
+from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology._edges import ARRAYS, Floats, check_memory
 from dectool.topology._topology import Topology
@@ -28,11 +39,14 @@ _CACHED = 64
 
 
 @final
-class Schedule:
+class Schedule(CacheOwner):
     """A time-varying topology: step k averages with ``at(k)``.
 
     A schedule advances with every step, including local steps. A window keeps the graph of its
     creation, so open it on a connected graph.
+
+    Graphs and the law are cached until ``make`` or ``law``, or a variable or file that they read,
+    is edited. A run checks that when it starts.
 
     ``solve`` and the training wrappers warn if the graphs that a run has used do not connect its
     ranks. They do not judge a run whose steps also use collectives or explicit peers, or that is
@@ -89,9 +103,46 @@ class Schedule:
         self._cache: dict[int, Topology] = {}
         self._base = base
 
+    def __getstate__(self) -> dict[str, Any]:
+        return export_state(self)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        accept_caches(self)
+
+    @cached_property  # fingerprints leave out cached properties
+    def _is_frozen(self) -> bool:
+        """Is set only on the copy that a run uses."""
+        return True
+
+    @cached_property
+    def _given_law(self) -> Law | Callable[[], Law] | None:
+        """The argument ``law``; it is set when the computed law replaces that."""
+        return self._law
+
+    @property
+    def _is_editable(self) -> bool:
+        return not (is_builtin(type(self._make)) or "_is_frozen" in vars(self))
+
+    def _list_cache_inputs(self) -> dict[str, Any]:
+        return {"make": self._make, "law": vars(self).get("_given_law", self._law)}
+
+    def _drop_caches(self) -> None:
+        self._cache = {}
+        self._law = vars(self).pop("_given_law", self._law)
+        drop_properties(self, "positions")
+
+    def _freeze(self) -> Schedule:
+        """Return a copy with the present graphs, which never checks for edits."""
+        other = object.__new__(Schedule)
+        vars(other).update(export_state(self))
+        other._cache = dict(self._cache)
+        other._is_frozen = True
+        return other
+
     def _with_steps(self, make: Callable[[int], Topology]) -> Schedule:
         """Return a schedule with another function of the step, and no cached results."""
-        other = copy.copy(self)
+        other = self._freeze()
         other._make, other._cache = make, {}
         return other
 
@@ -110,12 +161,13 @@ class Schedule:
         """Name for messages."""
         return self._name
 
-    @cached_property
+    @remembered
     def positions(self) -> Floats | None:
         """Coordinates at which ranks are drawn: those of the underlying graph, or of step 0."""
         return (self._base or self.at(0)).positions
 
     @property
+    @follows_edits
     def law(self) -> Law:
         """The distribution of a step, if steps are IID; see ``Law``.
 
@@ -127,8 +179,11 @@ class Schedule:
             >>> topology.equidyn(8).law
             <Law of W, size 8>
         """
+        if self._is_editable and not isinstance(self._law, Law):
+            self._given_law = self._law
         if callable(self._law):
-            self._law = self._check_law(self._law())
+            with note_files(self):
+                self._law = self._check_law(self._law())
         if self._law is None and self.period == 1:
             self._law = Law.finite([self.at(0)])
         if self._law is not None:
@@ -166,6 +221,18 @@ class Schedule:
             >>> topology.one_peer_exponential(8).at(1).out_neighbors(0)
             (2,)
         """
+        if not self._is_editable:
+            return self._find_step(k)
+        with hold_caches():
+            check_caches(self)
+            with note_files(self):
+                return self._find_step(k)
+
+    def _at_turn(self, k: int) -> Topology:
+        """Return ``at(k)`` for a loop from 0, which checks for edits only when it starts."""
+        return self._find_step(k) if k else self.at(0)
+
+    def _find_step(self, k: int) -> Topology:
         step = check_index("step k", k, 0)
         step = step if self.period is None else step % self.period
         found = self._cache.get(step)
@@ -176,6 +243,7 @@ class Schedule:
             self._cache[step] = found
         return found
 
+    @follows_edits
     def contraction(self, start: int = 0, length: int | None = None) -> float:
         r"""Return the worst-case contraction factor of consecutive steps, ‖W_{s+l-1} ... W_s - J‖₂.
 

@@ -278,10 +278,16 @@ def solve(
     options = Options.select(locals())
     from dectool._experiments.solving._request import Request
     from dectool._experiments.solving._run import Run
+    from dectool._user_code._caches import hold_caches
 
-    request = Request(algorithm, problem, options)
-    run = Run(request)
-    unit = "steps" if duration is None else "records"
-    with UsersTraceback(), progress_bar(progress, algorithm.name, request.steps, unit) as advance:
-        conclusion = run.execute(advance)
-    return run.finish(conclusion)
+    with hold_caches() as block:
+        request = Request(algorithm, problem, options)
+        block.admit((algorithm, metrics, stop, channel))
+        run = Run(request)
+        unit = "steps" if duration is None else "records"
+        with (
+            UsersTraceback(),
+            progress_bar(progress, algorithm.name, request.steps, unit) as advance,
+        ):
+            conclusion = run.execute(advance)
+        return run.finish(conclusion)

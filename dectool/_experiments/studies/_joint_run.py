@@ -22,6 +22,7 @@ from dectool._experiments.studies._joint_backend import create_communicator
 from dectool._experiments.studies._joint_oracle import JointOracle, JointView
 from dectool._experiments.studies._swept import merge
 from dectool._runtime._seeded_schedule import seed_schedule
+from dectool._user_code._caches import holds_caches
 from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool.algorithms import Algorithm, check_needs
 from dectool.communicator._used_graphs import UsedGraphs, describe_split
@@ -87,6 +88,7 @@ class JointRun:
         self._iterates = np.empty((len(members), self._block, *shape))
         self._costs: list[dict[str, Any]] = []
 
+    @holds_caches
     def run(self) -> None:
         """Take steps until all members have ended, or the others would better start over.
 

@@ -128,7 +128,7 @@ class DiLoCo(OuterSteps[OuterState]):
             else:
                 # A schedule advances once per round. The empty State() keeps no estimates of the
                 # neighbors, so whole models are compressed.
-                W = W.at(r.k // self.every) if isinstance(W, Schedule) else W
+                W = W._at_turn(r.k // self.every) if isinstance(W, Schedule) else W
                 (
                     NeighborAverage(r, W, x)
                     if C is None

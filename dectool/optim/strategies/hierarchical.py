@@ -110,5 +110,5 @@ class Hierarchical(Strategy):
 
     def _exchange(self, r: Replica, *, later: bool) -> NodeAverage:
         nodes = self.topology or default_topology(r.comm.num_nodes)
-        graph = nodes.at(r.k) if isinstance(nodes, Schedule) else nodes
+        graph = nodes._at_turn(r.k) if isinstance(nodes, Schedule) else nodes
         return NodeAverage(r, graph, resolved(self.compressor), later=later)

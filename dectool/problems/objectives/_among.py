@@ -86,6 +86,10 @@ class Among(Problem):
         return super()._takes_batches and self._whole._takes_batches
 
     @property
+    def _is_editable(self) -> bool:
+        return self._whole._is_editable
+
+    @property
     def _has_own_code(self) -> bool:
         return self._whole._has_own_code
 

@@ -100,6 +100,10 @@ class Composite(Problem):
         return self._smooth.has_optimum and self._has_curvature
 
     @property
+    def _is_editable(self) -> bool:
+        return self._smooth._is_editable or not is_builtin(type(self._regularizer))
+
+    @property
     def _has_own_code(self) -> bool:
         return self._smooth._has_own_code
 

@@ -13,6 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 from scipy import sparse
 
 from dectool._device_arrays._placement import is_device_array, zeros_on
+from dectool._user_code._caches import accept_caches, drop_properties, export_state
 from dectool._utils._annotations import read_signature
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -69,8 +70,12 @@ def from_functions(
     that a shard is the same on every backend. An elastic run loads all shards in the calling
     process too, if its algorithm is asynchronous or ``missing`` is not "error".
 
-    A problem keeps its optimum once that is computed, so create a new one after you change the data
-    or a variable that the functions read.
+    Shards that are loaded before a run, as by ``problem.optimum``, are not seeded. If loading them
+    drew random numbers, a run whose processes load them again warns.
+
+    The optimum and the loaded shards follow edits of the functions, and of the variables and files
+    that they read; see `Problem`. Methods that take a rank, such as ``grad``, do not check for
+    edits, and use the shards and tensors of the latest run or other access.
 
     Args:
         loss: Function ``loss(x, shard)``. It may instead take the items of a tuple as separate
@@ -177,18 +182,38 @@ class FromFunctions(FiniteSum):
                     "least one"
                 )
         self._loss.check(shape, self._arguments(0, np.empty(0)))
+        if self._tensors:
+            accept_caches(self)
 
     def __repr__(self) -> str:
         return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
 
     def __getstate__(self) -> dict[str, Any]:
         cached = ("_batched", "_columns")
-        return {name: value for name, value in vars(self).items() if name not in cached}
+        return {name: value for name, value in export_state(self).items() if name not in cached}
 
     @property
     def has_optimum(self) -> bool:
         """Whether the optimum was given."""
         return self._optimum is not None
+
+    @property
+    def _is_editable(self) -> bool:
+        return True
+
+    def _list_cache_inputs(self) -> dict[str, Any]:
+        inputs = super()._list_cache_inputs()
+        del inputs["_tensors"]
+        return inputs
+
+    def _drop_caches(self) -> None:
+        super()._drop_caches()
+        drop_properties(self, "_batched", "_columns", "_is_mean")
+        # The keys of stored runs include the tensors, so they are replaced at once.
+        self._tensors = {dtype: self._convert_shards(dtype) for dtype in self._tensors}
+
+    def _convert_shards(self, dtype: np.dtype[Any]) -> list[Any]:
+        return [_map(partial(to_tensor, dtype=dtype), shard) for shard in self._shards]
 
     @property
     def _has_own_code(self) -> bool:
@@ -352,9 +377,7 @@ class FromFunctions(FiniteSum):
             shard = device.cached(self, (rank, dtype if takes_tensors else None), upload)
         elif takes_tensors:
             if dtype not in self._tensors:
-                self._tensors[dtype] = [
-                    _map(partial(to_tensor, dtype=dtype), s) for s in self._shards
-                ]
+                self._tensors[dtype] = self._convert_shards(dtype)
             shard = self._tensors[dtype][rank]
         if chosen is not None:
             chosen = np.array(chosen)  # PyTorch warns of read-only indices

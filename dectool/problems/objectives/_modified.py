@@ -52,6 +52,10 @@ class _Modified(FiniteSum):
         return self._base.initial(rank)
 
     @property
+    def _is_editable(self) -> bool:
+        return self._base._is_editable
+
+    @property
     def _has_own_code(self) -> bool:
         return self._base._has_own_code
 
@@ -193,6 +197,10 @@ class Penalized(_Modified):
     @property
     def _takes_batches(self) -> bool:
         return self._own is None and super()._takes_batches
+
+    @property
+    def _is_editable(self) -> bool:
+        return self._own is not None or self._base._is_editable
 
     def _penalty(self, X: FloatArray) -> Any:
         """Return the weighted penalty (k, batch)."""

@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import cached_property
 from typing import Any, final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from dectool._user_code._caches import CacheOwner, export_state, follows_edits
 from dectool._user_code._files import ReadFiles
+from dectool._user_code._generators import OwnGenerators
+from dectool.communicator._generators import changed_since, global_states
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
@@ -30,7 +34,7 @@ def refuse_loading(message: str) -> Iterator[None]:
 
 
 @final
-class Loader:
+class Loader(CacheOwner):
     """The user's function, and what it has loaded; a pickle or a key has only the function.
 
     It has slots so that the search for the generators of a run does not enter it: loading is no
@@ -43,12 +47,23 @@ class Loader:
     Attributes:
         shards: The loaded shards, by rank.
         files: The files that each of them was read from.
+        drawn: The ranks whose shards drew random numbers that no run had seeded.
         single: The problems of single shards, by rank.
         whole: The problem of all shards, once several ranks have been evaluated together.
         largest: Number of samples in the largest shard, if the ranks have told each other.
     """
 
-    __slots__ = ("files", "function", "largest", "seed", "shards", "single", "whole")
+    __slots__ = (
+        "_edit_watch",
+        "drawn",
+        "files",
+        "function",
+        "largest",
+        "seed",
+        "shards",
+        "single",
+        "whole",
+    )
 
     def __init__(self, function: Callable[[int], Any], seed: int) -> None:
         self.function = function
@@ -58,12 +73,47 @@ class Loader:
         self.single: dict[int, Problem] = {}
         self.whole: Problem | None = None
         self.largest: int | None = None
+        self.drawn: set[int] = set()
+        self._edit_watch = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Loader, (self.function, self.seed)
 
+    def _list_cache_inputs(self) -> dict[str, Any]:
+        return {"function": self.function}
+
+    def _drop_caches(self) -> None:
+        self._unload([*self.shards])
+
+    def _drop_outdated(self) -> bool:
+        ranks = [rank for rank, files in self.files.items() if files.find_changed()]
+        self._unload(ranks)
+        return bool(ranks)
+
+    def _unload(self, ranks: list[int]) -> None:
+        for rank in ranks:
+            del self.shards[rank]
+            self.files.pop(rank, None)
+            self.single.pop(rank, None)
+            self.drawn.discard(rank)
+            self.whole = None
+            self.largest = None
+
+    @follows_edits
+    def load_unseeded(self, ranks: Sequence[int]) -> dict[int, Any]:
+        """Return the shards of some ranks, and note those whose loading draws random numbers."""
+        if missing := [rank for rank in ranks if rank not in self.shards]:
+            own = OwnGenerators(self.function, self.seed)
+            for rank in missing:
+                own_states = own.read()
+                states = global_states()
+                self.load(rank)
+                if changed_since(states) or own.read() != own_states:
+                    self.drawn.add(rank)
+        return {rank: self.shards[rank] for rank in ranks}
+
     def load(self, rank: int) -> Any:
-        """Return the shard of a rank."""
+        """Return the shard of a rank; the caller has checked for edits."""
         if rank not in self.shards:
             if message := _refusal.get():
                 raise ArgumentError(message)
@@ -117,10 +167,28 @@ class OnDemand(FiniteSum):
     def __repr__(self) -> str:
         return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
 
+    def __getstate__(self) -> dict[str, Any]:
+        state = export_state(self)
+        return state | {"_lost_draws": True} if self._loader.drawn else state
+
+    @cached_property  # fingerprints leave out cached properties
+    def _lost_draws(self) -> bool:
+        """Whether it is the copy of a problem whose shards cannot be loaded again as they were."""
+        return False
+
     @property
     def has_optimum(self) -> bool:
         """Whether the optimum was given."""
         return self._optimum is not None
+
+    @property
+    def _is_editable(self) -> bool:
+        return True
+
+    def _drop_caches(self) -> None:
+        super()._drop_caches()
+        for part in self._list_parts():
+            part._drop_caches()
 
     @property
     def _has_own_code(self) -> bool:
@@ -152,9 +220,9 @@ class OnDemand(FiniteSum):
             if len(set(ranks)) == 1:
                 rank = ranks[0]
                 if rank not in loader.single:
-                    loader.single[rank] = self._create({rank: loader.load(rank)})
+                    loader.single[rank] = self._create(loader.load_unseeded([rank]))
                 return loader.single[rank], [0] * len(ranks)
-            loader.whole = self._create({rank: loader.load(rank) for rank in range(self.size)})
+            loader.whole = self._create(loader.load_unseeded(range(self.size)))
             loader.single.clear()
         return loader.whole, rows
 

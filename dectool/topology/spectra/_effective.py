@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_float
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Matrix
@@ -26,6 +27,7 @@ _TINY = 1e-8
 _STEP = 1e-30
 
 
+@holds_caches
 def effective_number_of_neighbors(topology: Topology | Schedule, gamma: float) -> float:
     r"""Return the effective number of neighbors of a rank, for the decay factor gamma.
 

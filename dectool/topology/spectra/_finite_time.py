@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
 from dectool.topology._edges import Floats, Matrix
@@ -22,6 +23,7 @@ _ROUNDING = 1e-12
 _PERIODS = 64
 
 
+@holds_caches
 def finite_time_length(topology: Topology | Schedule, *, start: int | None = None) -> int | None:
     r"""Return the least k with :math:`W_{s+k-1} \cdots W_s = J` to rounding, or None.
 

@@ -13,6 +13,7 @@ import warnings
 
 import numpy as np
 
+from dectool._user_code._caches import holds_caches
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats
 from dectool.topology._schedule import Schedule
@@ -31,6 +32,7 @@ _SIGN = 1e-3
 _ALIKE = 1e-14
 
 
+@holds_caches
 def expected_contraction(schedule: Topology | Schedule) -> float:
     r"""Return the worst-case mean-square contraction factor of a random step.
 
@@ -74,6 +76,7 @@ def expected_contraction(schedule: Topology | Schedule) -> float:
     return _largest(_double_center(law.disagreement()))
 
 
+@holds_caches
 def mean_square_rate(schedule: Topology | Schedule) -> float:
     r"""Return the exact asymptotic contraction factor per step of the mean-square consensus error.
 

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Matrix
@@ -30,6 +31,7 @@ _WORK = 20_000_000_000
 """Limit on the multiplications spent on a walk that has not converged (half a minute)."""
 
 
+@holds_caches
 def consensus_rate(topology: Topology | Schedule) -> float:
     r"""Return p, the fraction of the squared distance to the mean that a step removes.
 
@@ -69,6 +71,7 @@ def consensus_rate(topology: Topology | Schedule) -> float:
     return 1.0 - topology.contraction() ** 2
 
 
+@holds_caches
 def consensus_rounds(topology: Topology | Schedule, eps: float) -> int:
     r"""Return the least k with :math:`\rho^k \le` eps.
 
@@ -119,6 +122,7 @@ def consensus_rounds(topology: Topology | Schedule, eps: float) -> int:
     )
 
 
+@holds_caches
 def mixing_time(
     topology: Topology | Schedule, eps: float = 0.25, *, start: int | None = None
 ) -> int:
@@ -173,6 +177,7 @@ def mixing_time(
     return _count_steps("mixing_time", topology, [topology.W], _make_tv_test(topology.perron, eps))
 
 
+@holds_caches
 def dobrushin(topology: Topology | Schedule, *, start: int = 0, length: int | None = None) -> float:
     r"""Return :math:`\tau(W) = \frac12 \max_{i,j} \sum_k |W_{ik} - W_{jk}|`.
 

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from dectool._experiments.solving.arguments._shards import forbid_search, load_shards, loads_shards
+from dectool._user_code._caches import holds_caches
 from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.metrics import (
@@ -14,6 +15,7 @@ from dectool.metrics import (
 from dectool.problems import Problem
 
 
+@holds_caches
 def find_optimum(
     problem: Problem, wanted: Any, columns: Collection[str], *, on_ranks: bool = False
 ) -> bool:

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dectool._experiments.solving._streams import SideStreams
+from dectool._user_code._caches import check_caches, holds_caches
 from dectool._user_code._generators import OwnGenerators
 from dectool._utils._origin import is_builtin
+from dectool._utils._warnings import warn
 from dectool.communicator._generators import seed_globals
 from dectool.problems import Problem
 from dectool.problems._overrides import overrides
@@ -47,9 +49,24 @@ def forbid_search() -> AbstractContextManager[None]:
     )
 
 
+def warn_of_drawn_shards(problem: Problem, *, starts_processes: bool) -> None:
+    """Warn if a run loads shards again that have drawn other random numbers before it."""
+    source = problem._source
+    if not isinstance(source, OnDemand):
+        return
+    if "_lost_draws" in vars(source) or (starts_processes and source._loader.drawn):
+        warn(
+            f"the shards of {source!r} drew random numbers when they were loaded before this run, "
+            "as by problem.optimum. The run's processes load them again with their own seeds, and "
+            "may get other data; draw from np.random.default_rng(rank) in the function data"
+        )
+
+
+@holds_caches
 def load_shards(problem: Problem, rank: int | None = None) -> None:
     """Load the shard of a rank, or all, if a function provides them; the same in every process."""
     source = problem._source
+    check_caches(source)
     if not isinstance(source, OnDemand) or source._loader.whole is not None:
         return
     if rank is not None and source.size != problem.size:  # the problem has only some of its ranks

@@ -1,0 +1,293 @@
+"""The rule for caches of a user's function: they hold while its inputs stay the same.
+
+An object is checked at its first use in a :class:`hold_caches` block, and trusted until the
+outermost block ends. What has changed by then was changed by its own functions, and is no edit.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, Any, TypeVar, cast, final
+
+from dectool._user_code._files import ReadFiles
+from dectool._user_code._inputs import ABSENT, Change, Contents, Inputs, Variable
+from dectool._utils._code import is_dectool
+
+_F = TypeVar("_F", bound=Callable[..., Any])
+_ALL_ITEMS = object()
+
+
+class CacheOwner:
+    """An object that caches results of a user's functions.
+
+    A subclass with a ``__dict__`` pickles the result of :func:`export_state`, and calls
+    :func:`accept_caches` when it is unpickled.
+    """
+
+    __slots__ = ()
+
+    @functools.cached_property  # fingerprints leave out cached properties
+    def _edit_watch(self) -> _Watch | None:
+        return None
+
+    @functools.cached_property
+    def _assigned_caches(self) -> frozenset[str]:
+        return frozenset()
+
+    @property
+    def _is_editable(self) -> bool:
+        """Whether it has functions of the user; otherwise it is never checked."""
+        return True
+
+    def _list_cache_inputs(self) -> Contents:
+        """Return the functions and values from which the caches are computed, by name."""
+        raise NotImplementedError
+
+    def _drop_caches(self) -> None:
+        """Forget what was computed, and keep what the user has given."""
+        raise NotImplementedError
+
+    def _drop_outdated(self) -> bool:
+        """Forget the parts that it knows to be outdated itself; return whether there were any."""
+        return False
+
+
+@final
+class _Watch:
+    """The inputs for which an object's caches hold.
+
+    Attributes:
+        owner: The id of the object, since a shallow copy of it must not share the watch.
+        version: Is replaced at each edit; it is the input of objects that are built on this one.
+        tallies: The counters and logs that the functions keep, with the objects that have them.
+        written: All variables that the functions have changed themselves.
+        is_held: Whether an open block has checked the object.
+    """
+
+    __slots__ = ("files", "inputs", "is_held", "owner", "tallies", "version", "written")
+
+    def __init__(self, owner: CacheOwner) -> None:
+        self.owner = id(owner)
+        self.inputs: Inputs | None = None
+        self.files = ReadFiles()
+        self.version = object()
+        self.tallies: dict[Variable, Any] = {}
+        self.written: set[Variable] = set()
+        self.is_held = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(None), ()  # a user's __getstate__ may pass it on
+
+    def update(self, owner: CacheOwner) -> list[Change]:
+        """Read the inputs again, and return their changes other than in tallies."""
+        now = Inputs(owner, owner._list_cache_inputs(), _read_version)
+        changes = [] if self.inputs is None else self.inputs.list_changes(now)
+        found = [change for change in changes if not self._is_tally(change.variable)]
+        self.inputs = now
+        return found
+
+    def _is_tally(self, variable: Variable) -> bool:
+        return variable in self.tallies or (variable[0], _ALL_ITEMS) in self.tallies
+
+    def note_tally(self, change: Change) -> None:
+        """Ignore a counter or a log from now on: a direct call of the function also changes it."""
+        if change.old is ABSENT and type(change.holder) in (list, set, deque):
+            self.tallies[change.variable[0], _ALL_ITEMS] = change.holder
+        elif type(change.new) is int and (change.old is ABSENT or type(change.old) is int):
+            self.tallies[change.variable] = change.holder
+
+    def drop_caches(self, owner: CacheOwner) -> None:
+        """Empty the object's caches, and outdate those that are built on it."""
+        owner._drop_caches()
+        self.files = ReadFiles()
+        self.version = object()
+
+
+class _Thread(threading.local):  # unlike a context variable, it is shared by simulated ranks
+    block: hold_caches | None = None
+
+
+_thread = _Thread()
+
+
+@final
+class hold_caches:  # noqa: N801 (it is used like a function)
+    """A block in which the user edits nothing; inside another one, it has no effect.
+
+    Args:
+        checks: Whether objects are checked at all. A rank trusts what its caller has checked.
+    """
+
+    def __init__(self, *, checks: bool = True) -> None:
+        self.checks = checks
+        self.held: list[tuple[CacheOwner, _Watch]] = []
+        self._editors: Any = None
+
+    def __enter__(self) -> hold_caches:
+        _thread.block = _thread.block or self
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if _thread.block is self:
+            try:
+                self._accept_changes()
+            finally:
+                _thread.block = None
+                for _owner, watch in self.held:
+                    watch.is_held = False
+
+    def admit(self, editors: Any) -> None:
+        """Count it as an edit from now on if a variable changes that some other code reaches."""
+        self._accept_changes()
+        self._editors = editors
+
+    def _accept_changes(self) -> None:
+        for owner, watch in self.held[::-1]:  # parts come before the objects built on them
+            changes = watch.update(owner)
+            written = {change.origin for change in changes} - watch.written
+            if written and self._editors is not None:
+                shared = Inputs(self, {"code": self._editors}, _read_inputs).list_variables()
+                if written & shared or any(key is _Watch for _, key in written):
+                    watch.drop_caches(owner)
+                    continue
+            watch.written |= written
+            for change in changes:
+                watch.note_tally(change)
+
+
+def holds_caches(function: _F) -> _F:
+    """Return a function whose calls are :class:`hold_caches` blocks."""
+
+    @functools.wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        with hold_caches():
+            return function(*args, **kwargs)
+
+    return cast(_F, call)
+
+
+def follows_edits(method: _F) -> _F:
+    """Return a method of a :class:`CacheOwner` that first checks its caches."""
+
+    @functools.wraps(method)
+    def call(self: CacheOwner, *args: Any, **kwargs: Any) -> Any:
+        if not needs_check(self):
+            return method(self, *args, **kwargs)
+        with hold_caches():
+            check_caches(self)
+            return method(self, *args, **kwargs)
+
+    return cast(_F, call)
+
+
+def needs_check(owner: CacheOwner) -> bool:
+    """Return whether an object may have been edited since it was last checked."""
+    if not owner._is_editable or not (_thread.block is None or _thread.block.checks):
+        return False
+    watch = owner._edit_watch
+    return watch is None or not watch.is_held
+
+
+def check_caches(owner: CacheOwner) -> None:
+    """Empty an object's caches unless their inputs are known to be the same."""
+    if not needs_check(owner):
+        return
+    with hold_caches():
+        is_unknown = owner._edit_watch is None
+        watch = _hold(owner)
+        if watch.update(owner) or is_unknown or watch.files.find_changed():
+            watch.drop_caches(owner)
+        elif owner._drop_outdated():
+            watch.version = object()
+
+
+def accept_caches(owner: CacheOwner) -> None:
+    """Note that the caches of a new object, or of a copy, hold for the present inputs."""
+    if needs_check(owner):
+        with hold_caches():
+            _hold(owner).update(owner)
+
+
+def export_state(owner: CacheOwner) -> dict[str, Any]:
+    """Return the attributes to pickle, which include no outdated cache."""
+    if vars(owner).get("_edit_watch") is not None:
+        check_caches(owner)
+    return {name: value for name, value in vars(owner).items() if name != "_edit_watch"}
+
+
+def note_files(owner: CacheOwner) -> AbstractContextManager[None]:
+    """Return a context in which the files that are read become inputs of an object's caches."""
+    watch = vars(owner).get("_edit_watch")
+    return nullcontext() if watch is None else watch.files.watch()
+
+
+def _hold(owner: CacheOwner) -> _Watch:
+    watch = owner._edit_watch
+    if watch is None or watch.owner != id(owner):
+        watch = _Watch(owner)
+        object.__setattr__(owner, "_edit_watch", watch)
+    assert _thread.block is not None
+    _thread.block.held.append((owner, watch))
+    watch.is_held = True
+    return watch
+
+
+def _read_version(value: Any) -> Contents | None:
+    if not issubclass(type(value), CacheOwner):
+        return None
+    check_caches(value)
+    return {_Watch: value._edit_watch.version if value._is_editable else str(id(value))}
+
+
+def _read_inputs(value: Any) -> Contents | None:
+    return value._list_cache_inputs() if issubclass(type(value), CacheOwner) else None
+
+
+if TYPE_CHECKING:
+    remembered = functools.cached_property
+else:
+
+    class remembered(functools.cached_property):  # noqa: N801
+        """A cached property of a :class:`CacheOwner` that follows edits, unless it is assigned."""
+
+        def __get__(self, owner, kind=None):
+            if owner is None:
+                return self
+            if needs_check(owner):
+                with hold_caches():
+                    check_caches(owner)
+                    return self.__get__(owner)
+            values = vars(owner)
+            if self.attrname not in values:
+                with note_files(owner):
+                    values[self.attrname] = self.func(owner)
+            return values[self.attrname]
+
+        def __set__(self, owner, value):
+            vars(owner)[self.attrname] = value
+            if owner._is_editable:
+                vars(owner)["_assigned_caches"] = list_assigned(owner) | {self.attrname}
+
+        def __delete__(self, owner):
+            vars(owner).pop(self.attrname, None)
+            if list_assigned(owner):
+                vars(owner)["_assigned_caches"] -= {self.attrname}
+
+
+def list_assigned(owner: CacheOwner) -> frozenset[str]:
+    """Return the :class:`remembered` properties to which the user has given values."""
+    return frozenset(vars(owner).get("_assigned_caches", ()))
+
+
+def drop_properties(owner: CacheOwner, *names: str) -> None:
+    """Forget the values of cached properties, except those that the user has given or defined."""
+    for name in {*names} - list_assigned(owner):
+        function = getattr(getattr(type(owner), name), "func", None)
+        is_ours = function is not None and is_dectool(function.__module__)
+        # An overriding property may have called ours through super().
+        if is_ours or isinstance(getattr(type(owner), name), property):
+            vars(owner).pop(name, None)
