@@ -71,17 +71,17 @@ def failure_of(error: BaseException) -> Failure:
     return Failure("failed", copy, text, lines, message)
 
 
-def pack_history(error: BaseException, observer: Any) -> None:
-    """Let the failure of an interrupted rank carry its observer's records, if it has any."""
+def pack_history(observer: Any) -> bytes:
+    """Return the pickled records of an interrupted run's observer; empty if it keeps none."""
     with suppress(Exception):  # the interruption is the error to report
-        vars(error)["packed_history"] = dumps(observer.interrupted())
+        return dumps(observer.interrupted())
+    return b""
 
 
-def unpack_history(error: BaseException, failures: Mapping[int, Failure]) -> None:
-    """Give the caller's exception the attribute ``history``, if a failure has carried one."""
-    for failure in failures.values():
-        if failure.history:
-            vars(error)["history"] = unpickle_result(failure.history, "communicator")
+def unpack_history(error: BaseException, packed: bytes) -> None:
+    """Give the caller's exception the attribute ``history``, unless its pickle is empty."""
+    if packed:
+        vars(error)["history"] = unpickle_result(packed, "communicator")
 
 
 def _trim_backend_frames(error: BaseException) -> TracebackType | None:
@@ -118,7 +118,8 @@ def error_of(
                 if kind == "stalled":
                     lines = [failures[rank].text for rank in sorted(failures)]
                     error = DeadlockError(deadlock([line for line in lines if line], size))
-                    unpack_history(error, failures)
+                    for failure in failures.values():
+                        unpack_history(error, failure.history)
                     return error
                 where = f"rank {rank} of {size}"
                 where += f" on host {hosts[rank]}" if has_several_hosts and rank in hosts else ""

@@ -279,7 +279,9 @@ def _leave(run: Any, pid: int) -> None:
 def _leave_job(pid: int) -> None:
     """Keep the other tasks of a launcher from waiting for this one, which exits."""
     has_failed = _has_failed()
-    if os.getpid() == pid and may_be_task() and (has_failed or "mpi4py.MPI" in sys.modules):
+    # MPICH's mpiexec, which sets this variable, lets tasks wait for one that never starts MPI.
+    is_awaited = has_failed or "mpi4py.MPI" in sys.modules or "MPI_LOCALNRANKS" in os.environ
+    if os.getpid() == pid and may_be_task() and is_awaited:
         from dectool.backends.mpi.job._launch import end_job
         from dectool.backends.mpi.job._tasks import leave
 

@@ -182,12 +182,13 @@ def test_asynchronous_ranks_pause_while_they_wait_for_each_other(waits, cluster)
     )
 
 
-def test_metrics_may_take_longer_than_the_timeout(cluster):
+@pytest.mark.parametrize("stop", [None, {"change": 0.0}], ids=["blocks", "live"])
+def test_metrics_may_take_longer_than_the_timeout(stop, cluster):
     def slow(X):
         time.sleep(0.0 if X.any() else 2.5)
         return 0.0
 
-    options = {"steps": 2, "metrics": {"slow": slow}, "timeout": 2.0}
+    options = {"steps": 2, "metrics": {"slow": slow}, "timeout": 2.0, "stop": stop}
     assert len(dectool.solve(algorithms.DGD(0.1), create(), backend=cluster, **options)) == 3
 
 

@@ -190,6 +190,18 @@ def test_a_task_that_fails_outside_a_run_ends_the_job(job, when):
     assert text in errors
 
 
+@pytest.mark.parametrize(
+    "code",
+    [f"if RANK: tell(0); sys.exit()\n{AFTER_RANK_1}", "if RANK: time.sleep(2); sys.exit()"],
+    ids=["before the others start", "while the others start"],
+)
+def test_a_task_that_exits_before_the_first_run_ends_the_job(job, code):
+    status, errors, _ = job(f"{code}\nsolve()")
+    assert status != 0
+    if _libfabric.uses_wheel():  # other launchers have their own message
+        assert "a task has exited before the first run" in errors
+
+
 def test_tasks_that_never_start_mpi_outlive_one_that_fails(job):
     if not _libfabric.uses_wheel():
         pytest.skip("other launchers end a job at its first failure")

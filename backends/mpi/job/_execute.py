@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -32,7 +32,7 @@ from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._objects import gather, post_object, receive_objects
 from dectool.backends.mpi.messages._progress_thread import ProgressThread, threads_may_call
-from dectool.backends.mpi.messages._records import deliver
+from dectool.backends.mpi.messages._records import StepRecorder, deliver
 from dectool.backends.mpi.messages._send_flusher import SendFlusher
 from dectool.backends.mpi.messages._stalls import StallWatch
 from dectool.backends.mpi.messages._stop_agreement import StopAgreement
@@ -40,8 +40,16 @@ from dectool.backends.mpi.operations._clock import MPIClock
 from dectool.backends.mpi.operations._ledger import mismatches
 from dectool.backends.mpi.operations._operations import MPIOperations
 from dectool.backends.mpi.windows._service import WindowService
-from dectool.communicator import Communicator, Outcome, Settings, StopRun, _ambient, seeded_process
-from dectool.communicator._stop import StopRequested, set_agreement
+from dectool.communicator import (
+    Communicator,
+    Observer,
+    Outcome,
+    Settings,
+    StopRun,
+    _ambient,
+    seeded_process,
+)
+from dectool.communicator._stop import StopRequested, begin_unwinding, is_requested, set_agreement
 from dectool.communicator.arrays._devices import install
 from dectool.errors import BackendError
 
@@ -125,6 +133,7 @@ def execute(
     tell: Callable[[str], None],
     failed: Callable[[BaseException], None],
     reached: Callable[[int], None],
+    interrupted: Callable[[Observer], None] = lambda observer: None,
 ) -> Outcome | None:
     """Run a program as one rank; collective over ``world``.
 
@@ -139,6 +148,8 @@ def execute(
         failed: Called with this rank's exception, also :class:`PeerFailed` and ``StopRequested``,
             before the others end.
         reached: Called on rank 0 with each recorded step.
+        interrupted: Called on rank 0 after a stop or a ``KeyboardInterrupt``, with the observer,
+            which then has the records so far.
 
     Returns:
         On rank 0 the outcome, with pickled values; ``None`` on the others, or if a rank has failed
@@ -184,6 +195,8 @@ def execute(
     local_size = options.local_size or nodes.common_size
     settings: Settings | None = None
     outcome: RankOutcome | None = None
+    records: StepRecorder | None = None
+    is_interrupted = False
     # Becomes true once all ranks have ended. Until then, peers may still use this rank's
     # communicators and device memory, so the cleanup does not free those.
     settled = False
@@ -195,16 +208,20 @@ def execute(
                 settings = settings._replace(node_sizes=nodes.sizes)
             session.deterministic = settings.deterministic
             with seeded_process(settings.seed, world.rank) if options.seeds else nullcontext():
-                outcome = _run(program, args, settings, engine, local_size, local_ranks, reached)
+                clock = MPIClock(engine, settings, reached)
+                records = clock.records
+                outcome = _run(program, args, settings, engine, local_size, local_ranks, clock)
             ending = RETURNED
         except StopRequested as stop:
             ending = UNWOUND
+            is_interrupted = True
             failed(stop)
         except BaseException as error:
             # STOPPED: interrupted by another rank's failure. UNWOUND, above: asked to stop.
             ending = STOPPED if isinstance(error, PeerFailed) else FAILED
+            is_interrupted = isinstance(error, KeyboardInterrupt)
             if world.rank == 0 and settings and isinstance(error, (PeerFailed, StalledError)):
-                pack_history(error, settings.observer)
+                vars(error)["packed_history"] = pack_history(settings.observer)
             failed(error)
         # However the program has ended, tell all ranks, and wait until they have ended too.
         unreceived = [(source, world.rank, channel) for source, channel in engine.finish(ending)]
@@ -227,8 +244,13 @@ def execute(
             engine.progress_thread.close(settled=settled)
         engine.shared_buffers.close()
         engine.rendezvous = None
-    # All ranks agree on this, so either all or none enter the gather.
+    observer = settings.observer if settings and world.rank == 0 else None
+    # All ranks agree on this, so they enter the same collectives.
     if not engine.all_returned:
+        if any(world.allgather(is_interrupted)):
+            _collect_remaining(world, records)
+            if observer is not None:
+                interrupted(observer)
         return None
     assert outcome is not None
     assert settings is not None
@@ -237,9 +259,24 @@ def execute(
     outcomes = gather(world, outcome._replace(unreceived=unreceived))
     try:
         return None if outcomes is None else _merge_outcomes(outcomes, settings)
-    except Exception as error:  # of the observer, which the other ranks must learn of
+    except (Exception, StopRequested) as error:  # the other ranks must learn of it
         failed(error)
         return None
+    finally:
+        if observer is not None and is_requested():
+            interrupted(observer)
+
+
+def _collect_remaining(world: MPI.Intracomm, records: StepRecorder | None) -> None:
+    """Pass the records that the ranks of an interrupted run have kept to rank 0; collective."""
+    remaining = gather(world, [] if records is None else records.list_remaining())
+    if remaining is not None and records is not None:
+        with suppress(Exception):  # of a metric; the interrupt is the error to report
+            records.deliver_remaining(remaining)
+
+
+def _unwind() -> None:
+    raise begin_unwinding()
 
 
 def _run(
@@ -249,7 +286,7 @@ def _run(
     engine: MPIEngine,
     local_size: int,
     node: Sequence[int],
-    reached: Callable[[int], None],
+    clock: MPIClock,
 ) -> RankOutcome:
     """Run the program, complete what it has left pending, and return this rank's outcome.
 
@@ -257,7 +294,6 @@ def _run(
     on its device; it excludes background operations and window requests that remain.
     """
     rank = engine.comm.rank
-    clock = MPIClock(engine, settings, reached)
     records = clock.records
     comm = Communicator(MPIOperations(engine, clock, local_size=local_size), settings)
     if settings.trace:
@@ -326,7 +362,7 @@ def _merge_outcomes(outcomes: Sequence[RankOutcome], settings: Settings) -> Outc
     """Combine the outcomes of all ranks, and pass their last records to the observer."""
     observer = settings.observer
     if observer is not None:
-        deliver(observer, [outcome.records for outcome in outcomes])
+        deliver(observer, [outcome.records for outcome in outcomes], _unwind)
     recorders = [outcome.recorder for outcome in outcomes if outcome.recorder is not None]
     return Outcome(
         values=[outcome.value for outcome in outcomes],

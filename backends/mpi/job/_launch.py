@@ -15,6 +15,7 @@ from dectool.backends.mpi.job import _srun, _torchrun
 from dectool.backends.mpi.job._execute import check_outermost
 from dectool.backends.mpi.job._join import abort_job, join
 from dectool.backends.mpi.job._libfabric import load_mpi
+from dectool.backends.mpi.job._pmi import is_initialized
 from dectool.backends.mpi.job._processes import Processes
 from dectool.backends.mpi.job._tasks import announce_start, call_roll
 from dectool.backends.mpi.job._variables import check_slurm_step, inside_job, launcher_ends_job
@@ -127,11 +128,12 @@ def join_world(program: Callable[..., Any], settings: Settings) -> Outcome:
 
 def end_job() -> NoReturn:
     """Terminate this process and all other ranks, after an error has been printed."""
-    from mpi4py import MPI
-
     sys.stdout.flush()
     sys.stderr.flush()
     # mpiexec and torchrun end the other ranks when this one exits; srun needs an abort.
-    if MPI.COMM_WORLD.size > 1 and not launcher_ends_job():
-        abort_job(MPI.COMM_WORLD)
+    if is_initialized() and not launcher_ends_job():
+        from mpi4py import MPI
+
+        if MPI.COMM_WORLD.size > 1:
+            abort_job(MPI.COMM_WORLD)
     os._exit(1)  # without finalizing MPI, which would wait for the others

@@ -11,15 +11,15 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from dectool._utils._processes import kill_group
 from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._hosts import Host
 from dectool.backends._jobs._endings import GRACE
-from dectool.backends._jobs._failure import Failure, error_of, line_of_stack
+from dectool.backends._jobs._failure import Failure, error_of, line_of_stack, unpack_history
 from dectool.backends._jobs._modules import (
     QualifiedName,
     changes,
@@ -138,12 +138,11 @@ class Processes:
         self._supervisor = Supervisor(
             self._send_signal, self._give_up_stop, self.close, STOP_TIMEOUT
         )
-        with self._supervisor:
+        run = _ActiveRun(settings.size, settings.timeout, settings.observer)
+        with run.keep_history(), self._supervisor:
             try:
                 self._streams.send("job", SIZE.pack(settings.size) + content)
-                outcome = self._await(
-                    _ActiveRun(settings.size, settings.timeout, settings.observer)
-                )
+                outcome = self._await(run)
             except BaseException:
                 # The ranks would otherwise continue: they do not see a Ctrl-C here, for example.
                 self.kill()
@@ -422,6 +421,16 @@ class _ActiveRun:
         self.has_stopped = False  # whether a rank has stopped before the end of its program
         # When the driver stops waiting, in `time.monotonic` time [s]; set by the first failure.
         self.limit = float("inf")
+        self._history = b""  # the pickled records of an interrupted run, from rank 0
+
+    @contextmanager
+    def keep_history(self) -> Iterator[None]:
+        """Give a ``KeyboardInterrupt`` that leaves the block the records that rank 0 has sent."""
+        try:
+            yield
+        except KeyboardInterrupt as interrupt:
+            unpack_history(interrupt, self._history)
+            raise
 
     @property
     def running(self) -> set[int]:
@@ -432,8 +441,9 @@ class _ActiveRun:
         """Update the state of the run with a control message of a rank or its supervisor process.
 
         "settled": the rank has left the run. "stopped": it was asked to stop. "done": the pickled
-        outcome. "step": progress. "error": it has raised. "ended": its process has exited, with
-        this code. The last two set the deadline until which the driver waits for the other ranks.
+        outcome. "history": the records up to an interrupt. "step": progress. "error": it has
+        raised. "ended": its process has exited, with this code. The last two set the deadline until
+        which the driver waits for the other ranks.
         """
         if kind == "settled":
             self.settled.add(rank)
@@ -441,6 +451,8 @@ class _ActiveRun:
             self.has_stopped = True
         elif kind == "done":
             self.outcome = content
+        elif kind == "history":
+            self._history = content
         elif kind == "step" and self.observer is not None:
             self.observer.advance(int(content))
         elif kind == "error":

@@ -33,6 +33,10 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 _GRACE = 5.0
 """Time that a failed task waits for the others to exit, before it aborts the job [s]."""
+_EXITED_EARLY = (
+    "a task has exited before the first run, so it cannot take part; all tasks of the job must "
+    "start the same runs"
+)
 
 _comm: MPI.Intracomm | None = None
 _thread = 0
@@ -132,8 +136,11 @@ def leave(*, has_failed: bool) -> bool:
     """Tell the other tasks that this one exits; return whether it has to abort the job."""
     if not _pmi.is_initialized():
         # Tasks that never start MPI are independent, and may finish their work.
-        if has_failed and not _exchange_names("failed", "started"):
+        if not _exchange_names("failed" if has_failed else "exited", "started"):
             _ask_mpiexec("finalize")  # without it, mpiexec kills them
+        elif not has_failed:  # the others wait inside MPI_Init, where they cannot raise
+            print(f"dectool: {_EXITED_EARLY}", file=sys.stderr, flush=True)
+            return True
         return False
     mpi = sys.modules["mpi4py.MPI"]
     if mpi.Is_finalized() or mpi.COMM_WORLD.size == 1:
@@ -142,19 +149,27 @@ def leave(*, has_failed: bool) -> bool:
 
 
 def announce_start() -> None:
-    """Note that this task starts MPI, so that a task that fails without it ends the job.
+    """Note that this task starts MPI, so that a task that exits without it ends the job.
 
     Raises:
-        BackendError: A task has failed already, for which MPI would wait forever.
+        BackendError: A task has exited already, for which MPI would wait forever.
     """
-    if not _pmi.is_initialized() and _exchange_names("started", "failed"):
+    if _pmi.is_initialized():
+        return
+    if _exchange_names("started", "failed"):
         raise BackendError("another task has failed before the first run; see its traceback")
+    if _is_published("exited"):
+        raise BackendError(_EXITED_EARLY)
 
 
 def _exchange_names(own: str, other: str) -> bool:
     """Publish a name, and then return whether another one exists; of two tasks, one finds it."""
     _ask_mpiexec(f"publish_name service=dectool-{own} port=0")
-    return "port" in _ask_mpiexec(f"lookup_name service=dectool-{other}")
+    return _is_published(other)
+
+
+def _is_published(name: str) -> bool:
+    return "port" in _ask_mpiexec(f"lookup_name service=dectool-{name}")
 
 
 def _ask_mpiexec(command: str) -> dict[str, str]:

@@ -23,7 +23,7 @@ from dectool._utils._processes import end_with_parent
 from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.backends._jobs._endings import GraceExpired
-from dectool.backends._jobs._failure import failure_of
+from dectool.backends._jobs._failure import failure_of, pack_history
 from dectool.backends._jobs._modules import summarize_modules
 from dectool.backends._jobs._pack import dumps, unpack_job
 from dectool.backends.devices._choice import assign_before_mpi
@@ -226,6 +226,7 @@ class _RankProcess:
                 tell=_print,
                 failed=self._report_failure,
                 reached=self._report_step,
+                interrupted=lambda observer: self._send_frame("history", pack_history(observer)),
             )
             report_settings()  # for modules that the program imported
             # Only rank 0 has an outcome, and only if all ranks have returned.

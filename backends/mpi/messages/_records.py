@@ -7,6 +7,9 @@ have entered it, so that they wait for each other as they would have without it.
 Synchronous ranks pause after the same record. Asynchronous ranks pause wherever they are when one
 of them asks for it: between two steps, or while they wait. Rank 0 then keeps the records that a
 slower rank has yet to take.
+
+After an interrupt, rank 0 gets the records that are left once all ranks have ended. Ranks that
+measure their own records cannot do so then, so they pause about once per second.
 """
 
 from __future__ import annotations
@@ -17,8 +20,10 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
+from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._endings import GRACE, UNWOUND, PeerFailed, StalledError
 from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends.mpi.messages import _wire
@@ -34,7 +39,9 @@ _BLOCK_BYTES = 1 << 22
 _BLOCK_RECORDS = 1024
 """Limits of a rank's block; it has at least one record."""
 _INTERVAL = 1.0
-"""Time after which an asynchronous rank passes on its records, so that the run can stop [s]."""
+"""Time after which a rank passes on records that must not wait for a full block [s]."""
+_OVERTIME = 1.0
+"""Time for which the observer still measures records after an interrupt [s]."""
 _POLL = 1e-3
 """Time between two checks for a pause or its end [s]."""
 
@@ -117,6 +124,9 @@ class StepRecorder:
         self._length = 1  # the first pause determines it
         self._pauses = 0
         self._paused_at = 0.0  # the run's time at the last pause [s]
+        self._sized_at = 0.0  # monotonic time at which `_limit_length` was last called [s]
+        self._in_transit: list[StepRecord] = []  # the block of a pause that has not ended
+        self._delivered: float = -1  # the observer's last step; infinite if it takes no more
         self._is_pausing = False
         self._has_finished = False
         self._have_all_finished = False
@@ -149,10 +159,11 @@ class StepRecorder:
             self.flush_if_due()
 
     def flush_if_due(self) -> None:
-        """Call :meth:`flush` if the block is full, or a live observer is to get it."""
+        """Call :meth:`flush` if the block is full, or must not wait for that."""
         assert self._observer is not None
         is_due = not self.is_asynchronous or self._clock.now() > self._paused_at + _INTERVAL
-        if (is_due and self._observer.live) or len(self.kept) >= self._length:
+        is_urgent = self._observer.live or (self.is_asynchronous and self.measure is not None)
+        if (is_due and is_urgent) or len(self.kept) >= self._length:
             self.flush()
 
     def flush(self) -> None:
@@ -170,6 +181,25 @@ class StepRecorder:
         if not (self._is_pausing or self._engine.failed):
             with suppress(PeerFailed, StalledError), self._engine.limit_timeout(GRACE):
                 self._request_pause()
+
+    def list_remaining(self) -> list[StepRecord]:
+        """Return the records that the observer may lack, and can measure without the ranks."""
+        return [*self._in_transit, *self.kept] if self.measure is None else []
+
+    def deliver_remaining(self, remaining: Sequence[Sequence[StepRecord]]) -> None:
+        """On rank 0, pass on the steps that all ranks of an interrupted run have recorded."""
+        if self._observer is None or self.measure is not None:
+            return
+        by_step = [
+            {record.step: record for record in (*waiting, *records)}
+            for waiting, records in zip(self._waiting, remaining, strict=True)
+        ]
+        deadline = time.monotonic() + _OVERTIME
+        for step in sorted(set(by_step[0]).intersection(*by_step)):
+            if step > self._delivered:
+                stops = self._observer.collect(observation([own[step] for own in by_step]))
+                if stops or time.monotonic() > deadline:
+                    return
 
     def poll(self) -> None:
         """Take part in a pause that an asynchronous rank has asked for.
@@ -252,12 +282,17 @@ class StepRecorder:
         length = _BLOCK_RECORDS if records else self._length
         if records and self._has_blocks:
             length = min(length, max(1, _BLOCK_BYTES // _count_bytes(records[-1])))
-        if self.measure is not None:
+        if self.measure is None:
+            self._in_transit = records
+        else:
             records = self._align(records) if self.is_asynchronous else records
             records = [record._replace(value=self.measure(record.value)) for record in records]
+            if not self.is_asynchronous:
+                length = min(length, self._limit_length(len(records)))
         now = math.inf if self._has_finished else self._clock.now()
         blocks = self._gather(_Block(records, now, length, self._taken))
         verdict = self._judge(self._observer, blocks) if self._is_first else self._await_verdict()
+        self._in_transit = []
         if verdict.stops:
             self.has_stopped = True
             # Ranks that wait for each other end at the same record, which none has passed yet.
@@ -266,6 +301,15 @@ class StepRecorder:
         self._have_all_finished = verdict.earliest == math.inf
         self._length = verdict.length
         self._clock.delay = 0.0 if self._has_finished else now - verdict.earliest
+
+    def _limit_length(self, count: int) -> int:
+        """Return the number of records per :data:`_INTERVAL`, given that of the last block."""
+        now = time.monotonic()
+        seconds = max(now - self._sized_at, _POLL)
+        self._sized_at = now
+        if self._pauses == 1:  # no step has been timed
+            return 1
+        return max(1, int(count * _INTERVAL / seconds))
 
     def _gather(self, content: Any) -> list[Any]:
         """Return the objects of all ranks on rank 0, and nothing on the others."""
@@ -292,10 +336,15 @@ class StepRecorder:
     def _judge(self, observer: Observer, blocks: list[_Block]) -> _Verdict:
         """Let the observer measure the complete records, and send its verdict to the others."""
         others = range(1, len(blocks))
-        for rank in others if self._has_blocks else ():
+        for rank in others:
             post_object(self._engine, "arrived", rank, _CHANNEL)
         taken = [block.records for block in blocks]
-        stops = deliver(observer, self._select_complete(taken) if self.measure is None else taken)
+        complete = self._select_complete(taken) if self.measure is None else taken
+        last = complete[0][-1].step if complete[0] else self._delivered
+        self._delivered = math.inf  # after a part of a block, later records would leave a gap
+        stops = deliver(observer, complete, _stop.check)
+        if not stops:
+            self._delivered = last
         _, times, lengths, counts = zip(*blocks, strict=True)
         verdict = _Verdict(stops, min(times), min(lengths), max(counts))
         for rank in others:
@@ -305,12 +354,12 @@ class StepRecorder:
     def _await_verdict(self) -> _Verdict:
         """Return the verdict; once all blocks have arrived, measuring them may take any time."""
         engine = self._engine
-        if self._has_blocks:
-            receive_objects(engine, [0], _CHANNEL)
-            while (0, _CHANNEL) not in engine.unclaimed:
-                engine.sleep(_POLL)
-                self._check_for_stop()
-        verdict: _Verdict = receive_objects(engine, [0], _CHANNEL)[0]
+        receive_objects(engine, [0], _CHANNEL)
+        receipt = engine.expect(0, _CHANNEL)
+        # A single record is usually measured in less time than a sleep takes.
+        pause = partial(time.sleep, _POLL) if self._has_blocks else None
+        engine.block(lambda: receipt.complete, lambda: [receipt], pause, can_stall=False)
+        verdict: _Verdict = unpickle(receipt.content.buffers[0], "communicator")
         return verdict
 
     def _check_for_stop(self) -> None:
@@ -320,9 +369,20 @@ class StepRecorder:
         _stop.check()
 
 
-def deliver(observer: Observer, taken: Sequence[Sequence[StepRecord]]) -> bool:
-    """Pass each rank's records of the same steps to the observer; return whether the run stops."""
-    return any(observer.collect(observation(records)) for records in zip(*taken, strict=True))
+def deliver(
+    observer: Observer, taken: Sequence[Sequence[StepRecord]], give_up: Callable[[], None]
+) -> bool:
+    """Pass each rank's records of the same steps to the observer; return whether the run stops.
+
+    ``give_up`` may raise. It is called between records, once slow metrics delay a requested stop.
+    """
+    deadline = time.monotonic() + _OVERTIME
+    for records in zip(*taken, strict=True):
+        if _stop.is_requested() and time.monotonic() > deadline:
+            give_up()
+        if observer.collect(observation(records)):
+            return True
+    return False
 
 
 def _count_bytes(record: StepRecord) -> int:
