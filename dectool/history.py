@@ -70,6 +70,10 @@ class History(ColumnTable):
 
     _previous: _Array | None = None
     """For a checkpoint between two regular records, the iterates of the earlier one, (n, dim)."""
+    _identity: dict[str, Any] | None = None
+    """For a run with a checkpoint, the keys by which a resume notices an edit."""
+    _evaluations: _Array | None = None
+    """The last ``grad.evaluations`` of each rank, (n,)."""
 
     def __init__(
         self,
@@ -276,6 +280,10 @@ class History(ColumnTable):
             "streams": encode(self._streams, "random streams", arrays),
             "faults": None if self.faults is None else self.faults.to_dict(),
         }
+        if self._identity is not None:
+            head["identity"] = self._identity
+        if self._evaluations is not None:
+            head["evaluations"] = self._evaluations.tolist()
         return write_archive(path, _FORMAT, head, {**arrays, "x0": self.x0})
 
     @classmethod
@@ -309,6 +317,9 @@ class History(ColumnTable):
             report = None if faults is None else FaultReport.from_dict(faults)
             history = cls(records, state, arrays["x0"], head["status"], head["about"], report)
             history._streams = decode(head["streams"], arrays) if "streams" in head else []
+            history._identity = head.get("identity")
+            if "evaluations" in head:
+                history._evaluations = np.array(head["evaluations"], np.int64)
             if "previous" in arrays:
                 history._previous = arrays["previous"]
             return history

@@ -20,6 +20,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._user_code._files import ReadFiles
 from dectool._utils._code import is_dectool, is_user_module, names_in
 from dectool._utils._pieces import Pieces
 from dectool.backends._jobs._source_text import describe_source
@@ -71,8 +72,10 @@ class Hasher:
             return b"cycle"
         if id(value) not in self.known:
             self._open.add(id(value))
-            parts = [self.digest(part) for part in self._list_parts(value)]
-            self._open.remove(id(value))
+            try:
+                parts = [self.digest(part) for part in self._list_parts(value)]
+            finally:
+                self._open.remove(id(value))
             parts = sorted(parts) if isinstance(value, (set, frozenset)) else parts
             self.known[id(value)] = value, hashlib.sha256(b"".join(parts)).digest()
         return self.known[id(value)][1]
@@ -302,6 +305,8 @@ def list_state(value: Any) -> Iterator[Any]:
         state = {
             name: part
             for name, part in state.items()
-            if name != "_cache" and not isinstance(getattr(type(value), str(name), None), cached)
+            if name != "_cache"
+            and not isinstance(getattr(type(value), str(name), None), cached)
+            and type(part) is not ReadFiles
         }
     yield from (args, state, list(items or ()), list(pairs or ()))

@@ -182,8 +182,8 @@ class Oracle:
     def evaluations(self) -> Any:
         """Number of per-sample gradients that this rank has evaluated.
 
-        A proximal point and a Hessian each count as a gradient on the whole shard. The count starts
-        at 0 again when a run resumes, so keep a count that your step depends on in the state.
+        A proximal point and a Hessian each count as a gradient on the whole shard. A resumed run
+        continues the count.
         """
         return self._counts.evaluations
 

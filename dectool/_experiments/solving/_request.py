@@ -6,16 +6,16 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, final
 
+from dectool._experiments.solving._identity import Identity
 from dectool._experiments.solving._options import Options
 from dectool._experiments.solving.arguments._among import check_among, judged_by
-from dectool._experiments.solving.arguments._channel import check_channel
+from dectool._experiments.solving.arguments._channel import UsersChannel
 from dectool._experiments.solving.arguments._checkpoint import (
     blank_redefined,
     check_checkpoint,
     check_nodes,
     check_resume,
     find_continuation,
-    get_keys,
     has_stopped,
 )
 from dectool._experiments.solving.arguments._device import check_device
@@ -28,13 +28,19 @@ from dectool._experiments.solving.arguments._record_interval import (
     check_numbers,
     usual_interval,
 )
-from dectool._experiments.solving.arguments._shards import is_local, load_shards
+from dectool._experiments.solving.arguments._shards import (
+    is_local,
+    load_shards,
+    warn_of_drawn_shards,
+)
 from dectool._experiments.solving.arguments._stop import stop_rule
 from dectool._experiments.solving.execution._placement import Placement
 from dectool._experiments.solving.execution._tasks import join_tasks
+from dectool._experiments.solving.records._costs import infer_evaluations
 from dectool._runtime._arguments import checked_faults, default_backend
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._seeded_schedule import seed_schedule
+from dectool._user_code._caches import check_caches
 from dectool._utils._checks import check_int
 from dectool.algorithms import Algorithm, check_needs
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
@@ -62,6 +68,8 @@ class Request:
         optimum: Whether they are measured against the minimizer.
         backend, place: The backend or cluster, and what it means for the records.
         resume, first: The history to continue, and the first step.
+        resumes_own: Whether that history is the run's own checkpoint.
+        identity: The keys of the run, if it writes a checkpoint or resumes one.
         is_over: Whether that history has met the thresholds already.
         sampler, checkpoint, channel, device, faults: Those options in their internal forms.
         start: The starting points.
@@ -86,6 +94,8 @@ class Request:
         if problem is None:
             problem = stand_in(given.x0, topology, given.resume, options.batch_size)
         self.problem = problem
+        if isinstance(problem, Problem):
+            check_caches(problem)
         counted = options.pick("record_every", "resume", "checkpoint")
         self.duration = check_duration(
             self.algorithm, options.steps, options.duration, options.record_interval, counted
@@ -130,8 +140,9 @@ class Request:
         history = check_resume(given.resume, *run, with_values=self.place.records_here)
         if history is not None:
             replaced = _list_replaced(self.metrics)
-            history = blank_redefined(history, replaced, get_keys(options.resume))
+            history = blank_redefined(history, replaced)
         self.resume = history
+        self.resumes_own = given.is_own
         self.first = 0 if history is None else history.step
         self.is_over = given.is_own and has_stopped(history, options.stop)
         self.steps = self.first if self.is_over else self.steps
@@ -140,6 +151,9 @@ class Request:
         files = options.checkpoint, options.checkpoint_every
         check = partial(check_checkpoint, *files, self.record_every)
         self.checkpoint = check() if tasks is None else tasks.call_on_first(check)
+        has_keys = history is not None and history._identity is not None
+        needs_keys = self.place.records_here and (has_keys or self.checkpoint is not None)
+        self.identity = Identity(self) if needs_keys else None
 
     def _check_assumptions(self) -> None:
         """Check that the algorithm, the problem and the options fit together."""
@@ -148,7 +162,7 @@ class Request:
         if options.record_every is None and self.duration is None and self.place.records_here:
             lengths = self.steps - self.first, options.batch_size, options.checkpoint_every
             advise_interval([algorithm], self.measured, *lengths)
-        self.channel = check_channel(options.channel, self.resume, check=options.check)
+        self.channel = None if options.channel is None else UsersChannel(options.channel)
         if options.check:
             check_needs(algorithm.name, algorithm.needs, self.schedule)
         check_oracle(algorithm, self.problem, options.batch_size, options.check)
@@ -163,8 +177,12 @@ class Request:
     def _prepare_data(self) -> None:
         """Load the shards that this process needs, and find the start and the optimum."""
         problem, options, on_ranks = self.problem, self.options, self.place.can_measure_on_ranks
+        is_real = self.place.backend in ("mpi", "elastic")
+        warn_of_drawn_shards(problem, starts_processes=is_real and self.place.tasks is None)
         if not on_ranks:
             load_shards(problem)
+        if self.resume is not None:
+            self.resume = infer_evaluations(self.resume, problem)
         self.device = check_device(options.device, problem, self.place.backend, options.batch_size)
         self.start = self.place.find_start(problem, self._given.x0, self.resume)
         needed = [name for name in self.limits if name not in self.metrics]

@@ -9,14 +9,20 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._experiments.solving._inputs import (
+    Inputs,
+    current_sources,
+    explain_hidden_reads,
+    find_inputs,
+    warn_of_old_samples,
+)
+from dectool._experiments.solving._resume import Resumption
 from dectool._experiments.solving._streams import SideStreams
 from dectool._experiments.solving.arguments._checkpoint import (
     get_keys,
     nodes_of,
-    warn_of_changes,
     warn_of_restart,
     warn_of_unsaved,
-    warn_of_unused_parameters,
 )
 from dectool._experiments.solving.arguments._duration import count_period
 from dectool._experiments.solving.arguments._losses import find_losses
@@ -102,24 +108,38 @@ class Run:
         split = request.options.check and conclusion.describe_split(request.schedule, least)
         for message in [split, *conclusion.warnings] if split else conclusion.warnings:
             warn(message)
+        self._note_sources(conclusion)
         if request.is_over:
             conclusion.history.status = "stopped"
         return conclusion.history
+
+    def _note_sources(self, conclusion: Conclusion) -> None:
+        """Tell the study that this solve belongs to, if any, which files it has used."""
+        if (sources := current_sources.get()) is None:
+            return
+        request = self._request
+        sources.inputs.add(conclusion.inputs or Inputs())
+        sources.inputs.add(find_inputs(request.problem, with_read_once=not sources.is_keyed))
+        sources.inputs.add(Inputs(unchecked=explain_hidden_reads(request.problem)))
+        if conclusion.history is not None and conclusion.history._identity is not None:
+            sources.inputs.add(Inputs(conclusion.history._identity["files"]))  # of earlier jobs too
+        if request.checkpoint is not None:
+            sources.checkpoints.add(request.checkpoint.path)
 
     def _compare_with_past(self) -> float | None:
         """Warn if the run differs from its history; return an objective that the ranks check."""
         request = self._request
         history, is_here, expected = request.resume, request.place.records_here, None
-        if history is not None and request.options.check:
-            has_objective = "objective" not in request.metrics
-            checks_here = has_objective and is_here and not request.is_spread
-            warn_of_changes(history, request.judged if checks_here else None, self._about)
-            if has_objective and request.is_spread and history.about.get("among") == request.among:
-                expected = history.last["objective"]
-        if history is not None and request.first == request.steps > 0:
+        if request.options.check:
+            warn_of_old_samples(request.problem)
+        if history is not None:
+            resumption = Resumption(request, history, self._about)
+            resumption.note_differences()
             if request.options.check:
-                warn_of_unused_parameters(history, request.algorithm.parameters())
-            self._about["parameters"] = history.about.get("parameters", self._about["parameters"])
+                resumption.warn()
+            request.resume = resumption.history
+            self._about |= resumption.about
+            expected = resumption.expected
         if history is not None and request.first < request.steps:
             warn_of_unsaved(history, request.algorithm)
         if request.checkpoint is not None and is_here:
@@ -143,6 +163,7 @@ class Run:
             expected,
             options.check,
         )
+        is_stored = checkpoint is not None or current_sources.get() is not None
         return Program(
             algorithm,
             self._problem,
@@ -166,6 +187,7 @@ class Run:
             measurement=measurement if self._on_gpus or request.is_spread else None,
             is_spread=request.is_spread,
             mentions_gpus=options.device is None and request.place.backend == "mpi",
+            reports_inputs=is_stored and request.place.backend not in ("stacked", "sim"),
         )
 
     def _compare_tasks(self) -> Any:
@@ -231,6 +253,7 @@ class Run:
             is_sampled=program.is_sampled,
             advance=advance,
         )
+        self._recorder.identity = request.identity
         return self._recorder
 
 

@@ -236,6 +236,13 @@ def solve(
         If a resumed run replaces other columns than its history, their earlier values become NaN.
 
     Note:
+        A checkpoint stores fingerprints of the run's arguments, of your code and variables, and of
+        the files that its loader or dataset reads. A resume continues in any case, and warns once
+        of the parts that differ; of ``x0`` and numeric hyperparameters only if no step remains. The
+        earlier values of an edited metric become NaN. Generators' states and variables that the run
+        changes itself do not count, and large data count by a sample.
+
+    Note:
         On real processes with ``checkpoint``, SIGTERM, SIGUSR1 and SIGUSR2 make the ranks agree on
         a step and save it, which takes about three more steps. Then the process ends as by SIGTERM.
         A resumed run drops the extra record of that checkpoint. If a rank has its own handler for

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._experiments.solving._inputs import collect_sources, find_inputs
 from dectool._experiments.solving._options import Options
 from dectool._experiments.solving._solve import solve
 from dectool._experiments.solving.arguments._among import check_among, judged_by
@@ -40,7 +41,12 @@ from dectool._experiments.studies._checkpoints import CheckpointFinder, with_fil
 from dectool._experiments.studies._compare_arguments import CompareArguments, refuse
 from dectool._experiments.studies._execution import Execution, Group, Outcome, Trial
 from dectool._experiments.studies._groups import name_group, solve_group
-from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
+from dectool._experiments.studies._solves import (
+    describe_sources,
+    record_warnings,
+    run_solves,
+    summarize,
+)
 from dectool._io._lookup import UnreadableError, create_directory, is_directory
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._pool import BaseCluster
@@ -348,17 +354,18 @@ def _solve(
     ``revision`` only changes the key: in timed runs of version 0.5, "step" is a record's index.
     """
     try:
-        with record_warnings() as warned:
+        with record_warnings() as warned, collect_sources(is_keyed=True) as sources:
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
     except (MissingDeviceError, UnreadableError):  # facts of the machine must not be stored
         raise
     except DectoolError as error:
-        return {"status": "refused", "error": str(error)}
+        sources.inputs.add(find_inputs(problem))  # a shard may be the cause
+        return {"status": "refused", "error": str(error), **describe_sources(sources)}
     except Exception as error:
         place = f"{run.topology}, {run.network}, {run.compute}"
         error.add_note(f"in the run of {run.algorithm} on {place}, seed={run.seed}")
         raise
-    return summarize(history, tolerance, warned)
+    return {**summarize(history, tolerance, warned), **describe_sources(sources)}
 
 
 def _with_sampler(solved: Any, options: Mapping[str, Any], sampler: str) -> dict[str, Any]:

@@ -327,5 +327,6 @@ def _run_share(share: Mapping[int, _Placed]) -> Iterator[tuple[int, Outcome]]:
     jobs = {index: trial.job for index, (trial, _) in share.items()}
     for index, outcome in first.group.run(jobs) if len(jobs) > 1 else [(number, first.job(None))]:
         if (place := share[index][1]) is not None:
-            save(place, outcome)
-        yield index, outcome
+            yield index, save(place, outcome)
+        else:
+            yield index, outcome

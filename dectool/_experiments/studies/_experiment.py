@@ -16,11 +16,17 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from dectool._display._progress import hide_progress
+from dectool._experiments.solving._inputs import collect_sources
 from dectool._experiments.solving.arguments._device import MissingDeviceError
 from dectool._experiments.studies._dispatch import DOUBT
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._grids import Method, Setting
-from dectool._experiments.studies._solves import record_warnings, run_solves, summarize
+from dectool._experiments.studies._solves import (
+    describe_sources,
+    record_warnings,
+    run_solves,
+    summarize,
+)
 from dectool._experiments.studies._storage import load_iterates
 from dectool._utils._annotations import read_signature
 from dectool._utils._code import is_user_module
@@ -126,7 +132,12 @@ def _bind(
 
 def _run_call(call: Callable[[], History], seed: int, _: Path | None) -> Outcome:
     """Return the outcome of one call."""
-    with seeded_process(seed, 0), hide_progress(), record_warnings() as warned:
+    with (
+        seeded_process(seed, 0),
+        hide_progress(),
+        record_warnings() as warned,
+        collect_sources(is_keyed=False) as sources,
+    ):
         history: Any = call()
     if not isinstance(history, History):
         raise ArgumentTypeError(
@@ -136,6 +147,7 @@ def _run_call(call: Callable[[], History], seed: int, _: Path | None) -> Outcome
     network, compute = (about.get(name, "None") for name in ("network", "compute"))
     return {
         **summarize(history, about.get("stop", {}), warned),
+        **describe_sources(sources),
         "topology": about.get("topology", ""),
         "network": "ideal" if network == "None" else network,
         "compute": "none" if compute == "None" else compute,

@@ -11,8 +11,11 @@ from typing import Any
 
 import numpy as np
 
+from dectool._experiments.solving._inputs import Sources
 from dectool._experiments.solving.records._interrupt import attach_comparison, expect_errors
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool._experiments.studies._storage import FOREIGN, UNCHECKED
+from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, advise_once, warn
 from dectool.backends._jobs._workers import record_runtime_warnings
 from dectool.comparison import Comparison, Run
@@ -22,6 +25,13 @@ from dectool.metrics import COLUMNS
 _FIELDS = frozenset(field.name for field in dataclasses.fields(Run))
 _NOTED = ("replaced", "untimed")
 """The entries of a history's ``about`` that a comparison needs to judge the run."""
+_OF_STORAGE = {
+    UNCHECKED: "the study cannot check all data files of its stored runs, because {}; use a new "
+    "directory after you change a shard or a dataset",
+    FOREIGN: "a run is not stored, because it resumes a checkpoint that differs in {}; delete that "
+    "checkpoint, or give each run a file of its own",
+}
+"""The warning for each of these entries of an outcome; a stored study gives it once."""
 
 
 @contextmanager
@@ -45,6 +55,16 @@ def summarize(history: History, limits: Mapping[str, float], warned: Sequence[st
         **({"advice": json.dumps(advice)} if advice else {}),
         **{name: json.dumps(history.about[name]) for name in _NOTED if name in history.about},
     }
+
+
+def describe_sources(sources: Sources) -> Outcome:
+    """Return the entries of an outcome that decide whether it is stored, and how long it holds."""
+    entries: dict[str, Any] = {}
+    if sources.inputs.digests or sources.inputs.unchecked:
+        entries = {"inputs": sources.inputs.digests, UNCHECKED: sources.inputs.unchecked}
+    if sources.differences:
+        entries[FOREIGN] = listing(sorted(sources.differences))
+    return entries
 
 
 def read_warnings(outcome: Outcome) -> list[str]:
@@ -72,6 +92,7 @@ def run_solves(
     replaced: set[str] = set()
     untimed: set[tuple[str, str]] = set()
     is_shown: dict[str, bool] = {}
+    unsaid = {} if execution.directory is None else dict(_OF_STORAGE)
     # The threads of an executor share this process's handler of warnings, and replace it.
     may_have_threads = execution.executor is not None
 
@@ -83,6 +104,8 @@ def run_solves(
     def finish(run: Run, outcome: Outcome) -> Run:
         for text in read_warnings(outcome):
             is_shown.setdefault(text, False)
+        for entry in [entry for entry in unsaid if outcome.get(entry)]:
+            is_shown[unsaid.pop(entry).format(outcome[entry])] = False
         if not may_have_threads:
             show_warnings()
         fields = {name: outcome[name] for name in outcome.keys() & _FIELDS}

@@ -51,6 +51,12 @@ MARKER = ".dectool-runs"
 MPI_SIZE = "mpi_size"
 """The entry of an outcome with the ranks of its run on MPI; tasks that load it share the study."""
 
+UNCHECKED = "unchecked"
+"""The entry of an outcome that says why "inputs" lacks some of the files that it has read."""
+
+FOREIGN = "foreign"
+"""The entry of an outcome with the parts in which the checkpoint that it has resumed differs."""
+
 _TRAINABLE = "trainable"
 """The entry of an outcome that says which tensors were frozen, which its key leaves out."""
 
@@ -137,8 +143,12 @@ def describe_trainable(trial: Trial) -> Outcome:
 def save(place: Path, outcome: Outcome) -> Outcome:
     """Store the outcome of a run in its directory, and return it without a large x in memory.
 
-    If that fails, it warns and returns the outcome as it is, so the study keeps it.
+    If that fails, it warns and returns the outcome as it is, so the study keeps it. An outcome that
+    its key has not produced is not stored.
     """
+    if FOREIGN in outcome:
+        return outcome
+    outcome = _drop_unreadable(outcome)
     content = {
         "results": RESULTS,
         "origin": os.getcwd(),
@@ -155,6 +165,16 @@ def save(place: Path, outcome: Outcome) -> Outcome:
         warn(f"a run is not stored, so a later study will repeat it: {error}")
         return outcome
     return {**outcome, "x": x} if x else outcome
+
+
+def _drop_unreadable(outcome: Outcome) -> Outcome:
+    """Return the outcome of a solve without the inputs that only another host can read."""
+    if UNCHECKED not in outcome:
+        return outcome
+    inputs = {path: known for path, known in outcome["inputs"].items() if os.access(path, os.R_OK)}
+    if hidden := outcome["inputs"].keys() - inputs.keys():
+        return {**outcome, "inputs": inputs, UNCHECKED: f"this process cannot read {min(hidden)}"}
+    return outcome
 
 
 def _store_iterates(place: Path, x: object) -> StoredIterates | None:

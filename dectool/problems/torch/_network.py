@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import zlib
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
@@ -11,6 +12,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dectool._device_arrays._placement import find_span, is_device_array, metric_device
+from dectool._user_code._files import ReadFiles
 from dectool._utils._optional import require
 from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -120,6 +122,8 @@ class Network(FiniteSum):
     """Reads the training set for each batch. The samples in memory are then its fixed draw."""
     _read_shards: list[NDArray[np.intp]]
     """The indices of each shard in that dataset."""
+    _files: ReadFiles | None = None
+    """The files from which the constructor has read samples."""
 
     def __init__(
         self,
@@ -151,7 +155,11 @@ class Network(FiniteSum):
         self._copies = Copies(
             check_and_copy_model(model), loss or torch.nn.functional.cross_entropy
         )
-        samples = open_samples(dataset, "dataset", self._copies.dtype)
+        self._files = ReadFiles()
+        are_arrays = all(isinstance(data, Dataset | tuple | None) for data in (dataset, test))
+        watch: Callable[[], Any] = nullcontext if are_arrays else self._files.watch
+        with watch():
+            samples = open_samples(dataset, "dataset", self._copies.dtype)
         parts = split(partition, _find_labels(samples, partition), n, seed=seed)
         self._shard_sizes = np.array([part.size for part in parts])
         if not self._shard_sizes.all():
@@ -179,7 +187,8 @@ class Network(FiniteSum):
         self._copies.check(self._inputs[:2], self._targets[:2])
         self._test = None
         if test is not None:
-            self._test = open_fixed_samples(test, "test", self._copies.dtype)
+            with watch():
+                self._test = open_fixed_samples(test, "test", self._copies.dtype)
             if math.isnan(self._classify(self._copies.start, self._test, slice(2))):
                 raise ArgumentError(
                     "test= measures the accuracy of a classifier, with a score for each class and "
@@ -312,6 +321,12 @@ class Network(FiniteSum):
             return self._evaluate_test(x, slice(None), rank)
         samples, _ = self._locate(x, self._ranks, self._first)
         return self._classify(x, samples, slice(None), rank)
+
+    def _list_readers(self) -> list[Reader]:
+        """Return the readers of the datasets that are read during a run."""
+        from dectool.problems.torch._reader import Reader
+
+        return [data for data in (self._reader, self._test) if isinstance(data, Reader)]
 
     def _describe_data(self) -> dict[str, str]:
         if self._reader is None:

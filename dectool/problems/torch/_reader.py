@@ -12,6 +12,7 @@ import torch
 from numpy.typing import DTypeLike, NDArray
 from torch.utils.data import Subset, TensorDataset
 
+from dectool._user_code._files import ReadFiles
 from dectool._utils._memory import ALWAYS_FITS, memory_limit
 from dectool.problems._arrays import IndexArray
 from dectool.problems.torch._datasets import extract_labels, load_tensors, opened
@@ -38,7 +39,10 @@ class Reader:
     Attributes:
         is_random: Whether a sample may differ between two reads.
         sample_bytes: Size of a sample [byte].
+        files: The files that it has read; ``None`` in a pickle that does not list them.
     """
+
+    files: ReadFiles | None = None
 
     def __init__(self, dataset: Any, name: str, dtype: DTypeLike) -> None:
         self._dataset = dataset
@@ -113,7 +117,9 @@ class Reader:
         return samples
 
     def _load(self, indices: list[int]) -> Samples:
-        return load_tensors(Subset(self._dataset, indices), self._name, self._dtype)
+        self.files = self.files or ReadFiles()
+        with self.files.watch():
+            return load_tensors(Subset(self._dataset, indices), self._name, self._dtype)
 
 
 def open_samples(dataset: Any, name: str, dtype: DTypeLike) -> Samples | Reader:

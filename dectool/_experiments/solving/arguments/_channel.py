@@ -14,7 +14,6 @@ import numpy as np
 
 from dectool._utils._annotations import read_signature
 from dectool._utils._batched import NotVectorized
-from dectool._utils._warnings import warn
 from dectool.communicator.altered._access import alter
 from dectool.communicator.altered._alteration import Alteration
 from dectool.errors import ArgumentTypeError
@@ -23,7 +22,6 @@ from dectool.sim.stacked._altered import AlteredRows
 
 if TYPE_CHECKING:
     from dectool.communicator import Communicator, Operations
-    from dectool.history import History
 
 _FORM = "a function (x, source, dest, step) that returns what dest receives when source sends x"
 
@@ -69,24 +67,6 @@ class UsersChannel:
 def refuse(reason: str) -> NoReturn:
     """End a run of all ranks at once, which then starts again on "sim"."""
     raise NotVectorized(reason, "")
-
-
-def check_channel(function: Any, resume: History | None, *, check: bool) -> UsersChannel | None:
-    """Return the channel, if there is one.
-
-    Args:
-        function: The argument ``channel`` of :func:`dectool.solve`.
-        resume: The history to continue, if any.
-        check: Whether to warn if that history has another channel.
-    """
-    channel = None if function is None else UsersChannel(function)
-    name = None if channel is None else channel.name
-    if check and resume is not None and resume.about.get("channel") != name:
-        warn(
-            f"resume has channel={resume.about.get('channel')}, but this run has {name}; pass the "
-            "same arguments to continue that run, or check=False to change them"
-        )
-    return channel
 
 
 def _check_parameters(function: Any, name: str) -> bool:

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._experiments.solving.arguments._among import Judged
 from dectool._io._lookup import exists, is_directory
 from dectool._io._paths import expand_home
 from dectool._utils._checks import check_int
@@ -33,7 +32,6 @@ from dectool._utils._text import listing
 from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from dectool.history import UNFINISHED, History
-from dectool.metrics import measure
 from dectool.problems import Problem
 
 if TYPE_CHECKING:
@@ -162,24 +160,25 @@ def has_stopped(history: History | None, stop: Any) -> bool:
     return all(read_error(last, name) <= limit for name, limit in stop.items())
 
 
-def blank_redefined(
-    history: History, replaced: Collection[str], keys: Mapping[str, Mapping[str, str]]
-) -> History:
+def list_edited_metrics(history: History, keys: Mapping[str, Mapping[str, str]]) -> list[str]:
+    """Return the metrics that a checkpoint of ``compare`` has under other keys."""
+    before = history.about.get("keys", {}).get("metrics", {})
+    return [name for name, key in keys["metrics"].items() if before.get(name, key) != key]
+
+
+def blank_redefined(history: History, replaced: Collection[str]) -> History:
     """Return a history with NaN in the columns that the new run defines in another way.
 
-    Those are the built-in ones that only one of them replaces, and the metrics with other ``keys``.
+    Those are the built-in ones that only one of them replaces.
     """
     changed = {*history.about.get("replaced", ())} ^ {*replaced}
     if "distance" in changed:
         changed |= {*AGAINST_OPTIMUM, "objective"} - ({*replaced} - changed)
-    before = history.about.get("keys", {}).get("metrics", {})
-    for name, key in keys.get("metrics", {}).items():
-        if before.get(name, key) != key:
-            changed.add(name)
-            warn(
-                f"the metric {name!r}, or code that it uses, has changed since the checkpoint, so "
-                "its earlier values are NaN; omit resume= to record it from step 0"
-            )
+    return blank_columns(history, changed)
+
+
+def blank_columns(history: History, changed: Collection[str]) -> History:
+    """Return a history with NaN in some columns."""
     if not changed:
         return history
     blanked = copy.copy(history)
@@ -212,42 +211,6 @@ def nodes_of(schedule: Schedule) -> list[str] | None:
     """Return the node of each rank as text, or ``None`` if the topology does not name its nodes."""
     topology = schedule._base or schedule.at(0)
     return None if topology._labels is None else [str(label) for label in topology.labels]
-
-
-def warn_of_changes(history: History, judged: Judged | None, about: Mapping[str, Any]) -> None:
-    """Warn if a resumed run has settings that are easily forgotten, or another objective.
-
-    The objective is that of ``judged``; ``None`` if this process is not to evaluate it.
-    """
-    for name in ("topology", "batch_size", "seed"):
-        if history.about.get(name, about[name]) != about[name]:
-            warn(
-                f"resume has {name}={history.about[name]!r}, but this run has {about[name]!r}; "
-                "pass the same arguments to continue that run, or check=False to change them"
-            )
-    if (before := history.about.get("among")) != about.get("among"):
-        warn(
-            f"resume has among={before!r}, but this run has {about.get('among')!r}; pass the same "
-            "ranks to continue its records, or check=False to measure others from here on"
-        )
-    elif judged is not None:
-        X = judged.rows(np.asarray(history.state["x"], np.float64))
-        if message := describe_other_objective(
-            history.last["objective"],
-            lambda: measure(judged.problem, X, optimum=False)["objective"],
-        ):
-            warn(message)
-
-
-def warn_of_unused_parameters(history: History, parameters: Mapping[str, Any]) -> None:
-    """Warn of changed numbers among the hyperparameters of a run that has no step left."""
-    for name, stored in history.about.get("parameters", {}).items():
-        given = parameters.get(name)
-        if isinstance(stored, int | float) and isinstance(given, int | float) and given != stored:
-            warn(
-                f"resume holds a finished run with {name}={stored!r}, so no step is taken with "
-                f"{name}={given!r}; use another file to start a new run"
-            )
 
 
 def describe_other_objective(stored: float, evaluate: Callable[[], float]) -> str | None:

@@ -27,6 +27,7 @@ class RankStart(NamedTuple):
         streams: The stored states of random generators, by rank.
         draws: Number of minibatches that it has drawn.
         previous: Its iterate at the last regular record, if there is one.
+        evaluations: Number of per-sample gradients that it has evaluated.
     """
 
     x: Any
@@ -34,6 +35,7 @@ class RankStart(NamedTuple):
     streams: dict[int, dict[str, Any]]
     draws: int
     previous: Any
+    evaluations: Any = 0
 
 
 def select_start(start: Any, resume: History | None, rank: Any) -> RankStart:
@@ -46,7 +48,21 @@ def select_start(start: Any, resume: History | None, rank: Any) -> RankStart:
     streams = {i: resume._streams[i] for i in ranks} if resume._streams else {}
     draws = streams.get(ranks[0], {}).get("draws", resume.about["gradients"])
     state = snapshot(resume.state) if np.ndim(rank) else select(resume.state, rank)
-    return RankStart(None, state, streams, draws, find_previous(resume)[rank])
+    return RankStart(
+        None, state, streams, draws, find_previous(resume)[rank], select_evaluations(resume, rank)
+    )
+
+
+def select_evaluations(resume: History | None, rank: Any) -> Any:
+    """Return the ``grad.evaluations`` that a rank, or all ranks, continue from."""
+    if resume is None or resume._evaluations is None:
+        return 0
+    counts = resume._evaluations[rank]
+    if np.ndim(rank) == 0:
+        return int(counts)
+    # An oracle of all ranks counts minibatches in one number.
+    is_common = resume.about.get("batch_size") and (counts == counts[0]).all()
+    return int(counts[0]) if is_common else counts
 
 
 def find_previous(resume: History) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from types import SimpleNamespace
@@ -18,7 +19,11 @@ from dectool._experiments.solving.arguments._device import (
 )
 from dectool._experiments.solving.arguments._duration import Duration
 from dectool._experiments.solving.arguments._shards import load_shards, loads_shards, share_largest
-from dectool._experiments.solving.arguments._start import RankStart, select_start
+from dectool._experiments.solving.arguments._start import (
+    RankStart,
+    select_evaluations,
+    select_start,
+)
 from dectool._experiments.solving.execution._attributes import Instances
 from dectool._experiments.solving.execution._by_rank import ArraysByRank
 from dectool._experiments.solving.execution._handles import WindowTracker, refuse_lost_handles
@@ -38,6 +43,7 @@ from dectool._experiments.solving.execution._vectorize import (
     run_vectorized,
 )
 from dectool._experiments.solving.records._shard_meter import Measurement, create_side_communicator
+from dectool._user_code._caches import hold_caches
 from dectool._user_code._generators import OwnGenerators
 from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
@@ -91,6 +97,7 @@ class Program:
         measurement: What the ranks measure themselves, if they do.
         is_spread: Whether no process may evaluate the local function of another rank.
         mentions_gpus: Whether rank 0 logs that its GPUs are idle.
+        reports_inputs: Whether the ranks report the files that their own processes read.
     """
 
     algorithm: Algorithm
@@ -118,6 +125,7 @@ class Program:
     measurement: Measurement | None = None
     is_spread: bool = False
     mentions_gpus: bool = False
+    reports_inputs: bool = False
     instances: Instances = field(init=False)
     generators: OwnGenerators = field(init=False)
 
@@ -136,6 +144,11 @@ class Program:
 
     def __call__(self, comm: Communicator) -> None:
         """Run one rank, or all ranks on "stacked"."""
+        is_process = isinstance(comm._clock, WallClock)
+        with hold_caches(checks=False) if is_process else nullcontext():
+            self._open_device_and_run(comm)
+
+    def _open_device_and_run(self, comm: Communicator) -> None:
         if self.mentions_gpus and comm.rank == 0:
             mention_idle_gpus()
         device = None if self.device is None else self.device.open()
@@ -162,7 +175,7 @@ class Program:
             self.generators.turn("all ranks")
         may_draw = has_own_code or bool(algorithm._schedules()) or self.channel is not None
         draws = Draws(self.generators, watches_globals=may_draw and not self.is_sampled)
-        grad = self.create_oracle(comm, start.draws)
+        grad = self.create_oracle(comm, start.draws, start.evaluations)
         if self.is_sampled:
             grad._counts.on_evaluations = partial(comm._clock.observe, 0)
         if self.channel is not None:
@@ -265,11 +278,15 @@ class Program:
         saved = self.resume._streams or [{}] * self.problem.size
         return [rank.get("draws", self.resume.about["gradients"]) for rank in saved]
 
-    def create_oracle(self, comm: Communicator, draws: int | None = None) -> Oracle:
-        """Return an oracle that continues after a number of draws; default: those of the past."""
+    def create_oracle(
+        self, comm: Communicator, draws: int | None = None, evaluations: Any = 0
+    ) -> Oracle:
+        """Return an oracle that continues from some counts; default: those of the past."""
         if draws is None:
             draws = self.past_draws[0 if np.ndim(comm.rank) else comm.rank]
-        return Oracle._create(comm, self.problem, self.batch_size, _Counts(draws), self.sampler)
+            evaluations = select_evaluations(self.resume, comm.rank)
+        counts = _Counts(draws, evaluations=evaluations)
+        return Oracle._create(comm, self.problem, self.batch_size, counts, self.sampler)
 
     def restore(
         self, comm: Communicator, start: RankStart, wrap: Callable[[Any], Any] | None = None

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast, final
 import numpy as np
 
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
+from dectool._experiments.solving._inputs import Inputs, find_inputs, list_files
 from dectool._experiments.solving._streams import Draws
 from dectool._experiments.solving.arguments._checkpoint import describe_unsaved
 from dectool._experiments.solving.execution._handles import WindowTracker, name_handles
@@ -71,6 +72,7 @@ class Reporter:
         self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
         self.held: dict[str, Any] = {}  # fields of a report, as they were at the time of its record
         self._records = 0
+        self._reported_files = 0
         self.notes: list[str] = []  # warnings for the caller
         self._clock = cast(Any, self.comm._clock)
         self.omits_waits = not self._clock.virtual  # whether ranks wait in a record, uncharged
@@ -165,9 +167,18 @@ class Reporter:
             work=(*self._clock.work,),
             unsaved=self._list_unsaved(requests) if keep else (),
             unreceived=sum(log.unreceived for log in logs),
+            inputs=self._find_new_inputs() if program.reports_inputs else None,
             **fields,
         )
         self._clock.observe(step, report._replace(**self.held) if self.held else report)
+
+    def _find_new_inputs(self) -> Inputs | None:
+        problem = self.program.problem
+        count = sum(len(files.digests) + files.is_partial for files in list_files(problem))
+        if count == self._reported_files:
+            return None
+        self._reported_files = count
+        return find_inputs(problem)
 
     def _list_doubts(self) -> list[str]:
         """Warn of a window that is opened anew, since checkpoints up to 0.7 do not list theirs."""

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import math
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
+
+from dectool.problems.objectives._on_demand import OnDemand
 
 if TYPE_CHECKING:
     from dectool.history import History
@@ -15,15 +18,51 @@ COSTS = ("step", "time", "bytes", "messages", "gradients", "communication_rounds
 _NONE_SPENT = {"time": 0.0, "bytes": 0, "messages": 0, "gradients": 0, "communication_rounds": 0}
 
 
+def _count_gradients(history: History, problem: Problem) -> int:
+    """Return the number of per-sample gradients of all ranks at the end of a history."""
+    if not math.isnan(total := history.last["gradients"]):
+        return int(total)
+    sizes = problem.smooth._shard_sizes  # format 1 has only draws
+    b = history.about.get("batch_size")
+    each = problem.size * (b or 1) if b or sizes is None else int(sizes.sum())
+    return int(history.about["gradients"] * each)
+
+
+def infer_evaluations(history: History, problem: Problem) -> History:
+    """Return a history with each rank's number of gradients, if it has stored only their sum.
+
+    What the minibatches do not explain is taken to be gradients on whole shards.
+    """
+    if history._evaluations is not None:
+        return history
+    source = problem._source
+    whole = source._loader.whole if isinstance(source, OnDemand) else None
+    sizes = (whole or problem).smooth._shard_sizes
+    if sizes is None or len(sizes) != problem.size:
+        sizes = np.ones(problem.size, np.int64)
+    streams = history._streams if len(history._streams) == problem.size else [{}] * problem.size
+    draws = np.array([rank.get("draws", history.about["gradients"]) for rank in streams])
+    total = _count_gradients(history, problem)
+    sampled = draws * (history.about.get("batch_size") or 0)
+    passes, rest = divmod(total - int(sampled.sum()), int(sizes.sum()))
+    completed = copy.copy(history)
+    if passes >= 0 and rest == 0:
+        completed._evaluations = sampled + passes * sizes
+    else:
+        completed._evaluations = np.full(problem.size, total // problem.size)
+    return completed
+
+
 @final
 class Total:
     """The sum of a counter that each rank has; no crash or restart lowers it.
 
-    With ``fills_in``, a lost rank goes on at the mean pace of the others.
+    With ``fills_in``, a lost rank goes on at the mean pace of the others. The counters begin at
+    ``start``, which the sum leaves out.
     """
 
-    def __init__(self, size: int, *, fills_in: bool) -> None:
-        self._counts = np.zeros(size, np.int64)
+    def __init__(self, size: int, *, fills_in: bool, start: Any = 0) -> None:
+        self._counts = np.full(size, start, np.int64)
         self._fills_in = fills_in
         self._total: float = 0
 
@@ -46,15 +85,12 @@ class Costs:
     def __init__(self, problem: Problem, resume: History | None) -> None:
         self._size = size = problem.size
         self._past: dict[str, Any] = dict(_NONE_SPENT if resume is None else resume.last)
-        if resume is not None and math.isnan(self._past["gradients"]):  # format 1 has only draws
-            sizes = problem.smooth._shard_sizes
-            b = resume.about.get("batch_size")
-            each = size * (b or 1) if b or sizes is None else int(sizes.sum())
-            self._past["gradients"] = resume.about["gradients"] * each
         # Sums over the ranks are integers, so that a resumed run is bitwise identical.
         self._past_rounds = float(np.round(self._past["communication_rounds"] * size))
-        self._past_gradients = int(self._past["gradients"])
-        self._gradients = Total(size, fills_in=False)
+        self._past_gradients = 0 if resume is None else _count_gradients(resume, problem)
+        start = 0 if resume is None or resume._evaluations is None else resume._evaluations
+        self._resumed_gradients = int(np.sum(start))
+        self._gradients = Total(size, fills_in=False, start=start)
         self._rounds = Total(size, fills_in=True)
 
     def add_up(
@@ -78,6 +114,7 @@ class Costs:
             rounds = self._rounds.update(rounds, alive)
         else:
             gradients = int(gradients.sum() if type(gradients) is np.ndarray else gradients * size)
+            gradients -= self._resumed_gradients
             rounds = int(rounds.sum() if type(rounds) is np.ndarray else rounds * size)
         past = self._past
         return (

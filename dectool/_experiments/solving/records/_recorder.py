@@ -11,6 +11,8 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._experiments.solving._identity import Identity
+from dectool._experiments.solving._inputs import Inputs, find_inputs
 from dectool._experiments.solving.arguments._checkpoint import (
     Checkpoint,
     check_windows,
@@ -46,12 +48,14 @@ class Conclusion(NamedTuple):
         warnings: Those that have not been given yet.
         graphs: The graphs that each rank has used.
         stalls: What each rank waits for, if a duration has ended in a deadlock.
+        inputs: The files that the ranks have reported.
     """
 
     history: History | None
     warnings: list[str]
     graphs: list[UsedGraphs]
     stalls: tuple[str, ...] = ()
+    inputs: Inputs | None = None
 
     def describe_split(self, schedule: Schedule, least: int) -> str | None:
         """Return a warning if the graphs of at least this many steps do not connect the ranks."""
@@ -109,6 +113,8 @@ class HistoryRecorder:
         self._reported = 0  # records up to the last reports
         self._warned: set[str] = set()
         self._has_written = False
+        self._inputs = Inputs()
+        self.identity: Identity | None = None  # that of a run with a checkpoint
         self._caller = os.getpid()
         if self.checkpoint is not None:
             remove_drafts(self.checkpoint.path)
@@ -135,6 +141,9 @@ class HistoryRecorder:
 
     def collect(self, observation: Observation) -> bool:
         """Take the records of an observation; return whether to stop."""
+        for report in () if observation.stacked else observation.values:
+            if report is not None and report.inputs is not None:
+                self._inputs.add(report.inputs)
         with self.around_record():
             if self._timer is None:
                 is_last = self.duration is not None and observation.step == self.duration.records
@@ -274,7 +283,7 @@ class HistoryRecorder:
             history.about["untimed"] = True  # only the failure detector has moved the clocks
         graphs = [used for report in reports for used in report.graphs]
         stalls = tuple(report.stall for report in reports)
-        return Conclusion(history, messages, graphs, stalls if all(stalls) else ())
+        return Conclusion(history, messages, graphs, stalls if all(stalls) else (), self._inputs)
 
     def interrupted(self) -> History | None:
         """Return the history up to an interrupt, which may have come in the middle of a record.
@@ -309,11 +318,19 @@ class HistoryRecorder:
         self._warned.update(new)
         return new
 
+    def _describe_identity(self, status: str) -> dict[str, Any] | None:
+        if self.identity is None:
+            return None
+        files = self._inputs.digests | find_inputs(self.records.problem).digests
+        return self.identity.describe(files, is_last=status != UNFINISHED)
+
     def _create_history(self, status: str) -> History:
         records = self.records
         if (last := self._last) is not None:
             state = last.gather_state()
             draws, streams = last.gather_streams()
+            evaluations = last.gather_evaluations(records.problem.size)
+            identity = self._describe_identity(status)
             optional = {
                 "aliases": last.first.aliases,
                 "windows": last.first.windows,
@@ -325,6 +342,8 @@ class HistoryRecorder:
             state = past.state
             draws = past.about["gradients"]
             streams = past._streams
+            evaluations = past._evaluations
+            identity = past._identity
             optional = {name: past.about.get(name, []) for name in ("aliases", "unsaved")}
         about = {**self.about, "gradients": draws}
         about |= {name: value for name, value in optional.items() if value}
@@ -332,6 +351,8 @@ class HistoryRecorder:
         x0 = repeat_start(records.start, problem.size).reshape(problem.size, *problem.shape)
         history = History(records.complete(), state, x0, status, about)
         history._streams = streams
+        history._evaluations = evaluations
+        history._identity = identity
         return history
 
 

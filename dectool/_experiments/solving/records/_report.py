@@ -14,6 +14,7 @@ from dectool.communicator import Channel, Observation
 from dectool.communicator._used_graphs import UsedGraphs
 
 if TYPE_CHECKING:
+    from dectool._experiments.solving._inputs import Inputs
     from dectool._experiments.solving.records._shard_meter import Summary
 
 
@@ -23,7 +24,7 @@ class Report(NamedTuple):
     Attributes:
         state: The algorithm's state.
         draws: Number of minibatches drawn; a list if the ranks of one report have their own.
-        gradients: Number of per-sample gradients evaluated in this run.
+        gradients: Number of per-sample gradients evaluated, also before a resume.
         streams: For each rank, the states of its random generators; empty if it has used none.
         aliases: For a field of the state that is the same array as an earlier one, that one's name.
         windows: The fields that hold windows, which ``state`` has only by name.
@@ -43,6 +44,7 @@ class Report(NamedTuple):
         is_blank: Whether the rank is still in ``init``.
         is_at_time: Whether it shows a rank at a time, and not after a step that all ranks take.
         stall: At the end of a duration, what a real process has long been waiting for, if anything.
+        inputs: The files that its process has read, if there are new ones.
     """
 
     state: dict[str, Any]
@@ -67,6 +69,7 @@ class Report(NamedTuple):
     is_blank: bool = False
     is_at_time: bool = False
     stall: str = ""
+    inputs: Inputs | None = None
 
     @staticmethod
     def create_blank(x: Any) -> Report:
@@ -135,6 +138,12 @@ class Reports:
         if unreceived and self.alive is None and not parts:
             return ["messages that have not been received yet"]
         return parts
+
+    def gather_evaluations(self, size: int) -> np.ndarray[Any, Any] | None:
+        """Return each rank's number of per-sample gradients, unless a rank is lost."""
+        if self.alive is not None:
+            return None
+        return np.full(size, np.ravel(self.count("gradients")), np.int64)
 
     def gather_streams(self) -> tuple[int, list[dict[str, Any]]]:
         """Return the number of minibatches drawn, and the random streams of each rank."""

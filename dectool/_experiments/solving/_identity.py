@@ -1,0 +1,149 @@
+"""The identity of a run, which its checkpoints store and a resume compares.
+
+It has the keys of each part's variables from before the run, without those that the run has
+changed itself. What either side lacks is not compared.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cached_property
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
+
+from dectool._runtime._seeded_schedule import _SeededSteps
+from dectool._user_code._files import has_changed
+from dectool.backends._jobs._variable_keys import EMPTY, hash_variables, list_edited
+from dectool.problems import Network
+
+if TYPE_CHECKING:
+    from dectool._experiments.solving._request import Request
+    from dectool.topology import Schedule
+
+METRIC = "metric "
+"""How the name of a metric's part begins."""
+RECORDS = "what is recorded"
+"""The part with the options that change no iterate."""
+_GRAPHS = 32
+"""Longest period of a schedule that counts by its graphs."""
+
+
+@final
+class Identity:
+    """The keys of a run's parts; create it before the user's code runs.
+
+    Attributes:
+        mixed: The parts that have differed at a resume, so that no single call gives this run.
+    """
+
+    def __init__(self, request: Request) -> None:
+        self._parts = _list_parts(request)
+        self._weights: list[Any] = []
+        source = request.problem._source
+        if isinstance(source, Network):  # its initial weights are x0, and no part of the problem
+            trained = [one for one in source._copies._model.parameters() if one.requires_grad]
+            self._weights = [source._copies.start, *trained]
+            if request.options.x0 is None:
+                self._parts["x0"] = source._copies.start.copy()
+        self._keys = {name: self._hash(name) for name in self._parts}
+        self._files: dict[str, str] = {}
+        self._writes = 0
+        self.mixed: set[str] = set()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the keys alone; another process cannot tell which empty containers are logs."""
+        empty = (EMPTY, hash_variables([])[""])
+        keys = {
+            name: {path: key for path, key in own.items() if key not in empty}
+            for name, own in self._keys.items()
+        }
+        return {**vars(self), "_parts": {}, "_weights": [], "_keys": keys}
+
+    def _hash(self, name: str) -> dict[str, str]:
+        part = self._parts[name]
+        if name == "algorithm":
+            part = _describe_algorithm(part)
+        return hash_variables(part, self._weights)
+
+    def _drop_own_changes(self) -> None:
+        for name in self._parts:
+            if keys := self._keys[name]:
+                now = self._hash(name)
+                self._keys[name] = {path: key for path, key in keys.items() if now.get(path) == key}
+
+    def continue_from(self, stored: Mapping[str, Any], *, has_x0: bool) -> dict[str, str]:
+        """Return the parts that differ from a stored identity, each with a variable or a file.
+
+        Without ``has_x0``, the call cannot name the initial point. Its key stays the stored one.
+        """
+        self._drop_own_changes()
+        del self._parts["x0"]
+        if not has_x0:
+            del self._keys["x0"]
+        self.mixed = {*stored["mixed"]}
+        differences = {}
+        for name, keys in self._keys.items():
+            if edited := list_edited(stored["keys"].get(name, {}), keys):
+                differences[name] = edited[0].rpartition("/")[2].partition("#")[0]
+        self._keys["x0"] = stored["keys"].get("x0", {})
+        for path, known in stored["files"].items():
+            with suppress(OSError):
+                if os.path.exists(path) and has_changed(path, known):
+                    differences["problem"] = f"the file {path}"
+                else:
+                    self._files[path] = known
+        return differences
+
+    def describe(self, files: Mapping[str, str], *, is_last: bool) -> dict[str, Any]:
+        """Return what a history stores, given the digests of the files that the run has read."""
+        self._writes += 1
+        if is_last or self._writes in (1, 10, 100):  # most code shows early what it changes
+            self._drop_own_changes()
+        files = {**self._files, **files}
+        return {"keys": dict(self._keys), "files": files, "mixed": sorted(self.mixed)}
+
+
+def _list_parts(request: Request) -> dict[str, Any]:
+    """Return what decides a run, apart from the plain values in ``history.about``."""
+    options = request.options
+    x0 = options.x0
+    with suppress(Exception):  # the check of x0 reports it
+        x0 = None if x0 is None else np.asarray(x0, np.float64)
+    parts = {
+        "algorithm": request.algorithm,
+        "problem": request.problem,
+        "topology": _describe_schedule(request.schedule),
+        "x0": x0,
+        "channel": options.channel,
+        RECORDS: (options.pick("stop", "record_every", "optimum"), sorted(request.metrics)),
+    }
+    if request.place.backend not in ("mpi", "elastic"):  # real processes need no models
+        parts |= options.pick("network", "compute", "ranks_per_node")
+    return parts | {METRIC + name: metric for name, metric in request.metrics.items()}
+
+
+def _describe_schedule(schedule: Schedule) -> Any:
+    """Return the graphs of a short period, or else the code that makes them."""
+    if isinstance(schedule._make, _SeededSteps):
+        return schedule.period, schedule._make._make
+    if schedule.period is not None and schedule.period <= _GRAPHS:
+        return [schedule.at(k) for k in range(schedule.period)]
+    return schedule
+
+
+def _describe_algorithm(algorithm: Any) -> Any:
+    """Return the class and the attributes, without the numbers that ``history.about`` has."""
+    kind = type(algorithm)
+    attributes = {
+        name: value
+        for name, value in vars(algorithm).items()
+        if not isinstance(getattr(kind, name, None), cached_property)
+    }
+    for name, value in algorithm.parameters().items():
+        if isinstance(value, int | float | np.number) and not isinstance(value, bool):
+            attributes[name] = "a number"
+    return kind, SimpleNamespace(**attributes)

@@ -1,0 +1,180 @@
+"""Compares a run with the history that it resumes, and warns once of what differs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, final
+
+import numpy as np
+
+from dectool._experiments.solving._identity import METRIC, RECORDS
+from dectool._experiments.solving._inputs import current_sources
+from dectool._experiments.solving.arguments._checkpoint import (
+    _check_path,
+    blank_columns,
+    describe_other_objective,
+    get_keys,
+    list_edited_metrics,
+)
+from dectool._utils._text import listing
+from dectool._utils._warnings import warn
+from dectool.history import History
+from dectool.metrics import measure
+
+if TYPE_CHECKING:
+    from dectool._experiments.solving._request import Request
+
+_OF_STEPS = (
+    "parameters",
+    "topology",
+    "weights",
+    "network",
+    "compute",
+    "seed",
+    "batch_size",
+    "sampler",
+)
+"""The entries of ``about`` that stay those of the history if no step remains."""
+
+
+@final
+class Resumption:
+    """How a run differs from its history.
+
+    Args:
+        request: The run.
+        history: What it resumes.
+        about: The ``about`` of its own history.
+
+    Attributes:
+        history: The history, with NaN in the columns of edited metrics.
+        about: The entries that the run's own ``about`` keeps from it.
+        expected: An objective that the ranks are to check, since this process cannot.
+    """
+
+    def __init__(self, request: Request, history: History, about: Mapping[str, Any]) -> None:
+        self._request = request
+        self._is_finished = request.first == request.steps > 0
+        before = history.about
+        self.about = {
+            name: before[name] for name in _OF_STEPS if self._is_finished and name in before
+        }
+        self.history = history
+        self._settings = _compare_settings(history, about)
+        self._numbers = _compare_numbers(before.get("parameters", {}), about["parameters"])
+        checks_objective = request.options.check and "objective" not in request.metrics
+        checks_objective &= "among" not in self._settings
+        # This comes first, so that the identity leaves out what an evaluation changes.
+        self._objective = self._compare_objective() if checks_objective else None
+        parts = {}
+        if request.identity is not None and history._identity is not None:
+            parts = request.identity.continue_from(history._identity, has_x0=request.resumes_own)
+        self._has_other_records = parts.pop(RECORDS, None) is not None
+        self._metrics = [name for name in request.metrics if METRIC + name in parts]
+        self._parts = {name: where for name, where in parts.items() if not name.startswith(METRIC)}
+        if keys := get_keys(request.options.resume):
+            self._metrics = list_edited_metrics(history, keys)
+        self.history = blank_columns(history, self._metrics)
+        is_unchecked = checks_objective and request.is_spread
+        if "problem" in parts and request.place.tasks is None:  # tasks must all decide alike
+            is_unchecked = False
+        self.expected = history.last["objective"] if is_unchecked else None
+
+    def _compare_objective(self) -> str | None:
+        """Return a warning of other data, which keys may be missing for or may not cover."""
+        request = self._request
+        if request.is_spread or not request.place.records_here:
+            return None
+        judged = request.judged
+        X = judged.rows(np.asarray(self.history.state["x"], np.float64))
+        return describe_other_objective(
+            self.history.last["objective"],
+            lambda: measure(judged.problem, X, optimum=False)["objective"],
+        )
+
+    def warn(self) -> None:
+        """Issue one warning with all differences, if there are any."""
+        found = [*self._settings.values()]
+        parts = [
+            f"{name} ({where})" if where and not where.startswith("_") else name
+            for name, where in self._parts.items()
+            # x0 serves only the first job, and may be random in each.
+            if name not in self._settings and (name != "x0" or self._is_finished)
+        ]
+        if parts:
+            found.append(
+                f"resume holds the checkpoint of a run that differs in {listing(parts, len(parts))}"
+            )
+        if self._is_finished:
+            found += self._numbers.values()
+        if found and self._is_finished:
+            found.append(
+                "the result is that of the old run, so use another file to start a new one"
+            )
+        elif found:
+            found.append(
+                "pass the same arguments to continue that run, or check=False to change them"
+            )
+        if self._objective:
+            found.append(self._objective)
+        found += [
+            f"the metric {name!r}, or code that it uses, has changed since the checkpoint, so its "
+            "earlier values are NaN; omit resume= to record it from step 0"
+            for name in self._metrics
+        ]
+        if found:
+            warn("; ".join(found), always=True)  # a cell that is run again has the same line
+
+    def note_differences(self) -> None:
+        """Tell later checkpoints, and a study, that the arguments alone do not give this run."""
+        request = self._request
+        given = request.options.resume
+        sources = current_sources.get()
+        if sources is not None and sources.checkpoints:
+            is_history = isinstance(given, History)
+            if is_history or _check_path("resume", given) in sources.checkpoints:
+                return  # the experiment has several phases
+        names = {*self._settings, *self._parts}
+        if self._objective:
+            names.add("problem")
+        if request.resumes_own or self._is_finished:
+            names.update(self._numbers)
+        elif not request.options.check:  # a deliberate start from another run
+            return
+        if not get_keys(given):  # compare continues a run whose records have changed
+            names.update(METRIC + name for name in self._metrics)
+            if self._has_other_records and self._is_finished:
+                names.add(RECORDS)
+        if request.identity is not None:
+            request.identity.mixed |= names
+            names = request.identity.mixed
+        if sources is not None:
+            sources.differences |= names
+
+
+def _compare_settings(history: History, about: Mapping[str, Any]) -> dict[str, str]:
+    """Return a message for each plain value that differs."""
+    before = {"among": None, "channel": None, **history.about}
+    names = ["topology", "batch_size", "seed", "among", "channel"]
+    if history._identity is not None:
+        names.append("sampler")
+    found = {}
+    for name in names:
+        now = about.get(name)
+        show = str if name == "channel" else repr
+        if before.get(name, now) != now:
+            found[name] = f"resume has {name}={show(before[name])}, but this run has {show(now)}"
+    return found
+
+
+def _compare_numbers(before: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, str]:
+    """Return a message for each numeric hyperparameter that differs."""
+    found = {}
+    for name, stored in before.items():
+        given = now.get(name)
+        if isinstance(stored, int | float) and isinstance(given, int | float) and given != stored:
+            found[name] = (
+                f"resume holds a finished run with {name}={stored!r}, so no step is taken with "
+                f"{name}={given!r}"
+            )
+    return found
