@@ -199,9 +199,10 @@ def solve(
         OSError: A checkpoint cannot be written. The exception's ``history`` has its content, which
             you can save elsewhere or pass as ``resume``.
         KeyboardInterrupt: The user has interrupted the run. The exception's ``history`` has the
-            records so far; it is ``None`` on "mpi", where they end with the processes. In a
-            notebook, get it as ``sys.last_value.history``. Its state usually has only ``x``, so
-            pass ``checkpoint`` to a run that you may want to resume.
+            records so far; in a notebook, so has a new variable that the message names. It is
+            ``None`` if MPI ranks are killed, as by a second interrupt. Its state usually has only
+            ``x``, which is NaN if the iterates have stayed on GPUs or in ranks that load their own
+            shards. So pass ``checkpoint`` to a run that you may want to resume.
 
     Note:
         With ``duration`` and ``algorithm.waits = False``, a record shows the run at its time:
