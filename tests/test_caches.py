@@ -16,6 +16,7 @@ import dectool
 from dectool import algorithms, problems, theory, topology
 from dectool._user_code import _caches, _inputs
 from dectool.backends._jobs._fingerprint import fingerprint
+from tests import generated_edits
 
 
 class Centered(problems.Problem):
@@ -306,3 +307,9 @@ def test_check_leaves_no_trace_in_keys_pickles_or_memory():
     reference = weakref.ref(problem)
     del problem
     assert reference() is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_generated_edits_give_the_results_of_new_objects(seed):
+    generated_edits.run_session(seed)

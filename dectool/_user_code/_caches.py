@@ -82,9 +82,9 @@ class _Watch:
     def __reduce__(self) -> tuple[Any, ...]:
         return type(None), ()  # a user's __getstate__ may pass it on
 
-    def update(self, owner: CacheOwner) -> list[Change]:
+    def update(self, owner: CacheOwner, recent: Inputs | None = None) -> list[Change]:
         """Read the inputs again, and return their changes other than in tallies."""
-        now = Inputs(owner, owner._list_cache_inputs(), _read_version)
+        now = Inputs(owner, owner._list_cache_inputs(), _read_version, recent)
         changes = [] if self.inputs is None else self.inputs.list_changes(now)
         found = [change for change in changes if not self._is_tally(change.variable)]
         self.inputs = now
@@ -120,10 +120,12 @@ class hold_caches:  # noqa: N801 (it is used like a function)
 
     Args:
         checks: Whether objects are checked at all. A rank trusts what its caller has checked.
+        runs_code: Whether the block may call the user's functions.
     """
 
-    def __init__(self, *, checks: bool = True) -> None:
+    def __init__(self, *, checks: bool = True, runs_code: bool = True) -> None:
         self.checks = checks
+        self.runs_code = runs_code
         self.held: list[tuple[CacheOwner, _Watch]] = []
         self._editors: Any = None
 
@@ -134,7 +136,8 @@ class hold_caches:  # noqa: N801 (it is used like a function)
     def __exit__(self, *_: object) -> None:
         if _thread.block is self:
             try:
-                self._accept_changes()
+                if self.runs_code:
+                    self._accept_changes()
             finally:
                 _thread.block = None
                 for _owner, watch in self.held:
@@ -147,7 +150,7 @@ class hold_caches:  # noqa: N801 (it is used like a function)
 
     def _accept_changes(self) -> None:
         for owner, watch in self.held[::-1]:  # parts come before the objects built on them
-            changes = watch.update(owner)
+            changes = watch.update(owner, watch.inputs)
             written = {change.origin for change in changes} - watch.written
             if written and self._editors is not None:
                 shared = Inputs(self, {"code": self._editors}, _read_inputs).list_variables()
@@ -196,7 +199,7 @@ def check_caches(owner: CacheOwner) -> None:
     """Empty an object's caches unless their inputs are known to be the same."""
     if not needs_check(owner):
         return
-    with hold_caches():
+    with hold_caches(runs_code=False):
         is_unknown = owner._edit_watch is None
         watch = _hold(owner)
         if watch.update(owner) or is_unknown or watch.files.find_changed():
@@ -208,7 +211,7 @@ def check_caches(owner: CacheOwner) -> None:
 def accept_caches(owner: CacheOwner) -> None:
     """Note that the caches of a new object, or of a copy, hold for the present inputs."""
     if needs_check(owner):
-        with hold_caches():
+        with hold_caches(runs_code=False):
             _hold(owner).update(owner)
 
 
@@ -258,8 +261,9 @@ else:
             if owner is None:
                 return self
             if needs_check(owner):
-                with hold_caches():
+                with hold_caches() as block:
                     check_caches(owner)
+                    block.runs_code = self.attrname not in vars(owner)
                     return self.__get__(owner)
             values = vars(owner)
             if self.attrname not in values:

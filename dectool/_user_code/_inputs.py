@@ -32,13 +32,17 @@ from dectool._user_code._walk import read_slots
 from dectool._utils._code import globals_in, is_user_module, names_in
 from dectool._utils._origin import is_builtin
 
-_MOST_OBJECTS = 20_000
-_MOST_ITEMS = 200_000
+_MOST_OBJECTS = 4000
+_LONG = 64
+"""Length above which the items of a container are read last, or only so many of them."""
+_MOST_ITEMS = 80_000
 """Number of items that are read in all containers together."""
 _MOST_BYTES = 1 << 27
 """Size of the arrays that are read in full, together [byte]."""
+_LARGE = 1 << 20
+"""Size from which an array is read in full only once in a call [byte]."""
 _SAMPLE = 1021
-"""Number of items that are read beyond these limits; a prime, which few shapes divide."""
+"""Number of entries that are read of any array; a prime, which few shapes divide."""
 
 _VALUES = (type(None), int, float, complex, str, bytes, range, np.number, np.bool_, PurePath)
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
@@ -85,18 +89,25 @@ class Inputs:
         owner: The object that has these values; no reference to it is kept.
         roots: The values, by name.
         read_special: Returns the contents of an object, or ``None`` to read it as usual.
+        recent: Inputs since which the user has edited nothing; large arrays are then only sampled.
     """
 
     def __init__(
-        self, owner: Any, roots: Contents, read_special: Callable[[Any], Contents | None]
+        self,
+        owner: Any,
+        roots: Contents,
+        read_special: Callable[[Any], Contents | None],
+        recent: Inputs | None = None,
     ) -> None:
         self._root = id(owner)
         self._objects: dict[int, tuple[Any, Contents | None]] = {self._root: (None, roots)}
+        self._sums: dict[Any, int] = {} if recent is None else recent._sums
         self._bytes_left = _MOST_BYTES
         self._items_left = _MOST_ITEMS
         left = deque(roots.values())
-        while left and len(self._objects) < _MOST_OBJECTS:
-            value = left.popleft()
+        data: deque[Any] = deque()
+        while (left or data) and len(self._objects) < _MOST_OBJECTS:
+            value = (left or data).popleft()
             if id(value) in self._objects or issubclass(type(value), _VALUES):
                 continue
             try:
@@ -105,7 +116,8 @@ class Inputs:
                 contents = None
             self._objects[id(value)] = value, contents
             if contents:
-                left += [part for part in contents.values() if type(part) not in _PLAIN]
+                queue = data if len(contents) > _LONG else left
+                queue += [part for part in contents.values() if type(part) not in _PLAIN]
 
     def list_variables(self) -> set[Variable]:
         """Return all variables that were read."""
@@ -127,7 +139,7 @@ class Inputs:
             assert after is not None
             for key in before | after:
                 old, new = before.get(key, ABSENT), after.get(key, ABSENT)
-                if type(old) in _PLAIN and old is new:
+                if old is new and id(old) not in self._objects:
                     continue
                 variable = self._name_variable(first, key)
                 origin = assigned or variable
@@ -176,12 +188,10 @@ class Inputs:
         length = base.__len__(container)
         is_mapping = base in (dict, MappingProxyType)
         items = base.items(container) if is_mapping else enumerate(base.__iter__(container))
-        if length <= self._items_left // 4:  # one container leaves room for the others
+        if length <= max(_LONG, self._items_left // 4):  # it leaves room for the others
             self._items_left -= length
             return dict(items)
-        count = min(_SAMPLE, max(4, self._items_left // 16))
-        self._items_left -= count
-        return dict(itertools.islice(items, count)) | {"__len__": length, "__id__": id(container)}
+        return dict(itertools.islice(items, _LONG)) | {"__len__": length, "__id__": id(container)}
 
     def _read_array(self, array: np.ndarray[Any, Any]) -> Contents:
         sample = array if array.size <= _SAMPLE else array.flat[:: array.size // _SAMPLE | 1]
@@ -192,7 +202,10 @@ class Inputs:
             checksum += array.ctypes.data
         elif sample is not array:
             self._bytes_left -= array.nbytes
-            checksum = _sum_bytes(array, checksum)
+            key = array.ctypes.data, array.shape, array.strides, checksum
+            if array.nbytes < _LARGE or key not in self._sums:
+                self._sums[key] = _sum_bytes(array, checksum)
+            checksum = self._sums[key]
         return {"checksum": f"{array.dtype.str} {array.shape} {array.strides} {checksum}"}
 
 

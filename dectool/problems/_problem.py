@@ -97,9 +97,9 @@ class Problem(CacheOwner, ABC):
 
     The optimum and the constants are computed again after an edit of the problem's methods, its
     attributes, or the variables and files that they read. A value that you have assigned, or cache
-    yourself, stays. Beyond 128 MiB of arrays or 50,000 items of a container, an edit in place is
-    noticed only if it changes most entries. Outside a run, each access makes this check, so read
-    `optimum` or `L` before a loop.
+    yourself, stays. Beyond 128 MiB of arrays, 4,000 objects or 20,000 items of a container, an edit
+    in place is noticed only if it changes most entries. Outside a run, each access makes this
+    check, so read `optimum` or `L` before a loop.
 
     On real processes, a subclass is called only with the process's own rank, so it may read its
     shard from a local disk. That holds unless the run needs the optimum, or the class overrides
