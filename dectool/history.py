@@ -238,6 +238,11 @@ class History(ColumnTable):
 
         return draw_history(self, self._main if y is None else y, x, ax, line)
 
+    def _describe_state(self) -> dict[str, Any]:
+        """Return what the keys of stored runs hash, if an experiment uses this history."""
+        derived = ("_identity", "_evaluations")
+        return {name: value for name, value in vars(self).items() if name not in derived}
+
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Save the history to a ``.npz`` file (arrays and JSON metadata; no pickle).
 

@@ -5,6 +5,7 @@ import itertools
 import os
 import threading
 import warnings
+from dataclasses import dataclass
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import pytest
 import dectool
 from dectool import algorithms, problems, topology
 from dectool._user_code import _files
+from dectool.backends._jobs._fingerprint import fingerprint
 from dectool.sim import AlphaBeta
 
 
@@ -99,6 +101,13 @@ def test_data_that_cannot_be_hashed_hide_no_edit(tmp_path):
     table[3] = 0.2
     with pytest.warns(RuntimeWarning, match=r"algorithm \(table\)"):
         requeue(tmp_path, algorithm=method)
+
+
+def test_a_history_counts_in_a_key_without_what_only_a_resume_reads(tmp_path):
+    history = requeue(tmp_path)
+    key = fingerprint(history)
+    del history._identity, history._evaluations
+    assert fingerprint(history) == key
 
 
 def study(experiment, folder):
@@ -190,6 +199,7 @@ def test_the_files_of_a_dataset_are_inputs(load, tmp_path):
         dectool.solve(algorithms.DGD(0.1), problem, steps=1)
 
 
+@dataclass(frozen=True)
 class Decaying(algorithms.Algorithm):
     branches: bool = False
 
@@ -199,7 +209,7 @@ class Decaying(algorithms.Algorithm):
     def step(self, comm, state, grad):
         lr = 1 / (5 + grad.evaluations)
         if self.branches and comm.rank == 1:
-            grad(state.x)
+            lr = lr / 2
         return algorithms.State(x=comm.neighbor_allreduce(state.x - lr * grad(state.x)))
 
 

@@ -21,6 +21,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._user_code._files import ReadFiles
+from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._walk import read_slots
 from dectool._utils._code import assigned_in, globals_in, names_in
 from dectool._utils._pieces import Pieces
@@ -126,7 +127,7 @@ class _Walk:
 
     def _describe(self, value: Any) -> Iterator[Any]:
         kind = type(value)
-        if id(value) in self._ignored or kind is ReadFiles:
+        if id(value) in self._ignored or kind in (ReadFiles, OwnGenerators):
             return
         if kind is FunctionType and _hashing.has_users_code(value):
             started = time.thread_time()

@@ -56,6 +56,7 @@ class Identity:
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the keys alone; another process cannot tell which empty containers are logs."""
+        self._drop_own_changes()
         empty = (EMPTY, hash_variables([])[""])
         keys = {
             name: {path: key for path, key in own.items() if key not in empty}
@@ -81,15 +82,14 @@ class Identity:
         Without ``has_x0``, the call cannot name the initial point. Its key stays the stored one.
         """
         self._drop_own_changes()
-        del self._parts["x0"]
         if not has_x0:
-            del self._keys["x0"]
+            del self._parts["x0"]
+            self._keys["x0"] = stored["keys"].get("x0", {})
         self.mixed = {*stored["mixed"]}
         differences = {}
         for name, keys in self._keys.items():
             if edited := list_edited(stored["keys"].get(name, {}), keys):
                 differences[name] = edited[0].rpartition("/")[2].partition("#")[0]
-        self._keys["x0"] = stored["keys"].get("x0", {})
         for path, known in stored["files"].items():
             with suppress(OSError):
                 if os.path.exists(path) and has_changed(path, known):

@@ -66,13 +66,15 @@ class Resumption:
         checks_objective &= "among" not in self._settings
         # This comes first, so that the identity leaves out what an evaluation changes.
         self._objective = self._compare_objective() if checks_objective else None
+        keys = get_keys(request.options.resume)
         parts = {}
         if request.identity is not None and history._identity is not None:
-            parts = request.identity.continue_from(history._identity, has_x0=request.resumes_own)
+            has_x0 = request.resumes_own and not keys  # compare has checked x0, and omits it
+            parts = request.identity.continue_from(history._identity, has_x0=has_x0)
         self._has_other_records = parts.pop(RECORDS, None) is not None
         self._metrics = [name for name in request.metrics if METRIC + name in parts]
         self._parts = {name: where for name, where in parts.items() if not name.startswith(METRIC)}
-        if keys := get_keys(request.options.resume):
+        if keys:
             self._metrics = list_edited_metrics(history, keys)
         self.history = blank_columns(history, self._metrics)
         is_unchecked = checks_objective and request.is_spread
