@@ -217,7 +217,10 @@ class Decaying(algorithms.Algorithm):
 @pytest.mark.parametrize("path", ["batched", "lockstep", "per rank"])
 def test_evaluations_continue_after_a_resume(path, batch_size, has_counts, tmp_path):
     warnings.simplefilter("ignore", dectool.errors.AdviceWarning)
-    run = Decaying(path != "batched"), create()
+    run = (
+        Decaying(path != "batched"),
+        create([*map(shard, range(3))] if path == "lockstep" else shard),
+    )
     options = {"batch_size": batch_size, "backend": "sim" if path == "per rank" else "stacked"}
     past = dectool.solve(*run, steps=3, **options)
     if not has_counts:

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._user_code._caches import _Watch
 from dectool._user_code._walk import read_cells, read_slots
 from dectool._utils._code import assigned_in
 from dectool._utils._origin import is_builtin
@@ -57,6 +58,8 @@ def _is_opaque(value: Any) -> bool:
     if isinstance(value, np.ndarray):
         return bool(value.dtype.hasobject)
     if isinstance(value, (*_CONTAINERS, *_CONSTANTS, *_GENERATORS)) or callable(value):
+        return False
+    if type(value) is _Watch:  # it changes only between runs
         return False
     return _is_tensor(value) or not hasattr(value, "__dict__")
 

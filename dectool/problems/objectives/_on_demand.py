@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 
 from dectool._user_code._caches import CacheOwner, export_state, follows_edits
 from dectool._user_code._files import ReadFiles
-from dectool._user_code._generators import OwnGenerators
 from dectool.communicator._generators import changed_since, global_states
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
@@ -103,6 +102,8 @@ class Loader(CacheOwner):
     def load_unseeded(self, ranks: Sequence[int]) -> dict[int, Any]:
         """Return the shards of some ranks, and note those whose loading draws random numbers."""
         if missing := [rank for rank in ranks if rank not in self.shards]:
+            from dectool._user_code._generators import OwnGenerators  # it imports the compressors
+
             own = OwnGenerators(self.function, self.seed)
             for rank in missing:
                 own_states = own.read()
