@@ -16,7 +16,7 @@ from dectool.topology._topology import Topology
 from dectool.topology.io._argument import convert_topology
 from dectool.topology.io._convert import undirected_base
 from dectool.topology.schedules._law import Law
-from dectool.topology.schedules._matching_law import matching_law
+from dectool.topology.schedules._matching_law import list_matchings, matching_law
 from dectool.topology.schedules._steps import (
     Cycle,
     as_members,
@@ -234,6 +234,10 @@ class _Matching:
         order = np.random.default_rng([self.seed, k]).permutation(self.first.size)
         pairs = greedy_matching(self.base.size, self.first[order], self.second[order])
         return mix_half(pairs, self.name)
+
+    def list_steps(self, most: int) -> list[tuple[float, Topology]]:
+        """Return each step with its probability, or nothing if there are more than ``most``."""
+        return list_matchings(self.base, self.name, most)
 
     def law(self) -> Law:
         return matching_law(self.base, self.name)

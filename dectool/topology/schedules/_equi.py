@@ -135,12 +135,30 @@ class _EquiDyn:
             sources = _exchange(n, hop, int(rng.integers(n)))
         return self._step(sources, f"{self.name}, hop {hop}")
 
-    def law(self) -> Law:
+    def _list_hops(self) -> tuple[Ints, Floats]:
+        """Return the hops that give different steps, and their probabilities."""
         all_hops = np.array(self.hops)
         if not self.directed:
             all_hops = np.minimum(all_hops, self.size - all_hops)
         hops, times = np.unique(all_hops, return_counts=True)
-        chances = times / times.sum()
+        return hops, times / times.sum()
+
+    def list_steps(self, most: int) -> list[tuple[float, Topology]]:
+        """Return each step with its probability, or nothing if there are more than ``most``."""
+        n = self.size
+        hops, chances = self._list_hops()
+        starts = 1 if self.directed else n
+        if len(hops) * starts > most:
+            return []
+        steps = []
+        for hop, chance in zip(hops.tolist(), chances.tolist(), strict=True):
+            for start in range(starts):
+                sources = (np.arange(n) - hop) % n if self.directed else _exchange(n, hop, start)
+                steps.append((chance / starts, self._step(sources, f"{self.name}, hop {hop}")))
+        return steps
+
+    def law(self) -> Law:
+        hops, chances = self._list_hops()
         if self.directed:
             steps = [self._step((np.arange(self.size) - hop) % self.size, "") for hop in hops]
             few = Few.of(self.size, [step.W for step in steps], chances)

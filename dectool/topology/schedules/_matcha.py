@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
+from numpy.typing import ArrayLike
 from scipy import sparse
 
 from dectool._utils._checks import check_float, check_index
@@ -167,11 +170,26 @@ class _Matcha:
     def __call__(self, k: int) -> Topology:
         plan = self.plan
         drawn = np.random.default_rng([self.seed, k]).random(len(plan.matchings))
-        used = np.flatnonzero(drawn < np.array(plan.probabilities)).tolist()
+        return self._step(drawn < np.array(plan.probabilities), f"{plan.name}, step {k}")
+
+    def list_steps(self, most: int) -> list[tuple[float, Topology]]:
+        """Return each step with its probability, or nothing if there are more than ``most``."""
+        chances = np.array(self.plan.probabilities)
+        outcomes = [(False, True) if 0.0 < p < 1.0 else (p >= 1.0,) for p in chances]
+        if math.prod(map(len, outcomes)) > most:
+            return []
+        name = self.plan.name
+        return [
+            (float(np.where(active, chances, 1.0 - chances).prod()), self._step(active, name))
+            for active in itertools.product(*outcomes)
+        ]
+
+    def _step(self, active: ArrayLike, name: str) -> Topology:
+        plan = self.plan
+        used = np.flatnonzero(active).tolist()
         links = [edge for j in used for edge in plan.matchings[j]]
         i, j = np.array(links, dtype=np.int64).reshape(-1, 2).T
         W = fill(mirror_pairs(plan.size, i, j), np.full(2 * len(i), plan.alpha))
-        name = f"{plan.name}, step {k}"
         return Topology(W, name=name, weights="matcha", require_connected=False)
 
     def law(self) -> Law:

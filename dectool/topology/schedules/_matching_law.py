@@ -31,21 +31,31 @@ def matching_law(base: Topology, name: str) -> Law:
     if edges.senders.size == n * (n - 1):
         everyone = _Everyone(n)
         return Law(everyone.mean, everyone.forward, projections=True)
-    first, second = list_pairs(edges)
-    found = maximal_matchings(first, second)
-    if found is None:
+    steps = list_matchings(base, name, _STATES)
+    if not steps:
         raise TopologyError(
             f"the distribution of a step of {name} is not known: the graph has more than "
             f"{_STATES} matchings; study a smaller graph of the same family, or "
             "random_pair(graph) or matcha(graph, budget), whose distributions are known at any "
             "size"
         )
-    matrices = []
-    for kept in found:
-        chosen = [e for e in range(len(first)) if kept >> e & 1]
-        matrices.append(mix_half(partners(n, first[chosen], second[chosen]), name).W)
-    few = Few.of(n, matrices, np.array(list(found.values())))
+    few = Few.of(n, [step.W for _, step in steps], np.array([chance for chance, _ in steps]))
     return Law(few.mean, few.forward, projections=True, rotations=is_circulant(edges))
+
+
+def list_matchings(base: Topology, name: str, most: int) -> list[tuple[float, Topology]]:
+    """Return each step of ``random_matching`` with its probability, or nothing if too many."""
+    first, second = list_pairs(base.edges)
+    degrees = base.in_degrees
+    disjoint_pairs = (len(first) * (len(first) - 1) - int(degrees @ (degrees - 1))) // 2
+    found = maximal_matchings(first, second) if disjoint_pairs <= _STATES else None
+    if found is None or len(found) > most:
+        return []
+    steps = []
+    for kept, chance in found.items():
+        chosen = [e for e in range(len(first)) if kept >> e & 1]
+        steps.append((chance, mix_half(partners(base.size, first[chosen], second[chosen]), name)))
+    return steps
 
 
 def maximal_matchings(first: Ints, second: Ints) -> dict[int, float] | None:

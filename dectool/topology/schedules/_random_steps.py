@@ -131,6 +131,11 @@ class _Drawn:
         rng = np.random.default_rng([self.seed, k])
         return self.members[int(rng.choice(len(self.members), p=self.chances))]
 
+    def list_steps(self, most: int) -> list[tuple[float, Topology]]:
+        """Return each step with its probability, or nothing if there are more than ``most``."""
+        steps = list(zip(self.chances.tolist(), self.members, strict=True))
+        return steps if len(steps) <= most else []
+
     def law(self) -> Law:
         return Law.finite(self.members, self.chances.tolist())
 

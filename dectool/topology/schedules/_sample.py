@@ -1,0 +1,181 @@
+"""The graphs of a random schedule with their probabilities, listed exactly or sampled."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, final
+
+import numpy as np
+
+from dectool._user_code._caches import check_caches, holds_caches, note_files
+from dectool._utils._origin import is_builtin
+from dectool.errors import TopologyError
+from dectool.topology._edges import Floats, Ints
+from dectool.topology._estimate import Estimate, EstimatedArray
+from dectool.topology._schedule import Schedule
+from dectool.topology._topology import Topology
+from dectool.topology.schedules._independence import find_dependence
+from dectool.topology.schedules._law import Law
+from dectool.topology.schedules._sequences import _Shares
+
+_SEED = 0
+_LEAST_TESTED = 2000
+"""Number of steps that are drawn to test independence, even for a smaller sample."""
+
+
+@final
+@dataclass(frozen=True)
+class Sample:
+    """A finite distribution of graphs, which equals or approximates that of a schedule's step.
+
+    Attributes:
+        graphs: The distinct graphs.
+        probabilities: Probability or relative frequency of each, above 0, with sum 1.
+        draws: Index into ``graphs`` of each draw; None if the distribution is exact.
+    """
+
+    graphs: tuple[Topology, ...]
+    probabilities: Floats
+    draws: Ints | None = None
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the graphs were listed from the known distribution, rather than drawn."""
+        return self.draws is None
+
+    def estimate(self, measure: Callable[[Floats], Any], splits: int = 16) -> Any:
+        """Return ``measure(probabilities)``, with a standard error unless the sample is exact.
+
+        A random half of the draws deviates from all of them as these do from the distribution.
+        The error includes the bias, which dominates for a multiple largest eigenvalue: there it is
+        proportional to 1/√draws, and so √2 times as large in a half.
+
+        Args:
+            measure: Function of the graphs' probabilities, some of which may be 0, that returns
+                a number or an array.
+            splits: Number of divisions into halves; each costs two calls of ``measure``.
+        """
+        value = measure(self.probabilities)
+        if self.draws is None:
+            return value
+        rng = np.random.default_rng(_SEED)
+        results = [
+            measure(np.bincount(half, minlength=len(self.graphs)) / len(half))
+            for _ in range(splits)
+            for half in np.array_split(rng.permutation(self.draws), 2)
+        ]
+        with np.errstate(invalid="ignore", over="ignore"):  # a measure may be infinite
+            deviations = np.asarray(results, np.float64) - value
+            bias = deviations.mean(axis=0) / (math.sqrt(2.0) - 1.0)
+            error = np.hypot(deviations.std(axis=0), bias)
+        error = np.where(np.isnan(error), math.inf, error)
+        return EstimatedArray(value, error) if np.ndim(value) else Estimate(value, float(error))
+
+
+@holds_caches
+def sample_graphs(who: str, schedule: Schedule, *, most: int, draws: int) -> Sample:
+    """Return the distribution of a step: exactly if it is known and small, and otherwise sampled.
+
+    Args:
+        who: The caller's name, for messages.
+        schedule: A schedule without a period, or of one graph.
+        most: Largest number of graphs that are listed exactly.
+        draws: Number of steps that are drawn otherwise; see :func:`draw_graphs`.
+
+    Raises:
+        TopologyError: The steps are evidently not independent and identically distributed.
+    """
+    listed = [(chance, graph) for chance, graph in _list_steps(schedule, most) if chance > 0.0]
+    if not listed:
+        return draw_graphs(who, schedule, draws)
+    graphs, indices = _find_distinct([graph for _, graph in listed])
+    chances = np.bincount(indices, [chance for chance, _ in listed])
+    return Sample(graphs, chances / chances.sum())
+
+
+@holds_caches
+def draw_graphs(who: str, schedule: Schedule, draws: int) -> Sample:
+    """Return the first steps of a schedule as a sample.
+
+    The global generators and those of the schedule's code get a fixed seed, and are then restored.
+
+    Raises:
+        TopologyError: The steps are evidently not independent and identically distributed.
+    """
+    check_caches(schedule)
+    if isinstance(schedule._make, _Shares) and schedule._make.window > 1:
+        raise _dependence_error(who, schedule, "each edge occurs once in a window")
+    is_declared = schedule._law is not None
+    steps = _make_steps(who, schedule, draws if is_declared else max(draws, _LEAST_TESTED))
+    graphs, indices = _find_distinct(steps)
+    if not is_declared and (evidence := find_dependence(graphs, indices)):
+        raise _dependence_error(who, schedule, evidence)
+    counts = np.bincount(indices[:draws])
+    return Sample(graphs[: len(counts)], counts / draws, indices[:draws])
+
+
+def find_law(schedule: Schedule) -> Law | None:
+    """Return ``schedule.law``, or None for a schedule without a period whose law is unknown."""
+    if schedule.period is None and schedule._law is None:
+        return None
+    try:
+        return schedule.law
+    except TopologyError:
+        if schedule.period is None and is_builtin(type(schedule._make)):  # too many matchings
+            return None
+        raise
+
+
+def _list_steps(schedule: Schedule, most: int) -> list[tuple[float, Topology]]:
+    """Return each graph with its probability, or nothing if they are unknown or too many."""
+    if schedule.period == 1:
+        return [(1.0, schedule.at(0))]
+    make: Any = schedule._make
+    if is_builtin(type(make)) and hasattr(make, "list_steps"):
+        return list(make.list_steps(most))
+    law = find_law(schedule)
+    return [
+        (chance, Topology(W, name=schedule.name, require_connected=False))
+        for chance, W in ([] if law is None else law._list_matrices(most))
+    ]
+
+
+def _make_steps(who: str, schedule: Schedule, count: int) -> list[Topology]:
+    """Return the first steps, bypassing the schedule's cache, which holds the user's own draws."""
+    from dectool._user_code._generators import OwnGenerators
+    from dectool.communicator._generators import seed_globals
+
+    generators = OwnGenerators(schedule._make, _SEED, reseeds=True)
+    with seed_globals(_SEED, "sample"), note_files(schedule):
+        generators.turn("sample")
+        try:
+            return [schedule._make_step(k) for k in range(count)]
+        except (IndexError, StopIteration) as error:
+            raise TopologyError(
+                f"{who}: the distribution of a step of {schedule.name} is not known, and sampling "
+                f"{count} steps raised {error!r}; for a finite list of graphs, use "
+                "topology.random_choice(graphs) or topology.periodic(graphs)"
+            ) from error
+        finally:
+            generators.forget()
+
+
+def _find_distinct(steps: list[Topology]) -> tuple[tuple[Topology, ...], Ints]:
+    """Return the distinct graphs in the order of their first use, and the index of each step."""
+    known: dict[tuple[bytes, ...], tuple[int, Topology]] = {}
+    indices = []
+    for step in steps:
+        key = (step.W.indptr.tobytes(), step.W.indices.tobytes(), step.W.data.tobytes())
+        indices.append(known.setdefault(key, (len(known), step))[0])
+    return tuple(graph for _, graph in known.values()), np.array(indices, np.int64)
+
+
+def _dependence_error(who: str, schedule: Schedule, evidence: str) -> TopologyError:
+    return TopologyError(
+        f"{who}: the distribution of a step of {schedule.name} is not known, and cannot be "
+        f"sampled, since its steps are not independent and identically distributed: {evidence}; "
+        "if it repeats, pass period= to Schedule, or else study a part of it with "
+        "topology.periodic([schedule.at(k) for k in range(length)])"
+    )
