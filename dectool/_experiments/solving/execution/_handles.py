@@ -154,5 +154,6 @@ def refuse_lost_handles(comm: Communicator, state: dict[str, Any]) -> dict[str, 
     def restore(leaf: Any) -> Any:
         return _LostRequest() if type(leaf) is str and leaf == _REQUEST else leaf
 
-    comm._windows = _ResumedWindows()
+    # A rank in lockstep would take a plain assignment for the user's, and leave that path.
+    object.__setattr__(comm, "_windows", _ResumedWindows())
     return {name: map_leaves(restore, value) for name, value in state.items()}
