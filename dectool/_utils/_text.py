@@ -124,3 +124,10 @@ def format_table(
     widths = [max(pair) for pair in zip_longest(longest, widths, fillvalue=0)]
     specs = [f"{side}{width or ''}" for side, width in zip_longest(align, widths, fillvalue="<")]
     return ["  ".join(map(format, row, specs)).rstrip() for row in rows]
+
+
+def describe_gap(gap: float) -> str:
+    """Return a spectral gap 1 - ρ for display, and explain a negative one."""
+    if gap < -1e-9:
+        return f"{gap:.4g} (negative: ρ > 1, so one round can increase the error; see slem)"
+    return f"{max(gap, 0.0):.4g}"

@@ -10,6 +10,7 @@ import numpy as np
 from dectool.algorithms._algorithm import Curved
 from dectool.communicator import Communicator
 from dectool.topology import Schedule, Topology, from_graph
+from dectool.topology.io._argument import convert_topology
 
 _FOUND: weakref.WeakKeyDictionary[Topology, dict[str, Topology]] = weakref.WeakKeyDictionary()
 
@@ -51,6 +52,7 @@ def tracking_step(problem: Curved, topology: Topology | Schedule, most: float) -
         topology: Topology of C, or one with the same graph.
         most: The bound a; halved for a time-varying topology.
     """
+    topology = convert_topology(topology)
     if isinstance(topology, Schedule):
         return most / (2 * problem.L_max)
     gap = 1.0 - column_stochastic(topology).slem if topology.is_directed else 1.0

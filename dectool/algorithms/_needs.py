@@ -8,6 +8,7 @@ from typing import NamedTuple
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._argument import convert_topology
 from dectool.topology.spectra._bounds import surely_above, surely_averages
 
 _SLACK = 1e-12
@@ -64,6 +65,7 @@ def check_needs(name: str, needs: Needs, topology: Topology | Schedule) -> None:
     if needs.weights not in _WEIGHTS:
         hint = nearest(str(needs.weights), _WEIGHTS)
         raise ArgumentError(f"{name}.needs has weights={needs.weights!r}, which is unknown; {hint}")
+    topology = convert_topology(topology)
     if isinstance(topology, Schedule):
         if topology.period != 1 and not needs.time_varying:
             raise TopologyError(

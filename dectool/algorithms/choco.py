@@ -12,7 +12,7 @@ from dectool.algorithms._needs import STATIC_CONTRACTING, Needs, find_violations
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology import Topology
-from dectool.topology.spectra._guards import check_topology
+from dectool.topology.io._one_graph import convert_graph
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class CHOCO(_Choco):
         return self._gossip(comm, s, half, self.gamma)
 
 
-def choco_gamma(topology: Topology, contraction: float) -> float:
+def choco_gamma(topology: Topology | Any, contraction: float) -> float:
     r"""Return the consensus step size γ for which CHOCO-Gossip is guaranteed to converge.
 
     .. math:: \gamma = \frac{\rho \delta}
@@ -154,7 +154,7 @@ def choco_gamma(topology: Topology, contraction: float) -> float:
         A. Koloskova, S. Stich & M. Jaggi, Decentralized stochastic optimization and gossip
         algorithms with compressed communication, ICML 2019, Theorem 2.
     """
-    check_topology("choco_gamma", topology)
+    topology = convert_graph(topology, "choco_gamma: topology")
     if not 0.0 < contraction <= 1.0:
         raise ArgumentError(
             f"choco_gamma: contraction={contraction} must be above 0 and at most 1; "

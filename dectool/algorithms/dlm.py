@@ -10,7 +10,7 @@ from dectool.algorithms._algorithm import Algorithm, Curved, Gradient, State, St
 from dectool.algorithms._graph_weights import degrees, laplacian
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
-from dectool.topology import Schedule, Topology
+from dectool.topology import Schedule, Topology, as_schedule
 
 
 @final
@@ -67,7 +67,7 @@ class DLM(Algorithm):
 
         On quadratics on rings, grids, stars and complete graphs this is near the best penalty.
         """
-        graph = topology.at(0) if isinstance(topology, Schedule) else topology
+        graph = as_schedule(topology).at(0)
         L = problem.L_max
         return {"lr": 1.0 / L, "penalty": L / (4 * max(1, graph.max_degree))}
 

@@ -19,8 +19,9 @@ from dectool.algorithms._edges import ipush, push
 from dectool.algorithms._graph_weights import column_stochastic, row_stochastic, tracking_step
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator, Request
-from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
+from dectool.errors import ArgumentError, TopologyError
 from dectool.topology import Schedule, Topology
+from dectool.topology.io._one_graph import convert_step
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,10 @@ class TwoMatrices(Algorithm):
     def __post_init__(self) -> None:
         """Check the step size and the matrices."""
         super().__post_init__()
+        for name in ("pull", "push"):
+            given = getattr(self, name)
+            if not isinstance(given, Topology | Schedule | None):
+                object.__setattr__(self, name, convert_step(given, f"{self.name}: {name}"))
         for one in self._list_topologies("pull"):
             if not one.is_row_stochastic:
                 raise TopologyError(
@@ -112,12 +117,7 @@ class TwoMatrices(Algorithm):
             return []
         if isinstance(given, Topology):
             return [given]
-        if isinstance(given, Schedule):
-            return [given.at(k) for k in range(given.period or 1)]
-        raise ArgumentTypeError(
-            f"{self.name}: {name} is a {type(given).__name__}; expected a "
-            "dectool.topology.Topology or Schedule, or None for the run's topology"
-        )
+        return [given.at(k) for k in range(given.period or 1)]
 
     def _check_roots(self, pull: Topology, push: Topology) -> None:
         if pull.size != push.size:

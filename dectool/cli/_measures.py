@@ -17,6 +17,7 @@ from dectool.topology import (
     expected_contraction,
     mean_square_rate,
 )
+from dectool.topology.schedules._sampled_law import is_sampled
 from dectool.topology.spectra._quantities import rounds_within
 
 Factor = Literal["exact", "bound", "sample"]
@@ -151,7 +152,7 @@ def _measure_random_contraction(
         # Fall back on the bound if there are too many ranks for the exact rate.
         (expected_contraction, "bound"),
     )
-    for squared, factor in known:
+    for squared, factor in () if is_sampled(schedule) else known:
         try:
             rho = math.sqrt(_round_to_zero(squared(schedule)))
         except DectoolError:  # too many ranks, or an unknown distribution

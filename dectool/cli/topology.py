@@ -263,4 +263,6 @@ def _collect_notes(rows: list[Row]) -> list[str]:
         notes.append("random schedules reduce the consensus error in mean square")
     if any(math.isnan(row.rounds) for row in rows):
         notes.append("no mean: W does not preserve the mean, since rows or columns do not sum to 1")
+    if any(row.gap <= -_ROUNDING for row in rows):
+        notes.append("negative gap: rho > 1, so one round can increase the error; see slem")
     return notes

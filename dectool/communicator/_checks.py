@@ -11,10 +11,11 @@ import numpy as np
 from dectool._utils._checks import check_seconds
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import Schedule, Topology, ring
+from dectool.topology.io._one_graph import convert_graph
 
 
 def check_topology_size(topology: Any, size: int, argument: str = "topology") -> Topology:
-    """Return ``topology`` if it has ``size`` ranks.
+    """Return a topology of ``size`` ranks; convert a graph or a matrix, even if disconnected.
 
     Raises:
         ArgumentTypeError: It is not a topology; a schedule must be reduced to one step.
@@ -26,10 +27,7 @@ def check_topology_size(topology: Any, size: int, argument: str = "topology") ->
                 f"{argument} is a schedule ({topology.name}), but a single topology is required: "
                 f"pass {argument}=schedule.at(k)"
             )
-        raise ArgumentTypeError(
-            f"{argument} is a {type(topology).__name__}; pass a dectool.topology.Topology "
-            "(topology.from_graph and topology.from_matrix create one)"
-        )
+        topology = convert_graph(topology, argument, connected=False)
     if topology.size != size:
         raise ArgumentError(
             f"{argument} is a {topology.name} with {topology.size} ranks, but the "

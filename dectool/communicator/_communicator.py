@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Self, cast, overload
 
@@ -72,6 +72,7 @@ from dectool.errors import (
     UnsupportedOperation,
 )
 from dectool.topology import Topology
+from dectool.topology.io._one_graph import convert_graph
 
 if TYPE_CHECKING:
     from dectool.communicator.operations._survivors import Fallible
@@ -550,7 +551,8 @@ class Communicator:
         Args:
             x: An array of floats or complex numbers, or a container of them (one message); or a
                 payload.
-            topology: Topology with the mixing matrix W; default ``comm.topology``.
+            topology: Topology with the mixing matrix W; default ``comm.topology``. A graph or a
+                matrix is converted in every call, so assign it to ``comm.topology`` for a loop.
             self_weight: Weight of ``x`` itself, for a graph known only to the ranks involved.
             src_weights: ``{source: weight}``, given together with ``self_weight``.
             dst_weights: ``{destination: factor}``, with factors on the values sent, or a sequence
@@ -902,6 +904,7 @@ class Communicator:
                 x, self.hierarchical_neighbor_allreduce, topology, compressor=compressor
             )
         resident = SUMMED if compressor is None else resident_with(compressor)
+        topology = self._node_graph(topology)
         buffers, layout = self._hierarchical_argument(x, topology, compressor, resident)
         coding = self._coding(compressor)
         return unpack(self._operations.hierarchical(buffers, layout, topology, coding), layout)
@@ -912,26 +915,34 @@ class Communicator:
         """Start a :meth:`hierarchical_neighbor_allreduce`."""
         if type(x) is Buckets:
             return x.start(self.ihierarchical_neighbor_allreduce, topology, compressor=compressor)
+        topology = self._node_graph(topology)
         buffers, layout = self._hierarchical_argument(x, topology, compressor)
         coding = self._coding(compressor)
         return self._in_background(
             lambda ops, mine: ops.hierarchical(mine, layout, topology, coding), buffers, layout
         )
 
-    def _hierarchical_argument(
-        self, x: Any, topology: Any, compressor: Compressor | None, resident: Collection[str] = ()
-    ) -> tuple[tuple[Buffer, ...], Layout]:
+    def _node_graph(self, topology: Any) -> Topology:
+        """Return the checked topology of a hierarchical operation."""
         _stop.check()
         if self.size % self.local_size:
             raise UnsupportedOperation(
                 f"hierarchical operations need nodes of equal size: {self.size} ranks cannot be "
                 f"divided into nodes of {self.local_size}"
             )
+        if not isinstance(topology, Topology):
+            with suppress(ArgumentTypeError):  # the message below gives the number of nodes
+                topology = convert_graph(topology, connected=False)
         if not isinstance(topology, Topology) or topology.size != self.num_nodes:
             raise ArgumentError(
                 f"topology is {topology!r}; a hierarchical operation needs a Topology of the "
                 f"{self.num_nodes} nodes"
             )
+        return topology
+
+    def _hierarchical_argument(
+        self, x: Any, topology: Any, compressor: Compressor | None, resident: Collection[str] = ()
+    ) -> tuple[tuple[Buffer, ...], Layout]:
         buffers, layout = self._operations.pack_resident(x, resident)
         layout.require_averageable("hierarchical_neighbor_allreduce")
         self._exchanges.add_neighbors(topology, is_own=True)

@@ -606,7 +606,7 @@ class Replica:
         other = copy.copy(self)
         other.comm = comm
         other._schedule = topology if isinstance(topology, Schedule) else None
-        if isinstance(topology, Topology):
+        if not isinstance(topology, Schedule | None):
             comm.topology = topology
         other.select_graph(self.k)
         return other

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from dectool._utils._checks import check_index
+from dectool._utils._text import describe_gap
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.plotting._axes import literal, new_axes, new_figure
 from dectool.plotting._data import ScheduleData, TopologyData
@@ -45,7 +46,7 @@ class _Layout(NamedTuple):
     given: bool = False
 
 
-def draw_topology(topology: TopologyData | ScheduleData, ax: Axes | None = None) -> Axes:
+def draw_topology(topology: TopologyData | ScheduleData | Any, ax: Axes | None = None) -> Axes:
     """Draw the graph of a topology, with edge widths that grow with the weights.
 
     Ranks that have ``positions`` are drawn at them. Otherwise grids, tori, hypercubes and trees
@@ -55,12 +56,16 @@ def draw_topology(topology: TopologyData | ScheduleData, ax: Axes | None = None)
     without a period, those of the first 64 steps. ``Schedule.plot_steps`` draws each step.
 
     Args:
-        topology: The topology to draw; the plot is readable up to a few hundred ranks.
+        topology: A topology, schedule, graph or matrix; readable up to a few hundred ranks.
         ax: Axes to draw on; by default, new axes are created.
 
     Raises:
         MissingDependencyError: matplotlib is not installed.
     """
+    if not (isinstance(topology, ScheduleData) or hasattr(topology, "spectral_gap")):
+        from dectool.topology.io._one_graph import convert_graph
+
+        topology = convert_graph(topology, connected=False)
     axes = new_axes() if ax is None else ax
     W, text = (
         _describe_schedule(topology)
@@ -254,7 +259,8 @@ def _width(weight: float) -> float:
 
 
 def _describe_topology(topology: TopologyData) -> tuple[Any, str]:
-    return topology.W, f"{topology.weights}, spectral gap {topology.spectral_gap:.4g}"
+    gap = describe_gap(topology.spectral_gap).replace(" (", "\n(")
+    return topology.W, f"{topology.weights}, spectral gap {gap}"
 
 
 def _describe_schedule(schedule: ScheduleData) -> tuple[Any, str]:

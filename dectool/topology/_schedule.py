@@ -28,6 +28,7 @@ from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology._edges import ARRAYS, Floats, check_memory
 from dectool.topology._topology import Topology
+from dectool.topology.io._one_graph import convert_step, match_labels
 from dectool.topology.schedules._law import Law
 from dectool.topology.spectra import _spectrum
 
@@ -54,7 +55,8 @@ class Schedule(CacheOwner):
     dectool has started returns.
 
     Args:
-        make: Function of the step k >= 0 that returns a Topology. It must depend only on k, so that
+        make: Function of the step k >= 0 that returns a Topology, or a graph or a matrix (see
+            :func:`as_schedule`), which may be disconnected. It must depend only on k, so that
             any step can be requested, in any order, by every rank. In a run, the generators that
             it draws from are seeded by the run's seed and k. Creating one without a seed
             raises a ``TopologyError``, since the ranks would disagree. Up to 64 steps of a period
@@ -63,7 +65,8 @@ class Schedule(CacheOwner):
         period: Number of steps after which the schedule repeats, or None if it does not.
         name: Name for messages.
         law: For a random schedule with independent, identically distributed steps: the distribution
-            of a step, or a function without arguments that returns it.
+            of a step, or a function without arguments that returns it. Without it, measures such as
+            :func:`expected_contraction` are estimates.
         base: The underlying graph, if each step uses a subset of its edges.
 
     Raises:
@@ -81,13 +84,13 @@ class Schedule(CacheOwner):
 
     def __init__(
         self,
-        make: Callable[[int], Topology],
+        make: Callable[[int], Topology | Any],
         *,
         size: int,
         period: int | None,
         name: str,
         law: Law | Callable[[], Law] | None = None,
-        base: Topology | None = None,
+        base: Topology | Any = None,
     ) -> None:
         if not callable(make):
             raise ArgumentTypeError(
@@ -101,7 +104,7 @@ class Schedule(CacheOwner):
         self._name = name
         self._law = law if law is None or callable(law) else self._check_law(law)
         self._cache: dict[int, Topology] = {}
-        self._base = base
+        self._base = None if base is None else convert_step(base, "base")
 
     def __getstate__(self) -> dict[str, Any]:
         return export_state(self)
@@ -213,7 +216,7 @@ class Schedule(CacheOwner):
 
         Raises:
             ArgumentError: k is negative.
-            ArgumentTypeError: k is not an integer, or ``make`` did not return a Topology.
+            ArgumentTypeError: k is not an integer, or ``make`` returned no graph or matrix.
             TopologyError: The topology of this step has a different size.
 
         Example:
@@ -322,12 +325,16 @@ class Schedule(CacheOwner):
             )
         return law
 
+    def _convert_step(self, given: Any, step: int) -> Topology:
+        what = f"{self.name}: step {step}"
+        made = convert_step(given, what)
+        if made._labels is None or step == 0:
+            return made
+        return match_labels(made, self._find_step(0), what)
+
     def _make_step(self, step: int) -> Topology:
-        made = self._make(step)
-        if not isinstance(made, Topology):
-            raise ArgumentTypeError(
-                f"{self.name}: step {step} must be a Topology, got {type(made).__name__}"
-            )
+        given = self._make(step)
+        made = given if isinstance(given, Topology) else self._convert_step(given, step)
         if made.size != self.size:
             raise TopologyError(
                 f"{self.name} has size {self.size}, but its topology at step {step} is "

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from dectool._display._html import display, panel, picture_of, table_of
+from dectool._utils._text import describe_gap
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology import _validation
 from dectool.topology._edges import Edges, Floats, Ints, Matrix, to_graph
@@ -163,6 +164,8 @@ class Topology:
         }
         if small or "rho" in self.__dict__:
             facts |= {"ρ": self.rho, "spectral gap": self.spectral_gap}
+            if self.spectral_gap < 0.0:
+                facts["spectral gap"] = describe_gap(self.spectral_gap)
         rows = list(facts.items())
         drawn = small and self.W.nnz <= _DRAWN
         title = repr(self).strip("<>").removeprefix("Topology: ")
@@ -336,7 +339,7 @@ class Topology:
 
     @property
     def spectral_gap(self) -> float:
-        """Spectral gap, 1 - ``rho``."""
+        """Spectral gap, 1 - ``rho``; if it is negative, ``slem`` tells whether gossip converges."""
         return 1.0 - self.rho
 
     @property

@@ -18,6 +18,13 @@ _MANY = 10**7
 """Number of ranks above which even a nearly empty matrix needs a memory check."""
 
 
+def is_matrix(given: Any) -> bool:
+    """Return whether a value is an array, a sparse matrix or nested lists, of any shape."""
+    if isinstance(given, list | tuple):
+        return all(isinstance(row, list | tuple | np.ndarray) for row in given)
+    return sparse.issparse(given) or hasattr(given, "__array__")
+
+
 def as_csr(W: Any) -> Matrix:
     """Return a canonical float64 CSR copy of a dense, sparse or nested-list square matrix.
 
@@ -38,9 +45,10 @@ def as_csr(W: Any) -> Matrix:
             "W.astype(float)"
         )
     if len(W.shape) != 2 or W.shape[0] != W.shape[1] or W.shape[0] == 0:
+        several = "; topology.periodic takes several matrices" if len(W.shape) == 3 else ""
         raise TopologyError(
             f"W must be square, n x n with n >= 1, got shape {tuple(W.shape)}; "
-            "W[i, j] is the weight that rank i gives to rank j"
+            f"W[i, j] is the weight that rank i gives to rank j{several}"
         )
     if W.shape[0] > _MANY:
         check_memory(f"matrix of {W.shape[0]}", W.shape[0], ARRAYS, W.shape[0])

@@ -122,10 +122,8 @@ def test_matrices_that_are_refused(name):
         algorithms.get(name, lr=0.1, pull=columns)
     with pytest.raises(TopologyError, match=f"{name}: push=.* must be column stochastic.*_push'"):
         algorithms.get(name, lr=0.1, push=topology.periodic([columns, rows]))
-    with pytest.raises(
-        ArgumentTypeError, match=rf"{name}: pull is a list; expected a dectool.topology"
-    ):
-        algorithms.get(name, lr=0.1, pull=[[1.0]])
+    with pytest.raises(ArgumentTypeError, match=rf"{name}: pull must be a Topology, got str"):
+        algorithms.get(name, lr=0.1, pull="ring")
     with pytest.raises(TopologyError, match=r"has 5 ranks, but push=.* 4; build both"):
         algorithms.get(name, lr=0.1, pull=rows, push=digraph(4, 0, "uniform_push"))
     short = algorithms.get(name, lr=0.1, pull=rows)

@@ -90,7 +90,7 @@ def _dimension(
     if one == "topology":
         if isinstance(many, Mapping):
             many = {name: _convert_graph(graph) for name, graph in many.items()}
-        elif isinstance(many, list | tuple):
+        elif isinstance(many, list | tuple) or getattr(many, "ndim", None) == 3:
             graphs = [*map(_convert_graph, many)]
             pairs = zip(graphs, many, strict=True)
             names = [graph.name for graph, given in pairs if graph is not given]

@@ -12,9 +12,10 @@ from dectool._utils._annotations import read_signature
 from dectool._utils._text import listing
 from dectool.algorithms import Algorithm
 from dectool.comparison._run import CONTROL
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import ArgumentError
 from dectool.optim.strategies._from_algorithm import as_strategy
-from dectool.topology import Schedule, Topology
+from dectool.topology import Schedule
+from dectool.topology.io._one_graph import convert_graph
 
 _NEVER = 10**15
 """Length of a round that no run completes."""
@@ -64,8 +65,8 @@ def entries(
             made = made if text is None else parse(text)
             strategy, graph = made if isinstance(made, tuple) and len(made) == 2 else (made, None)
             as_strategy(strategy)
-            if not isinstance(graph, Topology | Schedule | None):
-                raise ArgumentTypeError(f"the strategy {name} has {graph!r}; expected a topology")
+            if not isinstance(graph, Schedule | None):
+                graph = convert_graph(graph, f"the topology of the strategy {name}")
             yield StrategyEntry(name, strategy, values, graph, text)
 
 

@@ -30,6 +30,7 @@ from dectool.integrations.script import _source
 from dectool.integrations.script._report import ScriptReport
 from dectool.integrations.script._state import Options
 from dectool.integrations.script.findings._findings import findings
+from dectool.topology.io._argument import convert_topology
 
 if TYPE_CHECKING:
     from dectool.algorithms import Algorithm
@@ -390,7 +391,7 @@ def count_ranks(n: int | None, settings: dict[str, Any]) -> int:
     if n is None and topology is None and (hosts or getattr(network, "node_sizes", None)):
         # Asking for unlimited ranks fills every slot of the hosts or nodes.
         n = sum(map(len, Nodes.requested(sys.maxsize, None, network, hosts).members))
-    return checked_size(n, topology)
+    return checked_size(n, None if topology is None else convert_topology(topology))
 
 
 def _can_keep_ddp(strategy: object, tree: ast.Module) -> bool:

@@ -279,7 +279,7 @@ class _Sharding:
 def find_worker_topology(rank: _state.RankContext, count: int) -> Topology | Schedule | None:
     """Return the topology of the workers, or ``None`` for a ring."""
     topology = rank.options.worker_topology
-    if topology is not None and not isinstance(topology, (Topology, Schedule)):
+    if callable(topology):
         return topology(count)
     # Each rank is a worker, so the run's own topology applies.
     if topology is None and count == rank.comm.size:

@@ -18,6 +18,7 @@ from dectool.sim import Constant
 from dectool.testing._runner import BackendRunner, Runner
 from dectool.testing.strategies._loop import MLP, TrainingLoop
 from dectool.topology import Schedule, Topology, path
+from dectool.topology.io._argument import convert_topology
 
 ROUNDING = 1e-9
 """Tolerance for float64 runs that differ only in the order of operations."""
@@ -73,7 +74,7 @@ class StrategyCase:
         self.strategy = strategy
         self.runner = runner or BackendRunner("sim", compute=Constant(0.125))
         self.optimizer = optimizer or _accepted_optimizer(checked)
-        self.topology = path(3 * ranks_per_node) if topology is None else topology
+        self.topology = path(3 * ranks_per_node) if topology is None else convert_topology(topology)
         self.ranks_per_node = ranks_per_node
         lengths = (np.max(getattr(strategy, name, 0)) for name in ("every", "warmup"))
         self.period = int(max(4, *lengths)) if period is None else period

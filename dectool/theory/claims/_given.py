@@ -33,7 +33,7 @@ def resolve_topologies(
 ) -> list[Topology]:
     """Return a list of topologies, ``default`` for None; raise ArgumentTypeError on other types."""
     found = default if topologies is None else topologies
-    if not isinstance(found, Sequence):
+    if getattr(found, "ndim", None) != 3 and not isinstance(found, Sequence):
         raise ArgumentTypeError(f"topologies is {found!r}; expected a list of topologies")
     return [resolve_topology(one, one) for one in found]
 

@@ -12,7 +12,7 @@ from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Matrix, of_graph
 from dectool.topology._repair import repair
 from dectool.topology._topology import Topology
-from dectool.topology._validation import as_csr, check_support
+from dectool.topology._validation import as_csr, check_support, is_matrix
 from dectool.topology.graphs._undirected import DEFAULT
 from dectool.topology.io._given_weights import read_adjacency, read_weights, warn_if_weighted
 from dectool.topology.io._labels import Named, as_listed, numbering, omit_default, unpack_table
@@ -197,6 +197,15 @@ def _check_inside(W: Matrix, graph: nx.Graph[Any], names: tuple[Any, ...] | None
         )
 
 
+def read_base(graph: Any) -> Topology:
+    """Return a topology with the edges of a graph or an adjacency matrix; keep a topology."""
+    if isinstance(graph, Topology):
+        return graph
+    if is_matrix(graph):
+        return _from_adjacency(graph, "uniform", None, None, require_connected=True)
+    return from_graph(graph, weights="uniform")
+
+
 def undirected_base(graph: Any, who: str) -> Topology:
     """Return a connected undirected graph as a topology; ``who`` names the caller in errors.
 
@@ -223,7 +232,7 @@ def connected_base(graph: Any, who: str) -> Topology:
     Raises:
         TopologyError: The graph is not (strongly) connected.
     """
-    base = graph if isinstance(graph, Topology) else from_graph(graph, weights="uniform")
+    base = read_base(graph)
     if not base.is_connected:
         raise TopologyError(
             f"{who} needs a connected graph, but {base.name} is not; add edges between its "

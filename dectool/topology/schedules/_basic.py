@@ -15,12 +15,12 @@ from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._argument import convert_topology
 from dectool.topology.io._convert import undirected_base
+from dectool.topology.io._one_graph import convert_graph
 from dectool.topology.schedules._law import Law
 from dectool.topology.schedules._matching_law import list_matchings, matching_law
 from dectool.topology.schedules._steps import (
     Cycle,
     as_members,
-    check_member,
     greedy_matching,
     mix_half,
 )
@@ -29,36 +29,35 @@ if TYPE_CHECKING:
     import networkx as nx
 
 
-def static(topology: Topology) -> Schedule:
+def static(topology: Topology | Any) -> Schedule:
     """Return the schedule that uses one topology at every step.
 
     Args:
-        topology: The topology.
+        topology: A topology, a graph or a matrix; see :func:`as_schedule`.
 
     Raises:
-        ArgumentTypeError: Not a Topology.
+        ArgumentTypeError: It is none of these.
 
     Example:
         >>> from dectool import topology
         >>> static(topology.ring(4)).at(10**9).name
         'ring of 4'
     """
-    check_member("topology", topology)
+    topology = convert_graph(topology)
     return Schedule(Cycle((topology,)), size=topology.size, period=1, name=topology.name)
 
 
-def periodic(topologies: Sequence[Topology]) -> Schedule:
+def periodic(topologies: Sequence[Topology | Any]) -> Schedule:
     """Return the schedule that repeats a list of topologies.
 
-    Individual topologies need not be connected: build them with
-    ``from_matrix(W, require_connected=False)``.
+    Graphs and matrices are read as in :func:`as_schedule`, but need not be connected.
 
     Args:
-        topologies: At least one Topology, all of one size.
+        topologies: At least one topology, graph or matrix, all of one size.
 
     Raises:
         ArgumentError: The list is empty.
-        ArgumentTypeError: A member is not a Topology.
+        ArgumentTypeError: A member is none of these.
         TopologyError: The sizes differ.
 
     Example:
@@ -143,7 +142,7 @@ def random_matching(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedu
     ends are both free: a maximal matching. Pairs average with weights 1/2; unmatched ranks keep
     their values. Steps can be requested in any order, and give the same matching on every rank. The
     ``law`` is known for complete graphs, and for those with at most 20,000 matchings (a ring of 20
-    has 15,127).
+    has 15,127); for others, the measures are estimates.
 
     Args:
         graph: Connected undirected networkx graph, or Topology.
@@ -174,7 +173,8 @@ def as_schedule(topology: Topology | Schedule | Any) -> Schedule:
 
     A matrix of zeros and ones is an adjacency matrix (:func:`from_graph`), and any other is W
     (:func:`from_matrix`). A graph gets Metropolis weights, or "uniform" ones if an edge has no
-    reverse, and the schedule's name says which.
+    reverse, and the schedule's name says which. Every function that takes a topology converts its
+    argument in this way. To use a permutation matrix as W, pass it through :func:`from_matrix`.
 
     Args:
         topology: Topology, Schedule, NetworkX graph, or matrix (dense, nested lists or sparse).
@@ -224,6 +224,8 @@ class _ShiftOne:
 
 @dataclass(frozen=True)
 class _Matching:
+    has_projections = True  # of its law, known without building it
+
     base: Topology
     first: Ints
     second: Ints

@@ -70,17 +70,17 @@ class Law:
 
     @classmethod
     def finite(
-        cls, topologies: Sequence[Topology], probabilities: Sequence[float] | None = None
+        cls, topologies: Sequence[Topology | Any], probabilities: Sequence[float] | None = None
     ) -> Self:
         """Return the distribution that samples from a list of topologies with given probabilities.
 
         Args:
-            topologies: At least one Topology, all of one size.
+            topologies: At least one topology, graph or matrix, all of one size.
             probabilities: Probability of each, at least 0, with sum 1; default: all equal.
 
         Raises:
             ArgumentError: The list is empty, or the probabilities are invalid for it.
-            ArgumentTypeError: A member is not a Topology.
+            ArgumentTypeError: A member is none of these.
             TopologyError: The sizes differ.
 
         Example:

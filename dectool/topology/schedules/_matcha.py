@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, final
@@ -12,12 +13,13 @@ import numpy as np
 from numpy.typing import ArrayLike
 from scipy import sparse
 
+from dectool._display._html import shorten
 from dectool._utils._checks import check_float, check_index
-from dectool.errors import ArgumentError
+from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology._edges import Floats, Matrix, list_pairs, mirror_pairs
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
-from dectool.topology.io._convert import from_graph
+from dectool.topology.io._convert import read_base
 from dectool.topology.schedules._activation import optimize_activation
 from dectool.topology.schedules._coloring import color_edges
 from dectool.topology.schedules._law import Law
@@ -89,19 +91,31 @@ class MatchaPlan:
         )
 
 
-def matcha_plan(graph: nx.Graph[Any] | Topology, budget: float) -> MatchaPlan:
+def matcha_plan(
+    graph: nx.Graph[Any] | Topology,
+    budget: float,
+    *,
+    matchings: Iterable[Iterable[tuple[Any, Any]]] | None = None,
+) -> MatchaPlan:
     r"""Return the matchings of a graph, their probabilities, and the weight of an edge.
 
     Edges are colored with :math:`M \le d_{max} + 1` colors, each a matching. Probabilities
     maximize :math:`\lambda_2(\sum_j p_j L_j)` subject to :math:`\sum_j p_j \le` budget * M, by a
     barrier method with a certificate; α then minimizes ``MatchaPlan.rho``, which is convex in α.
 
+    The result depends on the matchings, and the default ones depend on the numbering of the nodes.
+    To reproduce a published result, pass its ``matchings``.
+
     Args:
         graph: Connected undirected networkx graph, or Topology, of at most 3000 ranks.
         budget: Expected fraction of active matchings per step, above 0, at most 1.
+        matchings: Lists of edges (u, v) in the graph's node labels, which contain each edge once.
+            The edges of a list share no node; empty lists are dropped. Default: an edge coloring.
 
     Raises:
-        ArgumentError: The budget is out of range, or the graph is too large.
+        ArgumentError: The budget is out of range, the graph is too large, or the matchings do not
+            partition its edges.
+        ArgumentTypeError: ``matchings`` is not a list of lists of pairs.
         TopologyError: The graph is directed or not connected.
 
     Example:
@@ -114,7 +128,7 @@ def matcha_plan(graph: nx.Graph[Any] | Topology, budget: float) -> MatchaPlan:
         J. Wang, A. K. Sahu, Z. Yang, G. Joshi, S. Kar, MATCHA: speeding up decentralized SGD via
         matching decomposition sampling, arXiv 1905.09435, 2019.
     """
-    base = graph if isinstance(graph, Topology) else from_graph(graph, weights="uniform")
+    base = read_base(graph)
     budget, n = check_float("budget", budget, above=0, most=1, bools=True), base.size
     check_undirected("matcha", base)
     if n > _spectrum.DENSE_RESCUE:
@@ -123,9 +137,10 @@ def matcha_plan(graph: nx.Graph[Any] | Topology, budget: float) -> MatchaPlan:
             "supported; use random_matching(graph)"
         )
     name = f"MATCHA of {base.name}, budget {budget:g}"
+    given = None if matchings is None else _read_matchings(base, matchings)
     if n == 1:
         return MatchaPlan(1, name, (), (), 0.0, 0.0)
-    parts = color_edges(n, *list_pairs(base.edges))
+    parts = color_edges(n, *list_pairs(base.edges)) if given is None else given
     first, second, kind = np.array(
         [(i, j, color) for color, part in enumerate(parts) for i, j in part]
     ).T
@@ -135,7 +150,13 @@ def matcha_plan(graph: nx.Graph[Any] | Topology, budget: float) -> MatchaPlan:
     return MatchaPlan(n, name, parts, chances, alpha, found.gap, base)
 
 
-def matcha(graph: nx.Graph[Any] | Topology, budget: float, *, seed: int = 0) -> Schedule:
+def matcha(
+    graph: nx.Graph[Any] | Topology,
+    budget: float,
+    *,
+    seed: int = 0,
+    matchings: Iterable[Iterable[tuple[Any, Any]]] | None = None,
+) -> Schedule:
     r"""Return the schedule of MATCHA: each step activates a random subset of the matchings.
 
     :math:`W = I - \alpha \sum_j B_j L_j` with independent :math:`B_j \in \{0, 1\}` of mean
@@ -146,9 +167,12 @@ def matcha(graph: nx.Graph[Any] | Topology, budget: float, *, seed: int = 0) -> 
         graph: Connected undirected networkx graph, or Topology, of at most 3000 ranks.
         budget: Expected fraction of active matchings per step, above 0, at most 1.
         seed: Non-negative integer.
+        matchings: The matchings, on which the result depends; see :func:`matcha_plan`.
 
     Raises:
-        ArgumentError: The budget is out of range, or the graph is too large.
+        ArgumentError: The budget is out of range, the graph is too large, or the matchings do not
+            partition its edges.
+        ArgumentTypeError: ``matchings`` is not a list of lists of pairs.
         TopologyError: The graph is directed or not connected.
 
     Example:
@@ -159,7 +183,50 @@ def matcha(graph: nx.Graph[Any] | Topology, budget: float, *, seed: int = 0) -> 
     References:
         J. Wang et al., 2019 (see ``matcha_plan``).
     """
-    return matcha_plan(graph, budget).schedule(seed)
+    return matcha_plan(graph, budget, matchings=matchings).schedule(seed)
+
+
+def _read_matchings(base: Topology, matchings: Any) -> tuple[tuple[tuple[int, int], ...], ...]:
+    """Return the matchings as pairs of ranks i < j, if they partition the edges of the graph."""
+    ranks = {label: rank for rank, label in enumerate(base.labels)}
+    try:
+        given = [
+            [(u, v, ranks.get(u, -1), ranks.get(v, -1)) for u, v in getattr(one, "edges", one)]
+            for one in matchings
+        ]
+    except (TypeError, ValueError):
+        raise ArgumentTypeError(
+            f"matchings must be lists of edges, such as [[(0, 1), (2, 3)], [(1, 2)]], got "
+            f"{shorten(repr(matchings), 60)}"
+        ) from None
+    first, second = list_pairs(base.edges)
+    edges = set(zip(first.tolist(), second.tolist(), strict=True))
+    unused = set(edges)
+    parts = []
+    for k, matching in enumerate(given):
+        part = []
+        matched: set[int] = set()
+        for u, v, i, j in matching:
+            edge = (min(i, j), max(i, j))
+            what = f"matchings[{k}] has ({u!r}, {v!r}), which"
+            if edge not in edges:
+                raise ArgumentError(f"{what} is no edge of {base.name}; use its node labels")
+            if edge not in unused:
+                raise ArgumentError(f"{what} is listed twice; list each edge once")
+            if matched.intersection(edge):
+                raise ArgumentError(f"{what} shares a node with another edge; separate them")
+            unused.remove(edge)
+            matched.update(edge)
+            part.append(edge)
+        if part:
+            parts.append(tuple(sorted(part)))
+    if unused:
+        u, v = (base.labels[rank] for rank in min(unused))
+        raise ArgumentError(
+            f"matchings omit the edge ({u!r}, {v!r}) of {base.name}; add it to a matching, or "
+            "remove it from the graph"
+        )
+    return tuple(parts)
 
 
 @dataclass(frozen=True)

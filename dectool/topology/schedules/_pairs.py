@@ -151,6 +151,8 @@ def geographic_gossip(n: int, radius: float, *, seed: int = 0) -> Schedule:
 
 @dataclass(frozen=True)
 class _RandomPair:
+    has_projections = True  # of its law, known without building it
+
     base: Topology
     seed: int
     name: str
@@ -172,6 +174,8 @@ class _RandomPair:
 
 @dataclass(frozen=True)
 class _Geographic:
+    has_projections = True  # of its law, known without building it
+
     base: Topology
     places: Floats
     seed: int

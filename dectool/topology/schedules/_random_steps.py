@@ -23,21 +23,24 @@ if TYPE_CHECKING:
 
 
 def random_choice(
-    topologies: Sequence[Topology], probabilities: Sequence[float] | None = None, *, seed: int = 0
+    topologies: Sequence[Topology | Any],
+    probabilities: Sequence[float] | None = None,
+    *,
+    seed: int = 0,
 ) -> Schedule:
     """Return the schedule that draws one of a list of topologies at every step.
 
-    Step k draws from ``numpy.random.default_rng([seed, k])``. Individual topologies need not be
-    connected: build them with ``from_matrix(W, require_connected=False)``.
+    Step k draws from ``numpy.random.default_rng([seed, k])``. Graphs and matrices are read as in
+    :func:`as_schedule`, but need not be connected.
 
     Args:
-        topologies: At least one Topology, all of one size.
+        topologies: At least one topology, graph or matrix, all of one size.
         probabilities: Probability of each, at least 0, with sum 1; default: all equal.
         seed: Non-negative integer.
 
     Raises:
         ArgumentError: The list is empty, or the probabilities are invalid for it.
-        ArgumentTypeError: A member is not a Topology.
+        ArgumentTypeError: A member is none of these.
         TopologyError: The sizes differ.
 
     Example:

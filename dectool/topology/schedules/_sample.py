@@ -11,7 +11,7 @@ import numpy as np
 
 from dectool._user_code._caches import check_caches, holds_caches, note_files
 from dectool._utils._origin import is_builtin
-from dectool.errors import TopologyError
+from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Ints
 from dectool.topology._estimate import Estimate, EstimatedArray
 from dectool.topology._schedule import Schedule
@@ -21,6 +21,10 @@ from dectool.topology.schedules._law import Law
 from dectool.topology.schedules._sequences import _Shares
 
 _SEED = 0
+_MOST_WEIGHTS = 60_000_000
+"""Largest number of nonzero weights in all draws."""
+_PROBED = 20
+"""Number of steps from which that number is extrapolated."""
 _LEAST_TESTED = 2000
 """Number of steps that are drawn to test independence, even for a smaller sample."""
 
@@ -151,7 +155,9 @@ def _make_steps(who: str, schedule: Schedule, count: int) -> list[Topology]:
     with seed_globals(_SEED, "sample"), note_files(schedule):
         generators.turn("sample")
         try:
-            return [schedule._make_step(k) for k in range(count)]
+            steps = [schedule._make_step(k) for k in range(min(count, _PROBED))]
+            _check_room(who, schedule, steps, count)
+            return steps + [schedule._make_step(k) for k in range(len(steps), count)]
         except (IndexError, StopIteration) as error:
             raise TopologyError(
                 f"{who}: the distribution of a step of {schedule.name} is not known, and sampling "
@@ -160,6 +166,15 @@ def _make_steps(who: str, schedule: Schedule, count: int) -> list[Topology]:
             ) from error
         finally:
             generators.forget()
+
+
+def _check_room(who: str, schedule: Schedule, first: list[Topology], count: int) -> None:
+    weights = count * sum(step.W.nnz for step in first) // len(first)
+    if weights > _MOST_WEIGHTS:
+        raise ArgumentError(
+            f"{who} of {schedule.name}: a sample of {count} steps has about {weights:,} weights, "
+            f"and the limit is {_MOST_WEIGHTS:,}; study a smaller graph of the same family"
+        )
 
 
 def _find_distinct(steps: list[Topology]) -> tuple[tuple[Topology, ...], Ints]:
@@ -177,5 +192,6 @@ def _dependence_error(who: str, schedule: Schedule, evidence: str) -> TopologyEr
         f"{who}: the distribution of a step of {schedule.name} is not known, and cannot be "
         f"sampled, since its steps are not independent and identically distributed: {evidence}; "
         "if it repeats, pass period= to Schedule, or else study a part of it with "
-        "topology.periodic([schedule.at(k) for k in range(length)])"
+        "topology.periodic([schedule.at(k) for k in range(length)]); to treat them as independent, "
+        "pass law=topology.Law.finite(topologies)"
     )

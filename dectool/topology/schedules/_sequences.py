@@ -12,7 +12,7 @@ from dectool.errors import ArgumentError
 from dectool.topology._edges import Edges, Floats
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
-from dectool.topology.io._convert import connected_base, from_graph
+from dectool.topology.io._convert import connected_base, read_base
 from dectool.topology.spectra import _spectrum
 from dectool.topology.spectra._guards import check_undirected
 from dectool.topology.weights._rules import fill, weigh
@@ -91,7 +91,7 @@ def laplacian_sequence(graph: nx.Graph[Any] | Topology) -> Schedule:
         consensus, American Control Conference 2012. L. Reichel, Newton interpolation at Leja
         points, BIT 30, 1990.
     """
-    base = graph if isinstance(graph, Topology) else from_graph(graph, weights="uniform")
+    base = read_base(graph)
     check_undirected("laplacian_sequence", base, f"use base_k({base.size})")
     if base.size > _spectrum.DENSE_RESCUE:
         raise ArgumentError(

@@ -14,6 +14,7 @@ from scipy import sparse
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology._edges import Ints
 from dectool.topology._topology import Topology
+from dectool.topology.io._one_graph import convert_step, match_labels
 
 
 @dataclass(frozen=True)
@@ -27,38 +28,34 @@ class Cycle:
 
 
 def as_members(topologies: Any) -> tuple[Topology, ...]:
-    """Return topologies as a tuple: at least one, all of one size.
+    """Convert topologies, graphs or matrices: at least one, all of one size.
 
     Raises:
         ArgumentError: The list is empty.
-        ArgumentTypeError: It is not a list, or a member is not a Topology.
+        ArgumentTypeError: It is not a list, or a member is none of these.
         TopologyError: The sizes differ.
     """
-    if not isinstance(topologies, Iterable):
+    is_single = getattr(topologies, "ndim", None) == 2 or hasattr(topologies, "nodes")
+    if is_single or not isinstance(topologies, Iterable):
         raise ArgumentTypeError(
             f"topologies must be a list of Topology, got {type(topologies).__name__}; for a "
             "single topology use topology.static(t)"
         )
-    members = tuple(topologies)
+    given = tuple(topologies)
+    members = [convert_step(one, f"topologies[{k}]") for k, one in enumerate(given)]
     if not members:
         raise ArgumentError("topologies must contain at least 1 Topology, got none")
     for k, member in enumerate(members):
-        check_member(f"topologies[{k}]", member)
         if member.size != members[0].size:
             raise TopologyError(
                 f"topologies[{k}] is {member.name} of size {member.size}, but topologies[0] is "
                 f"{members[0].name} of size {members[0].size}; every step needs the same ranks"
             )
-    return members
-
-
-def check_member(what: str, value: object) -> None:
-    """Raise ArgumentTypeError unless given a Topology."""
-    if not isinstance(value, Topology):
-        raise ArgumentTypeError(
-            f"{what} must be a Topology, got {type(value).__name__}; create one with "
-            "topology.ring(n), topology.from_graph(graph) or topology.from_matrix(W)"
-        )
+    named = [k for k, one in enumerate(given) if hasattr(one, "nodes") or members[k]._labels]
+    for k in named:
+        if members[k] is not given[k]:
+            members[k] = match_labels(members[k], members[named[0]], f"topologies[{k}]")
+    return tuple(members)
 
 
 def mix_half(sources: Ints, name: str) -> Topology:

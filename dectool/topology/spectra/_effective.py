@@ -16,10 +16,13 @@ from dectool.topology._edges import Floats, Matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology._validation import TOLERANCE
+from dectool.topology.io._argument import convert_topology
 from dectool.topology.schedules._law import Law
+from dectool.topology.schedules._sample import find_law
+from dectool.topology.schedules._sampled_law import SampledLaw
 from dectool.topology.spectra import _spectrum
 from dectool.topology.spectra._circulant import circulant_eigenvalues
-from dectool.topology.spectra._guards import check_type
+from dectool.topology.spectra._guards import check_size
 from dectool.topology.spectra._lanczos import cheap_to_factor
 
 _TINY = 1e-8
@@ -28,7 +31,7 @@ _STEP = 1e-30
 
 
 @holds_caches
-def effective_number_of_neighbors(topology: Topology | Schedule, gamma: float) -> float:
+def effective_number_of_neighbors(topology: Topology | Schedule | Any, gamma: float) -> float:
     r"""Return the effective number of neighbors of a rank, for the decay factor gamma.
 
     .. math:: n_W(\gamma) = \frac{1/(1 - \gamma)}
@@ -36,18 +39,20 @@ def effective_number_of_neighbors(topology: Topology | Schedule, gamma: float) -
 
     the ratio of the variances of the independent random walks :math:`z^+ = \sqrt\gamma\, z + \xi`
     and the coupled ones :math:`z^+ = W (\sqrt\gamma\, z + \xi)`. It is 1 without communication, n
-    for full averaging, and n for γ → 1 on every connected graph with slem < 1. For schedules the
-    variances are averaged over a period or, with a ``law``, over the random steps.
+    for full averaging, and n for γ → 1 on every connected graph with slem < 1. The formula holds
+    for a normal W; for others, as on most directed graphs, the variances solve a Lyapunov equation.
+    For schedules they are averaged over a period, or over the random steps. Without a period or a
+    ``law``, the result is an estimate, as in :func:`mean_square_rate`.
 
     Args:
-        topology: A topology with a normal W: up to 3000 ranks; more if W is circulant, as for rings
+        topology: A topology of up to 3000 ranks; more if W is circulant, as for rings
             and exponential graphs, or symmetric with sparse factors, as for grids. Or a schedule
-            with a period or a ``law``, of at most 500 ranks.
+            of at most 500 ranks.
         gamma: Decay factor, at least 0, below 1.
 
     Raises:
         ArgumentError: gamma is out of range, or the graph is too large.
-        TopologyError: W is not normal, the distribution of a random schedule is not known, or the
+        TopologyError: The steps of a random schedule are evidently not IID, or the
             variances did not converge, or are unbounded, as with weights that amplify some
             differences.
 
@@ -61,19 +66,36 @@ def effective_number_of_neighbors(topology: Topology | Schedule, gamma: float) -
         T. Vogels, H. Hendrikx, M. Jaggi, Beyond spectral gap: the role of the topology in
         decentralized learning, NeurIPS 2022.
     """
-    check_type("effective_number_of_neighbors", topology)
+    topology = convert_topology(topology)
     gamma = check_float("gamma", gamma, least=0, below=1, bools=True)
-    variance = _schedule_variance if isinstance(topology, Schedule) else _topology_variance
-    return float(1.0 / (1.0 - gamma) / variance(topology, gamma))  # type: ignore[arg-type]
+    alone = 1.0 / (1.0 - gamma)
+    if isinstance(topology, Topology):
+        return alone / _topology_variance(topology, gamma)
+    name = topology.name
+    if topology.size > _spectrum.DENSE:
+        raise ArgumentError(
+            f"effective_number_of_neighbors of {name}: schedules are computed only up to "
+            f"size {_spectrum.DENSE}; use a topology, or a smaller graph of the same family"
+        )
+    if topology.period == 1:
+        return alone / _topology_variance(topology.at(0), gamma)
+    if topology.period is not None:
+        steps = [topology.at(k).W for k in range(topology.period)]
+        return alone / _periodic_variance(steps, gamma, name)
+
+    def count(law: Law) -> float:
+        return alone / float(_covariance(law, gamma, name).trace() / law.size)
+
+    if (known := find_law(topology)) is not None:
+        return count(known)
+    return SampledLaw("effective_number_of_neighbors", topology).estimate(count)
 
 
 def _topology_variance(topology: Topology, gamma: float) -> float:
-    """Return the mean of |λ|² / (1 - γ |λ|²)."""
+    """Return the variance of a rank's walk: for a normal W, the mean of |λ|² / (1 - γ |λ|²)."""
     if not topology.is_normal:
-        raise TopologyError(
-            f"effective_number_of_neighbors needs W Wᵀ = Wᵀ W, and {topology.name} "
-            f"({topology.weights}) does not satisfy this; use symmetric weights"
-        )
+        check_size("effective_number_of_neighbors", topology, "use symmetric weights")
+        return _periodic_variance([topology.W], gamma, topology.name)
     if topology.size <= _spectrum.DENSE_RESCUE:
         return _spectral_variance(topology.eigenvalues, gamma, topology.name)
     values = circulant_eigenvalues(topology.W)
@@ -141,25 +163,15 @@ def _variance_by_lu(W: Matrix, gamma: float, name: str) -> float:
     return -total / (2.0 * s * n)
 
 
-def _schedule_variance(schedule: Schedule, gamma: float) -> float:
+def _periodic_variance(steps: list[Matrix], gamma: float, name: str) -> float:
     """Return the variance of a rank's walk, from the fixed point of the covariance."""
-    n = schedule.size
-    if n > _spectrum.DENSE:
-        raise ArgumentError(
-            f"effective_number_of_neighbors of {schedule.name}: schedules are computed only up to "
-            f"size {_spectrum.DENSE}; use a topology, or a smaller graph of the same family"
-        )
-    if schedule.period == 1:
-        return _topology_variance(schedule.at(0), gamma)
-    if schedule.period is None:
-        return float(_covariance(schedule.law, gamma, schedule.name).trace() / n)
-    steps = [schedule.at(k).W for k in range(schedule.period)]
+    n = steps[0].shape[0]
     A, B = np.eye(n), np.zeros((n, n))
     for W in steps:
         A = np.asarray(W @ A)
         B = _propagate(W, B, gamma)
     if _grows(float(np.abs(np.linalg.eigvals(A)).max()) ** 2, gamma ** len(steps)):
-        raise _unbounded_error(schedule.name, gamma)
+        raise _unbounded_error(name, gamma)
     A *= gamma ** (len(steps) / 2)
     # Each round doubles the number of periods that the solution of C = A C Aᵀ + B covers.
     while np.abs(A).max() > 1e-18:

@@ -6,6 +6,8 @@ reduces a vector to rounding error, which a repeated contraction never does.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from dectool._user_code._caches import holds_caches
@@ -15,7 +17,7 @@ from dectool.topology._edges import Floats, Matrix
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._basic import as_schedule
-from dectool.topology.spectra._guards import check_type, period_of
+from dectool.topology.spectra._guards import period_of
 from dectool.topology.spectra._lanczos import generic, is_nilpotent
 from dectool.topology.spectra._spectrum import apply_steps
 
@@ -24,7 +26,9 @@ _PERIODS = 64
 
 
 @holds_caches
-def finite_time_length(topology: Topology | Schedule, *, start: int | None = None) -> int | None:
+def finite_time_length(
+    topology: Topology | Schedule | Any, *, start: int | None = None
+) -> int | None:
     r"""Return the least k with :math:`W_{s+k-1} \cdots W_s = J` to rounding, or None.
 
     The tolerance is 1e-12 on a generic vector. A contraction does not count, however often it is
@@ -54,7 +58,6 @@ def finite_time_length(topology: Topology | Schedule, *, start: int | None = Non
         Systems & Control Letters 58, 2009. B. Ying et al., Exponential graph is provably efficient
         for decentralized deep training, NeurIPS 2021.
     """
-    check_type("finite_time_length", topology)
     schedule = as_schedule(topology)
     period = period_of("finite_time_length", schedule)
     starts: list[int] | range = range(period)

@@ -2,25 +2,10 @@
 
 from __future__ import annotations
 
-from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
+from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology.spectra import _spectrum
-
-
-def check_topology(who: str, topology: object) -> None:
-    """Raise ArgumentTypeError unless given a Topology."""
-    if not isinstance(topology, Topology):
-        raise ArgumentTypeError(
-            f"{who}: topology must be a Topology, got {type(topology).__name__}; use "
-            "topology.from_graph(graph), or schedule.at(k)"
-        )
-
-
-def check_type(who: str, topology: object) -> None:
-    """Raise ArgumentTypeError unless given a Topology or a Schedule."""
-    if not isinstance(topology, Schedule):
-        check_topology(who, topology)
 
 
 def check_size(who: str, topology: Topology | Schedule, hint: str = "use rho") -> None:
@@ -34,7 +19,6 @@ def check_size(who: str, topology: Topology | Schedule, hint: str = "use rho") -
 
 def check_doubly_stochastic(who: str, topology: Topology) -> None:
     """Reject W whose rows and columns do not all sum to 1."""
-    check_topology(who, topology)
     if not topology.is_doubly_stochastic:
         raise TopologyError(
             f"{who} needs rows and columns that sum to 1, and those of {topology.name} "
@@ -44,7 +28,6 @@ def check_doubly_stochastic(who: str, topology: Topology) -> None:
 
 def check_markov(who: str, topology: Topology) -> None:
     """Reject a W that is not a transition matrix of a Markov chain."""
-    check_topology(who, topology)
     if not (topology.is_row_stochastic and topology.is_nonnegative):
         raise TopologyError(
             f"{who} needs W >= 0 with rows that sum to 1, and that of {topology.name} "
@@ -55,7 +38,6 @@ def check_markov(who: str, topology: Topology) -> None:
 
 def check_undirected(who: str, topology: Topology, hint: str = "use graph.to_undirected()") -> None:
     """Reject graphs that are directed or not connected."""
-    check_topology(who, topology)
     if topology.is_directed or not topology.is_connected:
         raise TopologyError(
             f"{who} needs a connected undirected graph, but {topology.name} is not; {hint}"

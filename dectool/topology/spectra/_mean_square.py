@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import math
 import warnings
+from typing import Any
 
 import numpy as np
 
 from dectool._user_code._caches import holds_caches
+from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats
 from dectool.topology._schedule import Schedule
@@ -21,11 +23,15 @@ from dectool.topology._topology import Topology
 from dectool.topology._validation import TOLERANCE, row_sums
 from dectool.topology.schedules._basic import as_schedule
 from dectool.topology.schedules._law import Law
+from dectool.topology.schedules._sample import find_law
+from dectool.topology.schedules._sampled_law import SampledLaw
 from dectool.topology.spectra import _spectrum
 from dectool.topology.spectra._lanczos import Operator, arnoldi, generic, lanczos
 
 _SMALL = 500
 """Largest number of entries of second moments that are solved densely."""
+_SMALL_SAMPLED = 150
+"""The same for a sample, whose standard error needs dozens of solutions."""
 _RESIDUAL = 1e-11
 """Residual of a unit eigenvector; the eigenvalue's error is about its square over the gap."""
 _SIGN = 1e-3
@@ -33,7 +39,7 @@ _ALIKE = 1e-14
 
 
 @holds_caches
-def expected_contraction(schedule: Topology | Schedule) -> float:
+def expected_contraction(schedule: Topology | Schedule | Any) -> float:
     r"""Return the worst-case mean-square contraction factor of a random step.
 
     The largest eigenvalue c of :math:`Q\, \mathbb E[W^T Q W]\, Q` with :math:`Q = I - J`:
@@ -41,13 +47,19 @@ def expected_contraction(schedule: Topology | Schedule) -> float:
     For pairwise gossip, this is :math:`\lambda_2(\mathbb E[W])`; for a fixed W it is ``rho``
     squared. Over many steps ``mean_square_rate`` is exact, and at most this value.
 
+    Without a ``law``, the first 4000 steps (40 n above 100 ranks) are sampled with a fixed seed,
+    for at most 500 ranks. The result is then a float that prints as an estimate. Its attribute
+    ``standard_error`` includes the upward bias of a sample's largest eigenvalue. The steps must be
+    independent and identically distributed (IID); periods, correlations and drift that show within
+    4000 steps are refused.
+
     Args:
-        schedule: A schedule with a ``law``, of W whose rows sum to 1; or one Topology.
+        schedule: A random schedule of W whose rows sum to 1; or one Topology.
 
     Raises:
         ArgumentError: There are more than 3000 ranks, unless every W is a projection, as in
             pairwise gossip.
-        TopologyError: The distribution is not known, or rows of W do not sum to 1.
+        TopologyError: The steps are evidently not IID, or rows of W do not sum to 1.
 
     Example:
         >>> from dectool import topology
@@ -65,35 +77,56 @@ def expected_contraction(schedule: Topology | Schedule) -> float:
         only = given.at(0)
         _check_rows("expected_contraction", given, row_sums(only.W))
         return only.rho**2
-    law = _get_law("expected_contraction", given)
-    if law.has_projections:
-        return max(0.0, _spectrum.second_largest(law.mean))
-    if law.size > _spectrum.DENSE_RESCUE:
+    return measure_contraction(find_moments("expected_contraction", given))
+
+
+def find_moments(who: str, schedule: Schedule) -> Law | SampledLaw:
+    """Return the law for :func:`measure_contraction`; refuse a large one before it is built."""
+    if schedule.size > _spectrum.DENSE_RESCUE and not _has_projections(schedule):
         raise ArgumentError(
-            f"expected_contraction of {given.name}: it is computed only up to size "
+            f"{who} of {schedule.name}: it is computed only up to size "
             f"{_spectrum.DENSE_RESCUE}; study a smaller graph of the same family"
         )
+    return _get_law(who, schedule)
+
+
+def measure_contraction(law: Law | SampledLaw) -> float:
+    """Return the :func:`expected_contraction` of a law."""
+    if isinstance(law, SampledLaw):
+        return law.estimate_from_disagreement(lambda M: _largest(_double_center(M)))
+    if law.has_projections:
+        return max(0.0, _spectrum.second_largest(law.mean))
     return _largest(_double_center(law.disagreement()))
 
 
+def _has_projections(schedule: Schedule) -> bool:
+    owner = getattr(schedule._law, "__self__", None)
+    if is_builtin(type(owner)):
+        return getattr(owner, "has_projections", False)
+    law = find_law(schedule)
+    return law is not None and law.has_projections
+
+
 @holds_caches
-def mean_square_rate(schedule: Topology | Schedule) -> float:
+def mean_square_rate(schedule: Topology | Schedule | Any) -> float:
     r"""Return the exact asymptotic contraction factor per step of the mean-square consensus error.
 
     This is the spectral radius of :math:`X \mapsto Q\, \mathbb E[W X W^T]\, Q` with
     :math:`Q = I - J`, that is, of :math:`\mathbb E[(Q W) \otimes (Q W)]`, without forming that
     matrix of n⁴ entries. If each step contracts equally in all directions, it is
     ``expected_contraction``. For a fixed W it is ``slem`` squared. For a periodic schedule it is
-    the factor of one period, raised to the power 1/period.
+    the factor of one period, raised to the power 1/period. Without a period or a ``law``, it is
+    an estimate, as in :func:`expected_contraction`; that allows about 2000 random edges, or more if
+    a step uses few of them.
 
     Args:
-        schedule: A schedule with a ``law``, of W whose rows sum to 1, and at most 500 ranks, or
+        schedule: A random schedule of W whose rows sum to 1, and at most 500 ranks, or
             3000 (in a minute) if every W is symmetric; or a periodic schedule, or one Topology.
 
     Raises:
         ArgumentError: There are too many ranks, unless each step contracts equally in all
             directions.
-        TopologyError: The distribution is not known, or rows of W do not sum to 1.
+        TopologyError: The steps are evidently not IID, or rows of W do not sum to 1.
 
     Example:
         >>> from dectool import topology
@@ -109,23 +142,33 @@ def mean_square_rate(schedule: Topology | Schedule) -> float:
     given = as_schedule(schedule)
     if given.period is not None:
         return _periodic_rate(given)
+    _check_rate_size(given, _spectrum.DENSE_RESCUE)
     law = _get_law("mean_square_rate", given)
+    if isinstance(law, SampledLaw):
+        return law.estimate(lambda one: _random_rate(given, one, _SMALL_SAMPLED))
+    return _random_rate(given, law, _SMALL)
+
+
+def _random_rate(schedule: Schedule, law: Law, small: int) -> float:
     n = law.size
     if n == 1:
         return 0.0
-    if n <= _spectrum.DENSE_RESCUE:
-        step = _double_center(law.disagreement())
-        factor = float(step.trace()) / (n - 1)
-        if np.abs(step - factor * _double_center(np.eye(n))).max() <= _ALIKE:
-            return max(0.0, factor)
-    most = _spectrum.DENSE_RESCUE if law.is_symmetric else _spectrum.DENSE
-    if n > most:
+    step = _double_center(law.disagreement())
+    factor = float(step.trace()) / (n - 1)
+    if np.abs(step - factor * _double_center(np.eye(n))).max() <= _ALIKE:
+        return max(0.0, factor)
+    if not law.is_symmetric:
+        _check_rate_size(schedule, _spectrum.DENSE)
+    turned = law.has_rotations and n <= _spectrum.DENSE
+    return _radius_over_rotations(law) if turned else _radius(law, small)
+
+
+def _check_rate_size(schedule: Schedule, most: int) -> None:
+    if schedule.size > most:
         raise ArgumentError(
-            f"mean_square_rate of {given.name}: it is computed only up to size {most}; use "
+            f"mean_square_rate of {schedule.name}: it is computed only up to size {most}; use "
             "expected_contraction, which bounds it, or a smaller graph of the same family"
         )
-    turned = law.has_rotations and n <= _spectrum.DENSE
-    return _radius_over_rotations(law) if turned else _radius(law)
 
 
 def _periodic_rate(schedule: Schedule) -> float:
@@ -144,7 +187,7 @@ def _periodic_rate(schedule: Schedule) -> float:
     return float(found ** (2.0 / period))
 
 
-def _radius(law: Law) -> float:
+def _radius(law: Law, small: int = _SMALL) -> float:
     """Return the spectral radius on symmetric X, as vectors of their upper triangles."""
     n = law.size
     rows, columns = np.triu_indices(n)
@@ -159,14 +202,14 @@ def _radius(law: Law) -> float:
         return apply
 
     apply = on_vectors(lambda X: _double_center(law.forward(_double_center(X))))
-    if law.is_symmetric and len(rows) > _SMALL:
+    if law.is_symmetric and len(rows) > small:
         v = _by_preconditioning(apply, on_vectors(_lyapunov(law)), len(rows))
         if v is not None:
             X = np.zeros((n, n))
             X[rows, columns] = X[columns, rows] = scale * v
             if _keeps_sign(X):
                 return max(0.0, float(v @ apply(v)))
-    return _positive_radius(apply, len(rows), law.is_symmetric)
+    return _positive_radius(apply, len(rows), law.is_symmetric, small)
 
 
 def _lyapunov(law: Law) -> Operator:
@@ -238,9 +281,9 @@ def _radius_over_rotations(law: Law) -> float:
     return _positive_radius(apply, len(times), law.is_symmetric)
 
 
-def _positive_radius(apply: Operator, size: int, symmetric: bool) -> float:
+def _positive_radius(apply: Operator, size: int, symmetric: bool, small: int = _SMALL) -> float:
     """Return the spectral radius of a map that preserves a cone, which is then an eigenvalue."""
-    if size <= _SMALL:
+    if size <= small:
         dense = np.array([apply(unit) for unit in np.eye(size)]).T
         return float(np.abs(np.linalg.eigvals(dense)).max())
     restarts = _spectrum.LONG // 10
@@ -267,11 +310,17 @@ def _largest(M: Floats) -> float:
     return max(0.0, float(np.linalg.eigvalsh(M)[-1]) if found is None else found)
 
 
-def _get_law(who: str, schedule: Schedule) -> Law:
+def _get_law(who: str, schedule: Schedule) -> Law | SampledLaw:
     try:
-        law = schedule.law
+        law = find_law(schedule)
     except TopologyError as error:
         raise TopologyError(f"{who}: {error}") from None
+    if law is None:
+        sampled = SampledLaw(who, schedule)
+        for graph in sampled.sample.graphs:
+            if not graph.is_row_stochastic:
+                _check_rows(who, schedule, row_sums(graph.W))
+        return sampled
     _check_rows(who, schedule, row_sums(law.mean))
     return law
 

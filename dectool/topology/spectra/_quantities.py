@@ -13,38 +13,40 @@ from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Matrix
+from dectool.topology._estimate import Estimate, EstimatedCount
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
 from dectool.topology._validation import TOLERANCE
+from dectool.topology.io._argument import convert_topology
+from dectool.topology.schedules._sampled_law import SampledLaw
 from dectool.topology.spectra import _spectrum
 from dectool.topology.spectra._circulant import circulant_eigenvalues
 from dectool.topology.spectra._guards import (
     check_doubly_stochastic,
     check_markov,
     check_size,
-    check_type,
     period_of,
 )
-from dectool.topology.spectra._mean_square import expected_contraction
+from dectool.topology.spectra._mean_square import find_moments, measure_contraction
 
 _WORK = 20_000_000_000
 """Limit on the multiplications spent on a walk that has not converged (half a minute)."""
 
 
 @holds_caches
-def consensus_rate(topology: Topology | Schedule) -> float:
+def consensus_rate(topology: Topology | Schedule | Any) -> float:
     r"""Return p, the fraction of the squared distance to the mean that a step removes.
 
     :math:`\lVert W X - \bar X \rVert_F^2 \le (1 - p) \lVert X - \bar X \rVert_F^2` with
     :math:`p = 1 - \rho^2`, with equality for some X. For a periodic schedule, W is the product over
-    one period, starting at step 0. For a random one with a ``law``, the left-hand side is an
-    expectation, and :math:`1 - p` the ``expected_contraction``.
+    one period, starting at step 0. For a random one, the left-hand side is an
+    expectation, and :math:`1 - p` the ``expected_contraction``: an estimate without a ``law``.
 
     Args:
         topology: A topology whose rows and columns of W sum to 1, or a schedule of such topologies.
 
     Raises:
-        TopologyError: W is not doubly stochastic, or a schedule has neither period nor ``law``.
+        TopologyError: W is not doubly stochastic, or random steps are evidently not IID.
 
     Example:
         >>> from dectool import topology
@@ -59,27 +61,29 @@ def consensus_rate(topology: Topology | Schedule) -> float:
         A. Koloskova, N. Loizou, S. Boreiri, M. Jaggi, S. U. Stich, A unified theory of
         decentralized SGD with changing topology and local updates, ICML 2020, assumption 4.
     """
-    check_type("consensus_rate", topology)
+    topology = convert_topology(topology)
     if isinstance(topology, Topology):
         check_doubly_stochastic("consensus_rate", topology)
         return 1.0 - topology.rho**2
     if topology.period is None:
-        _check_columns("consensus_rate", topology)
-        return 1.0 - expected_contraction(topology)
+        factor = _contraction_to_mean("consensus_rate", topology)
+        if isinstance(factor, Estimate):
+            return Estimate(1.0 - factor, factor.standard_error)
+        return 1.0 - factor
     for k in range(topology.period):
         check_doubly_stochastic("consensus_rate", topology.at(k))
     return 1.0 - topology.contraction() ** 2
 
 
 @holds_caches
-def consensus_rounds(topology: Topology | Schedule, eps: float) -> int:
+def consensus_rounds(topology: Topology | Schedule | Any, eps: float) -> int:
     r"""Return the least k with :math:`\rho^k \le` eps.
 
     This many steps reduce the distance to the mean by the factor eps for every initial value; for
     normal W, such as symmetric ones, fewer do not. For a periodic schedule, it is the least k for
-    which the first k steps do so; for a random one with a ``law``, the least k with
+    which the first k steps do so; for a random one, the least k with
     :math:`c^{k/2} \le` eps and c the ``expected_contraction``, which brings the mean squared
-    distance within eps².
+    distance within eps². Without a ``law``, it is an estimate with a ``standard_error``.
 
     Args:
         topology: A topology with rho < 1 whose rows and columns of W sum to 1, or a schedule of
@@ -88,8 +92,7 @@ def consensus_rounds(topology: Topology | Schedule, eps: float) -> int:
 
     Raises:
         ArgumentError: eps is out of range, or a periodic schedule has more than 3000 ranks.
-        TopologyError: W is not doubly stochastic, rho is 1, or a schedule has neither period nor
-            ``law``.
+        TopologyError: W is not doubly stochastic, rho is 1, or random steps are evidently not IID.
 
     Example:
         >>> from dectool import topology
@@ -102,17 +105,16 @@ def consensus_rounds(topology: Topology | Schedule, eps: float) -> int:
         L. Xiao, S. Boyd, Fast linear iterations for distributed averaging, Systems & Control
         Letters 53, 2004.
     """
-    check_type("consensus_rounds", topology)
+    topology = convert_topology(topology)
     eps = check_float("eps", eps, above=0, below=1, bools=True)
     if isinstance(topology, Topology):
         check_doubly_stochastic("consensus_rounds", topology)
         return rounds_within(topology.rho, eps, topology.name)
     if topology.period is None:
-        _check_columns("consensus_rounds", topology)
-        return rounds_within(math.sqrt(expected_contraction(topology)), eps, topology.name)
+        return _count_random_rounds(topology, eps)
+    check_size("consensus_rounds", topology, "use mean_square_rate")
     for k in range(topology.period):
         check_doubly_stochastic("consensus_rounds", topology.at(k))
-    check_size("consensus_rounds", topology, "use mean_square_rate")
     steps = [topology.at(k).W for k in range(topology.period)]
     return _count_steps(
         "consensus_rounds",
@@ -124,7 +126,7 @@ def consensus_rounds(topology: Topology | Schedule, eps: float) -> int:
 
 @holds_caches
 def mixing_time(
-    topology: Topology | Schedule, eps: float = 0.25, *, start: int | None = None
+    topology: Topology | Schedule | Any, eps: float = 0.25, *, start: int | None = None
 ) -> int:
     r"""Return the least k with :math:`\max_i \frac12 \lVert e_i^T W^k - \pi^T \rVert_1 \le` eps.
 
@@ -155,11 +157,14 @@ def mixing_time(
     References:
         D. A. Levin, Y. Peres, E. L. Wilmer, Markov chains and mixing times, AMS 2009, section 4.5.
     """
-    check_type("mixing_time", topology)
+    topology = convert_topology(topology)
     eps = check_float("eps", eps, above=0, below=1, bools=True)
     if isinstance(topology, Schedule):
         return _mixing_time_of(topology, eps, start)
     check_markov("mixing_time", topology)
+    values = circulant_eigenvalues(topology.W) if start is None else None
+    if start is None and values is None:
+        check_size("mixing_time", topology, "pass start=")
     if topology.slem >= 1.0 - 1e-12:
         raise TopologyError(
             f"mixing_time of {topology.name}: the walk is periodic (slem is 1) and never "
@@ -168,17 +173,17 @@ def mixing_time(
     if start is not None:
         topology.row(start)  # validates the rank
         return _follow_walk(topology, eps, start)
-    values = circulant_eigenvalues(topology.W)
     if values is not None:
         return _bisect_circulant(values, eps)
-    check_size("mixing_time", topology, "pass start=")
     if topology.is_symmetric:
         return _bisect_symmetric(topology, eps)
     return _count_steps("mixing_time", topology, [topology.W], _make_tv_test(topology.perron, eps))
 
 
 @holds_caches
-def dobrushin(topology: Topology | Schedule, *, start: int = 0, length: int | None = None) -> float:
+def dobrushin(
+    topology: Topology | Schedule | Any, *, start: int = 0, length: int | None = None
+) -> float:
     r"""Return :math:`\tau(W) = \frac12 \max_{i,j} \sum_k |W_{ik} - W_{jk}|`.
 
     :math:`\max W x - \min W x \le \tau(W) (\max x - \min x)`, and τ(AB) <= τ(A) τ(B), also
@@ -206,7 +211,7 @@ def dobrushin(topology: Topology | Schedule, *, start: int = 0, length: int | No
         R. L. Dobrushin, Central limit theorem for nonstationary Markov chains, Theory Probab.
         Appl. 1, 1956.
     """
-    check_type("dobrushin", topology)
+    topology = convert_topology(topology)
     if isinstance(topology, Topology):
         check_markov("dobrushin", topology)
         return _sparse_dobrushin(topology)
@@ -222,18 +227,33 @@ def dobrushin(topology: Topology | Schedule, *, start: int = 0, length: int | No
     return float(max(0.5 * np.abs(product[i:] - row).sum(1).max() for i, row in enumerate(product)))
 
 
-def _check_columns(who: str, schedule: Schedule) -> None:
-    """Reject random steps whose columns do not all sum to 1; rows are checked elsewhere."""
-    law = schedule.law
-    if law.is_symmetric or law.size > _spectrum.DENSE_RESCUE:
-        return
-    # The second moment of the column sums.
-    if np.abs(law.backward(np.ones((law.size, law.size))) - 1.0).max() > TOLERANCE:
+def _contraction_to_mean(who: str, schedule: Schedule) -> float:
+    """Return the expected contraction of random steps, which must be doubly stochastic."""
+    law = find_moments(who, schedule)
+    if isinstance(law, SampledLaw):
+        keeps_mean = all(graph.is_column_stochastic for graph in law.sample.graphs)
+    elif law.is_symmetric or law.size > _spectrum.DENSE_RESCUE:
+        keeps_mean = True
+    else:
+        moment = law.backward(np.ones((law.size, law.size)))  # of the column sums
+        keeps_mean = np.abs(moment - 1.0).max() <= TOLERANCE
+    if not keeps_mean:
         raise TopologyError(
             f"{who} needs rows and columns that sum to 1, and some columns in steps of "
             f"{schedule.name} do not, so the mean is not preserved; use expected_contraction, "
             "which measures the distance to the current mean"
         )
+    return measure_contraction(law)
+
+
+def _count_random_rounds(schedule: Schedule, eps: float) -> int:
+    factor = _contraction_to_mean("consensus_rounds", schedule)
+    rounds = rounds_within(math.sqrt(factor), eps, schedule.name)
+    if not isinstance(factor, Estimate):
+        return rounds
+    # The delta method, for rounds = 2 log(eps) / log(factor).
+    slope = -2.0 * math.log(eps) / (factor * math.log(factor) ** 2) if factor > 1e-12 else 0.0
+    return EstimatedCount(rounds, slope * factor.standard_error)
 
 
 def rounds_within(rho: float, eps: float, name: str) -> int:
@@ -288,10 +308,11 @@ def _mixing_time_of(schedule: Schedule, eps: float, start: int | None) -> int:
             f"start={start} applies to a single topology, but {schedule.name} is a schedule, for "
             "which all ranks are tracked; omit it"
         )
-    for k in range(period_of("mixing_time", schedule)):
+    period = period_of("mixing_time", schedule)
+    check_size("mixing_time", schedule, "use mean_square_rate")
+    for k in range(period):
         check_doubly_stochastic("mixing_time", schedule.at(k))
         check_markov("mixing_time", schedule.at(k))
-    check_size("mixing_time", schedule, "use mean_square_rate")
     steps = [schedule.at(k).W for k in range(schedule.period or 1)]
     limit = np.full(schedule.size, 1.0 / schedule.size)
     return _count_steps("mixing_time", schedule, steps, _make_tv_test(limit, eps))

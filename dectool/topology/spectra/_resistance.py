@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import overload
+from typing import Any, overload
 
 import numpy as np
 
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Ints, Matrix, to_matrix
 from dectool.topology._topology import Topology
+from dectool.topology.io._one_graph import convert_graph
 from dectool.topology.spectra._guards import check_size, check_undirected
 from dectool.topology.spectra._lanczos import Operator, cheap_to_factor, positive_factor
 
@@ -18,15 +19,17 @@ _STEPS = 20_000
 
 
 @overload
-def effective_resistance(topology: Topology) -> Floats: ...
+def effective_resistance(topology: Topology | Any) -> Floats: ...
 @overload
-def effective_resistance(topology: Topology, between: tuple[int, int]) -> float: ...
+def effective_resistance(topology: Topology | Any, between: tuple[int, int]) -> float: ...
 @overload
-def effective_resistance(topology: Topology, between: Sequence[tuple[int, int]]) -> Floats: ...
+def effective_resistance(
+    topology: Topology | Any, between: Sequence[tuple[int, int]]
+) -> Floats: ...
 
 
 def effective_resistance(
-    topology: Topology, between: tuple[int, int] | Sequence[tuple[int, int]] | None = None
+    topology: Topology | Any, between: tuple[int, int] | Sequence[tuple[int, int]] | None = None
 ) -> Floats | float:
     r"""Return the resistance between ranks if every edge is a resistor of 1 ohm.
 
@@ -59,6 +62,7 @@ def effective_resistance(
         A. Ghosh, S. Boyd, A. Saberi, Minimizing effective resistance of a graph, SIAM Review
         50(1), 2008.
     """
+    topology = convert_graph(topology)
     check_undirected("effective_resistance", topology)
     n = topology.size
     if between is None:

@@ -11,6 +11,7 @@ from dectool._utils._checks import check_float
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology._edges import Floats, Ints
 from dectool.topology._topology import Topology
+from dectool.topology._validation import is_matrix
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -76,10 +77,10 @@ def _slower(given: Mapping[tuple[Any, Any], float], u: Any, v: Any) -> float:
 
 
 def _read_attribute(graph: nx.Graph[Any] | Topology, pair: tuple[Any, Any], name: str) -> float:
-    if isinstance(graph, Topology):
+    if isinstance(graph, Topology) or is_matrix(graph):
         raise ArgumentTypeError(
-            f"edge_seconds={name!r} names an edge attribute, which a Topology does not have; "
-            f"{_FORMS.partition(', or')[0]}, or a networkx graph"
+            f"edge_seconds={name!r} names an edge attribute, which a {type(graph).__name__} does "
+            f"not have; {_FORMS.partition(', or')[0]}, or a networkx graph"
         )
     found = [graph.edges[ends].get(name) for ends in {pair, pair[::-1]} if ends in graph.edges]
     if None in found:
