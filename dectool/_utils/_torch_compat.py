@@ -922,3 +922,8 @@ def when_pipeline_stage_is_created(stages: Any, check: Callable[[torch.nn.Module
     def create(stage: Any, submodule: Any, *args: Any, **named: Any) -> None:
         check(submodule)
         construct(stage, submodule, *args, **named)
+
+
+def has_gradient_hooks(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor has a hook from ``register_hook``, which its copies lack."""
+    return bool(tensor._backward_hooks)

@@ -725,7 +725,7 @@ class Problem(CacheOwner, ABC):
         """Return one rank's terms of the metrics at a common point (1, 1, dim), from its own data.
 
         The means over the ranks are the "objective", and the "gradient" (dim,) of the smooth part
-        or the "accuracy".
+        or the "accuracy". That may instead be the ratio of the sums of "correct" and "labeled".
         """
         rows = slice(rank, rank + 1)
         terms = {"objective": values_of(self, X, rows)[0, 0]}

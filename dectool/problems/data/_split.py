@@ -27,16 +27,18 @@ def split(
     *,
     seed: int = 0,
     allow_empty: bool = False,
+    each_once: bool = True,
 ) -> Parts:
     """Return the shards for a name, a partitioner, or explicit index arrays.
 
     Args:
         how: ``"contiguous"``, ``"shuffled"``, ``"by_class"``, ``"dirichlet"`` (alpha 1), a
-            partitioner, or one index array per rank that together hold every sample once.
+            partitioner, or one index array per rank.
         labels: One label per sample.
         n: Number of ranks; may be None if ``how`` is a list.
         seed: Seed for a random partition given by name.
         allow_empty: Whether to allow empty shards; applies to names and lists.
+        each_once: Whether lists must together hold every sample once.
 
     Raises:
         ArgumentError: An unknown name, a missing n, or lists that do not hold each sample once.
@@ -47,7 +49,8 @@ def split(
         [array([0, 2]), array([1])]
     """
     if isinstance(how, list | tuple):
-        return _check_explicit(how, labels.size, n, allow_empty)
+        parts = _check_explicit(how, labels.size, n, allow_empty)
+        return _check_each_once(parts, labels.size) if each_once else parts
     if n is None:
         raise ArgumentError("n=None: specify the number of ranks, as in n=16")
     if isinstance(how, str):
@@ -93,6 +96,10 @@ def _check_explicit(given: Sequence[ArrayLike], m: int, n: int | None, allow_emp
                 f"partition[{rank}] contains {int(outside[0])}; samples are 0 to {m - 1}"
             )
         parts.append(part.astype(np.intp))
+    return parts
+
+
+def _check_each_once(parts: Parts, m: int) -> Parts:
     times = np.bincount(np.concatenate(parts), minlength=m)
     if (times != 1).any():
         sample = int(np.flatnonzero(times != 1)[0])

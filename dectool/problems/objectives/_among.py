@@ -128,7 +128,7 @@ class Among(Problem):
 
     def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
         terms = self._whole._local_metrics(X, int(self._chosen[rank]))
-        if "accuracy" in terms:  # it refers to the samples of the omitted ranks too
+        if terms.keys() & {"accuracy", "correct"}:  # it includes the omitted ranks' samples
             terms["accuracy"] = self._whole._metrics(X)["accuracy"]
         return terms
 

@@ -47,19 +47,23 @@ class Loader(CacheOwner):
         shards: The loaded shards, by rank.
         files: The files that each of them was read from.
         drawn: The ranks whose shards drew random numbers that no run had seeded.
-        single: The problems of single shards, by rank.
+        single: What the problem has made of single shards, by rank.
         whole: The problem of all shards, once several ranks have been evaluated together.
         largest: Number of samples in the largest shard, if the ranks have told each other.
+        sharers: Number of shards on this node, if this is a real process.
+        common: The samples that real processes have sent each other for running statistics.
     """
 
     __slots__ = (
         "_edit_watch",
+        "common",
         "drawn",
         "files",
         "function",
         "largest",
         "seed",
         "shards",
+        "sharers",
         "single",
         "whole",
     )
@@ -69,9 +73,11 @@ class Loader(CacheOwner):
         self.seed = seed
         self.shards: dict[int, Any] = {}
         self.files: dict[int, ReadFiles] = {}
-        self.single: dict[int, Problem] = {}
+        self.single: dict[int, Any] = {}
         self.whole: Problem | None = None
         self.largest: int | None = None
+        self.sharers: int | None = None
+        self.common: list[Any] | None = None
         self.drawn: set[int] = set()
         self._edit_watch = None
 
@@ -97,6 +103,7 @@ class Loader(CacheOwner):
             self.drawn.discard(rank)
             self.whole = None
             self.largest = None
+            self.common = None
 
     @follows_edits
     def load_unseeded(self, ranks: Sequence[int]) -> dict[int, Any]:
@@ -132,8 +139,33 @@ class Loader(CacheOwner):
         return self.shards[rank]
 
 
+class LoadsShards(FiniteSum):
+    """A problem whose shards may come from a function of the rank."""
+
+    _loader: Loader | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        state = export_state(self)
+        return state | {"_lost_draws": True} if self._loader and self._loader.drawn else state
+
+    @cached_property  # fingerprints leave out cached properties
+    def _lost_draws(self) -> bool:
+        """Whether it is the copy of a problem whose shards cannot be loaded again as they were."""
+        return False
+
+    def _count_largest(self) -> int:
+        told = None if self._loader is None else self._loader.largest
+        return told or super()._count_largest()
+
+
+def get_loader(problem: Problem) -> Loader | None:
+    """Return the loader of a problem's shards, if a function provides them."""
+    source = problem._source
+    return source._loader if isinstance(source, LoadsShards) else None
+
+
 @final
-class OnDemand(FiniteSum):
+class OnDemand(LoadsShards):
     """The result of :func:`from_functions` for a function of the rank.
 
     It passes each call to an ordinary problem: that of one rank's shard, or that of all shards once
@@ -148,6 +180,8 @@ class OnDemand(FiniteSum):
         curvature: The smoothness and strong convexity constants, if they are known.
         name: Name for tables and messages.
     """
+
+    _loader: Loader
 
     def __init__(
         self,
@@ -167,15 +201,6 @@ class OnDemand(FiniteSum):
 
     def __repr__(self) -> str:
         return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
-
-    def __getstate__(self) -> dict[str, Any]:
-        state = export_state(self)
-        return state | {"_lost_draws": True} if self._loader.drawn else state
-
-    @cached_property  # fingerprints leave out cached properties
-    def _lost_draws(self) -> bool:
-        """Whether it is the copy of a problem whose shards cannot be loaded again as they were."""
-        return False
 
     @property
     def has_optimum(self) -> bool:
@@ -230,9 +255,6 @@ class OnDemand(FiniteSum):
     def _count_samples(self, rows: Rows | Sequence[int]) -> IndexArray | None:
         part, within = self._select(rows)
         return part._count_samples(within)
-
-    def _count_largest(self) -> int:
-        return self._loader.largest or super()._count_largest()
 
     def _get_gradient_parts(self, rank: int) -> dict[str, Any]:
         if rank not in self._loader.shards:

@@ -4,12 +4,80 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import torch
+from torch.nn.functional import binary_cross_entropy, cross_entropy
+
+from dectool.problems.torch._batches import IGNORED
+from dectool.problems.torch._forward import Forward, find_logits, find_loss
 
 Losses = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 """Returns the loss of each sample, from outputs and targets."""
+
+
+def count_labeled(targets: torch.Tensor) -> Any:
+    """Count the samples that have a label other than -100."""
+    return (targets != IGNORED).reshape(len(targets), math.prod(targets.shape[1:])).any(1).sum()
+
+
+def score_outputs(
+    forward: Forward, loss: torch.Tensor, outputs: Any, labels: torch.Tensor | None
+) -> tuple[float, float]:
+    """Return `count_correct` and `count_labeled` for outputs of any structure, given their loss."""
+    logits = find_logits(outputs)
+    if logits is None or labels is None or len(logits) != len(labels):
+        return math.nan, 0.0
+    labels = labels.to(logits.device)
+    own = find_loss(outputs)
+    loss = loss if own is None else own.detach()
+    if logits.shape == (len(labels), 1) and labels.dim() == 1:
+        is_positive = _predict_positive(forward, loss, outputs, labels)
+        is_right = (is_positive == (labels > 0)) & (labels != IGNORED)
+        return float(is_right.sum()), float(count_labeled(labels))
+    if labels.dim() > 1 and logits.shape[:-1] == labels.shape:
+        logits, labels = _align_sequences(logits, labels, loss)
+    if logits.dim() < 2 or logits.select(1, 0).shape != labels.shape:
+        return math.nan, 0.0
+    right = (logits.argmax(dim=1) == labels).reshape(len(labels), -1).double().sum(1)
+    counts = (labels >= 0).reshape(len(labels), -1).sum(1)
+    return float((right / counts.clamp(min=1)).sum()), float(count_labeled(labels))
+
+
+def _predict_positive(forward: Forward, loss: Any, outputs: Any, labels: torch.Tensor) -> Any:
+    """Return where a single output, which is a logit or a probability, stands for class 1."""
+    scores = cast(torch.Tensor, find_logits(outputs))[:, 0]
+    if not ((scores >= 0) & (scores <= 1)).all():
+        return scores > 0
+    if forward.loss is not None and isinstance(outputs, torch.Tensor):
+        quarter = torch.full_like(outputs, 0.25)
+        ones = torch.ones_like(labels)
+        is_probability = forward.compare(quarter, ones - 1) < forward.compare(quarter, ones)
+    else:
+        targets = (labels > 0).to(scores.dtype)
+        as_logit = binary_cross_entropy(scores.sigmoid(), targets)
+        is_probability = not torch.isclose(as_logit, loss.to(as_logit), rtol=1e-4)
+    return scores > (0.5 if is_probability else 0.0)
+
+
+def _align_sequences(logits: torch.Tensor, labels: torch.Tensor, loss: Any) -> tuple[Any, Any]:
+    """Return the logits with the classes on axis 1, and the label of each position.
+
+    The classes are last, unless the loss is the cross-entropy of another reading: that each
+    position predicts the next label, as in a causal language model, or that they are on axis 1.
+    """
+    last = logits.movedim(-1, 1)
+    readings = [(last, labels)]
+    if labels.shape[-1] > 1:
+        readings.append((last[..., :-1], labels[..., 1:]))
+    if last.shape == logits.shape:
+        readings.append((logits, labels))
+    errors = []
+    for scores, aims in readings:
+        valid = aims.masked_fill((aims < 0) | (aims >= scores.shape[1]), IGNORED)
+        errors.append(float((cross_entropy(scores, valid) - loss).abs().nan_to_num(math.inf)))
+    is_found = min(errors) <= 1e-4 * abs(float(loss))
+    return readings[errors.index(min(errors)) if is_found else 0]
 
 
 def count_correct(outputs: torch.Tensor, targets: torch.Tensor, losses: Losses) -> Any:
@@ -21,7 +89,7 @@ def count_correct(outputs: torch.Tensor, targets: torch.Tensor, losses: Losses) 
         return math.nan
     if outputs.shape == (len(targets), 1):  # a logit, a probability or a margin
         is_right = losses(outputs, targets) < losses(outputs, (targets <= 0).to(targets.dtype))
-        return is_right.double().sum()
+        return (is_right & (targets != IGNORED)).double().sum()
     axis = _find_class_axis(outputs, targets, losses)
     if axis is None:
         return math.nan

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from typing import Any, cast, final
@@ -24,17 +24,14 @@ from numpy.typing import NDArray
 from torch.func import functional_call, grad, vmap
 
 from dectool._device_arrays._placement import is_device_array
-from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray
-from dectool.problems.torch._accuracy import count_correct
+from dectool.problems.torch._accuracy import count_correct, count_labeled
+from dectool.problems.torch._forward import Forward, Loss
+from dectool.problems.torch._model import copy_trained
 from dectool.problems.torch._reader import Samples
 from dectool.problems.torch._record import trace
-from dectool.problems.torch._replica import Replica, uses_batch_statistics
+from dectool.problems.torch._replica import Replica, Typical, uses_batch_statistics
 from dectool.problems.torch._seeding import Seeder
-
-Loss = Callable[[Any, Any], Any]
-Typical = Callable[[], torch.Tensor]
-"""Returns the inputs from which running statistics are computed."""
 
 _REUSED = (32 << 20) - (8 << 10)
 """Largest freed block that glibc's malloc keeps for reuse [byte]. Faulting in the pages of a new
@@ -47,7 +44,7 @@ _SAMPLES = 4096
 _PLAIN_SAMPLES = 128
 """The same for a model that needs ordinary passes, and on a device in a run without minibatches."""
 
-_OF_A_PROCESS = ("_replica", "_is_vectorized")
+_OF_A_PROCESS = ("replica", "forward", "_width", "_is_vectorized")
 
 
 @final
@@ -56,20 +53,25 @@ class Copies:
 
     Args:
         model: The model; its parameters are floating-point numbers of one dtype, on the CPU.
-        loss: Mean loss over a batch, a function of outputs and targets.
+        loss: Function of outputs and targets; ``vmap`` and :meth:`evaluate` need one.
+        compute_loss: Function of the model and a batch.
 
     Attributes:
         dtype: The dtype of the parameters.
         start: The model's own parameters, (dim,).
         is_plain: Whether each copy needs an ordinary pass, with a seed; see :meth:`choose_pass`.
+        counts_frozen: Whether frozen weights count as work, which decides the number of threads.
     """
 
     is_plain = False
+    counts_frozen = False
+    _compute_loss: Loss | None = None
     _is_vectorized = True  # until vmap fails, on the device of this object
 
-    def __init__(self, model: torch.nn.Module, loss: Loss) -> None:
+    def __init__(self, model: torch.nn.Module, loss: Any, compute_loss: Loss | None = None) -> None:
         self._model = model
         self._loss = loss
+        self._compute_loss = compute_loss
         trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
         self._shapes = {name: tuple(p.shape) for name, p in trained.items()}
         sizes = [p.numel() for p in trained.values()]
@@ -87,23 +89,68 @@ class Copies:
         return {**state, "_recorded": {}}
 
     @cached_property
-    def _replica(self) -> Replica:
-        return Replica(self._model, self._loss)
+    def replica(self) -> Replica:
+        """The working copy for ordinary passes."""
+        return Replica(self._model, self.losses)
+
+    @cached_property
+    def forward(self) -> Forward:
+        """The forward pass of a batch."""
+        return Forward(self._loss, self._compute_loss, next(self._model.parameters()).device)
+
+    @cached_property
+    def _width(self) -> int:
+        parameters = self._model.parameters()
+        return sum(p.numel() for p in parameters if p.requires_grad or self.counts_frozen)
+
+    @property
+    def template(self) -> torch.nn.Module:
+        """The model with its original parameters."""
+        return self._model
+
+    @property
+    def losses(self) -> Any:
+        """The user's code besides the model."""
+        return self._loss, self._compute_loss
+
+    def create_trial(self) -> Copies:
+        """Return a copy for checks, whose model may turn out to keep a state."""
+        trial = copy.copy(self)
+        trial._model = copy_trained(self._model, self.forward.device, shares_buffers=False)
+        return trial
+
+    def create_probe(self) -> NDArray[Any]:
+        """Return a point near the start, where zeros or a buffer at rest would hide a fault."""
+        noise = np.random.default_rng(0).random(self.start.size, self.dtype)
+        return np.where(self.start == 0.0, 0.05 * noise, self.start * (1.0 - 0.1 * noise))
 
     def choose_pass(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
         """Use ordinary passes unless ``vmap`` evaluates a few samples without a random number."""
         if any(map(uses_batch_statistics, self._model.modules())):
             self.is_plain = True
             return
-        trial = copy.copy(self)
-        trial._model = copy.deepcopy(self._model)
+        trial = self.create_trial()
         seeder = Seeder((trial._model, self._loss))
         try:
-            _, has_drawn = seeder.watch(partial(trial._check_vectorized, inputs, targets))
+            _, has_drawn = seeder.watch(partial(trial._try_vectorized, inputs, targets))
         except Exception:  # a mistake raises again in an ordinary pass
             has_drawn = True
         if has_drawn:
             self.is_plain = True
+            return
+        with torch.no_grad():  # what a model caches in its first pass must not come from a trace
+            self._model(inputs.clone())
+
+    def _try_vectorized(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
+        self.vectorize(self.start, inputs, targets)
+        with torch.no_grad():
+            self.compute_each_loss(self._model(inputs.clone()), targets)
+
+    def vectorize(self, x: FloatArray, *samples: torch.Tensor) -> NDArray[Any]:
+        """Return the gradient from ``vmap`` at x (dim,) for inputs, targets and any weights."""
+        own = [part[None].clone() for part in samples]
+        parts = self._compute_gradients(*self.split_point(x[None].copy()), *own)
+        return torch.cat([part.detach().reshape(-1) for part in parts]).numpy()
 
     def on_device_of(self, X: Any) -> Copies:
         """Return this function for points like X, with buffers and frozen weights on its device."""
@@ -112,9 +159,9 @@ class Copies:
 
         def move() -> Copies:
             moved = copy.copy(self)
-            moved._model = copy.deepcopy(self._model).to(X.device)
-            if isinstance(self._loss, torch.nn.Module):  # it may have class weights
-                moved._loss = copy.deepcopy(self._loss).to(X.device)
+            moved._model = copy_trained(self._model, X.device)
+            moved._loss = _move_loss(self._loss, X.device)
+            moved._compute_loss = _move_loss(self._compute_loss, X.device)
             return moved
 
         copies: Copies = X.owner.cached(self, "model", move)
@@ -150,24 +197,38 @@ class Copies:
                 samples.append(_to_tensor(weights[rows].astype(self.dtype), X))
             into = self._unflatten(_to_tensor(result[rows], X)).values()
             with _limit_threads(chosen[rows].size * dim):
-                self._write(tuple(into), *self._parts(X[rows]), *samples)
+                self._write(tuple(into), *self.split_point(X[rows]), *samples)
         return result
 
-    def write_gradient(self, x: FloatArray, batch: Samples, seed: int, into: FloatArray) -> None:
-        """Write the gradient of one ordinary pass at x (dim,) to an array like it."""
-        inputs, targets = batch
+    def write_gradient(
+        self, x: FloatArray, batch: Any, count: int, seed: int, into: FloatArray
+    ) -> None:
+        """Write the gradient at x (dim,) of an ordinary pass over ``count`` samples to an array."""
         places = self._unflatten(_to_tensor(into, x)).values()
-        with _limit_threads(len(inputs) * x.size):
-            self._replica.write_gradient(
-                self._parts(x), seed, lambda model: self._loss(model(inputs), targets), places
-            )
+        loss = partial(self.forward.train, batch)
+        with _limit_threads(count * self._width):
+            self.replica.write_gradient(self.split_point(x), seed, loss, places)
 
-    def compute_loss(self, x: FloatArray, batch: Samples, seed: int) -> float:
+    def compute_loss(self, x: FloatArray, batch: Any, count: int, seed: int) -> float:
         """Return the loss of the pass that :meth:`write_gradient` differentiates."""
-        inputs, targets = batch
-        training = self._replica.train(self._parts(x), seed)
-        with training as model, torch.no_grad(), _limit_threads(len(inputs) * x.size):
-            return float(self._loss(model(inputs), targets))
+        training = self.replica.train(self.split_point(x), seed)
+        may_differentiate = self._compute_loss is not None
+        with (
+            training as model,
+            torch.set_grad_enabled(may_differentiate),
+            _limit_threads(count * self._width),
+        ):
+            return float(self.forward.train(batch, model).detach())
+
+    @contextmanager
+    def open_replica(self, x: FloatArray, typical: Typical) -> Iterator[torch.nn.Module]:
+        """Yield the working copy with the parameters x (dim,), in the mode of evaluations."""
+        if self.is_plain:
+            opened = self.replica.evaluate(self.split_point(x), typical)
+        else:
+            opened = self.replica.train(self.split_point(x), 0)
+        with _limit_threads(_PLAIN_SAMPLES * self._width), torch.no_grad(), opened as model:
+            yield model
 
     def evaluate(
         self,
@@ -183,7 +244,7 @@ class Copies:
             x: Parameters, (dim,).
             chunks: The samples, in one or more parts.
             count: Their number m.
-            typical: Returns the inputs for running statistics.
+            typical: Returns the passes for running statistics.
             weights: Weight of each sample's loss, (m,); default: 1 / m.
         """
         factors = _to_tensor(np.full(count, 1.0 / count) if weights is None else weights, x)
@@ -192,101 +253,31 @@ class Copies:
             most = min(_SAMPLES, 2 * (x.owner.batch_size or _PLAIN_SAMPLES))
         total: Any = 0.0
         right: Any = 0.0
+        labeled: Any = 0
         first = 0
         threads = _limit_threads(min(count, most) * x.size)
         with torch.no_grad(), threads, self._open_evaluation(x, typical) as forward:
             for chunk in chunks:
                 for some, aims in zip(*(torch.split(a, most) for a in chunk), strict=True):
-                    some, aims = some.to(factors.device), aims.to(factors.device)
-                    outputs = forward(some)
+                    aims = aims.to(factors.device)
+                    outputs = forward(some.to(factors.device, copy=True))
                     shares = factors[first : first + len(some)]
-                    total = total + self._per_sample_losses(outputs, aims).double() @ shares
-                    right = right + count_correct(outputs, aims, self._per_sample_losses)
+                    total = total + self.compute_each_loss(outputs, aims).double() @ shares
+                    right = right + count_correct(outputs, aims, self.compute_each_loss)
+                    labeled = labeled + count_labeled(aims)
                     first += len(some)
-        return float(total), float(right) / count
+        return float(total), float(right) / max(1, int(labeled))
 
     def _open_evaluation(self, x: FloatArray, typical: Typical) -> AbstractContextManager[Any]:
         """Return a context that has the function from inputs to the outputs of the model x."""
         if self.is_plain:
-            return self._replica.evaluate(self._parts(x), typical)
+            return self.replica.evaluate(self.split_point(x), typical)
         parameters = self._unflatten(self._tensor(x))
         return nullcontext(lambda inputs: functional_call(self._model, parameters, (inputs,)))
 
-    def outputs(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Return the outputs of the model with its original parameters.
-
-        Raises:
-            ArgumentError: The model does not accept these inputs.
-        """
-        with torch.no_grad(), self._translate_errors(inputs):
-            if self.is_plain:
-                with self._open_evaluation(self.start, lambda: inputs) as forward:
-                    return cast(torch.Tensor, forward(inputs))
-            return cast(torch.Tensor, self._model(inputs))
-
-    def check(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
-        """Check on a few samples that the loss is their mean, and that the model keeps no state.
-
-        Raises:
-            ArgumentError: The check fails; the message gives the reason and the fix.
-        """
-        check = self._check_plain if self.is_plain else self._check_vectorized
-        with self._translate_errors(inputs):
-            changed, whole, mean = check(inputs, targets)
-        if changed:
-            raise ArgumentError(
-                f"model: {changed} changes at each call, but a rank has only the parameters; "
-                "remove that operation, or call eval() on its layer"
-            )
-        if not torch.allclose(whole, mean, rtol=1e-3, equal_nan=True):
-            raise ArgumentError(
-                f"loss of {len(inputs)} samples is {float(whole):.6g}, but the mean of their "
-                f"losses is {float(mean):.6g}; use a loss that is the mean over the samples"
-            )
-
-    def _check_vectorized(
-        self, inputs: torch.Tensor, targets: torch.Tensor
-    ) -> tuple[str, Any, Any]:
-        """Return what changes in a pass, the loss of some samples, and the mean of their losses."""
-        buffers = dict(self._model.named_buffers())
-        self._compute_gradients(*self._parts(self.start[None]), inputs[None], targets[None])
-        with torch.no_grad():
-            outputs = self._model(inputs)
-            whole, mean = self._loss(outputs, targets), self._per_sample_losses(outputs, targets)
-        changed = (repr(k) for k, now in self._model.named_buffers() if now is not buffers.get(k))
-        return next(changed, ""), whole, mean.mean()
-
-    def _check_plain(self, inputs: torch.Tensor, targets: torch.Tensor) -> tuple[str, Any, Any]:
-        """Return the same as :meth:`_check_vectorized`, from ordinary passes."""
-        before = self._replica.list_other_buffers()
-        # A buffer may rest until the weights move, as the power iteration of spectral_norm does.
-        moved = self.start * np.linspace(0.99, 1.01, self.start.size, dtype=self.dtype)
-        first, second = np.empty_like(moved), np.empty_like(moved)
-        for gradient in (first, second):
-            self.write_gradient(moved, (inputs, targets), 0, gradient)
-        changed = [
-            repr(name)
-            for name, now in self._replica.list_other_buffers().items()
-            if name not in before or not torch.equal(now, before[name])
-        ]
-        if not np.allclose(first, second, rtol=1e-4, equal_nan=True):
-            changed.append("the gradient for the same samples and seed")
-        with self._open_evaluation(self.start, lambda: inputs) as forward:
-            outputs = forward(inputs)
-            whole, mean = self._loss(outputs, targets), self._per_sample_losses(outputs, targets)
-        return next(iter(changed), ""), whole, mean.mean()
-
-    @contextmanager
-    def _translate_errors(self, inputs: torch.Tensor) -> Iterator[None]:
-        """Re-raise exceptions from the model as ``ArgumentError``, with an explanation."""
-        try:
-            yield
-        except Exception as error:
-            reason = str(error).strip().partition("\n")[0]
-            raise ArgumentError(
-                f"{type(self._model).__name__} on inputs of shape {tuple(inputs.shape[1:])} cannot "
-                f"be trained here: {reason}"
-            ) from error
+    def compute_each_loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        """Return the loss of each sample; the loss gets copies, which it may change."""
+        return self._per_sample_losses(outputs.clone(), targets.clone())
 
     def model(self, x: FloatArray, typical: Typical) -> torch.nn.Module:
         """Return a new model with the parameters x, as :meth:`evaluate` uses it."""
@@ -305,9 +296,14 @@ class Copies:
     def _write(self, into: tuple[torch.Tensor, ...], *given: torch.Tensor) -> None:
         """Write the gradients of all copies, one tensor for each parameter of the model."""
         key = (torch.get_num_threads() == 1, *((part.shape, part.dtype) for part in given))
+        count = len(self._shapes)
+
+        def copy_samples() -> list[torch.Tensor]:  # a pass may change them, and another may follow
+            return [*given[:count], *(part.clone() for part in given[count:])]
+
         if key not in self._recorded:
             try:
-                self._recorded[key] = trace(self._compute_gradients, given)
+                self._recorded[key] = trace(self._compute_gradients, copy_samples())
             except Exception:  # fall back to eager execution if tracing fails
                 self._recorded[key] = None
         repeated = self._recorded[key]
@@ -317,18 +313,17 @@ class Copies:
             return
         if self._is_vectorized:
             try:
-                parts = self._compute_gradients(*given)
+                parts = self._compute_gradients(*copy_samples())
             except Exception:  # such as a recurrent layer on cuDNN; a mistake raises again below
                 self._is_vectorized = False
             else:
                 for place, part in zip(into, parts, strict=True):
                     place.copy_(part)
                 return
-        count = len(self._shapes)
         for j in range(len(into[0])):
             own = [part[j] for part in given]
             loss = partial(self._apply_loss, *own[count:])
-            self._replica.write_gradient(own[:count], 0, loss, [place[j] for place in into])
+            self.replica.write_gradient(own[:count], 0, loss, [place[j] for place in into])
 
     def _apply_loss(self, *arguments: Any) -> Any:
         """Return the loss of inputs, targets and optional weights under the model, given last."""
@@ -369,7 +364,7 @@ class Copies:
             for (name, shape), (start, stop) in zip(self._shapes.items(), self._places, strict=True)
         }
 
-    def _parts(self, X: FloatArray) -> Iterable[torch.Tensor]:
+    def split_point(self, X: FloatArray) -> Iterable[torch.Tensor]:
         """Return the parameters of all copies, one tensor per model parameter."""
         return self._unflatten(self._tensor(X)).values()
 
@@ -378,6 +373,11 @@ class Copies:
             return _to_tensor(X.astype(self.dtype, copy=False), X).contiguous()
         # torch.from_numpy warns about read-only arrays.
         return torch.from_numpy(np.require(X, self.dtype, ["C", "W"]))
+
+
+def _move_loss(loss: Any, device: torch.device) -> Any:
+    """Return a loss with its tensors, such as class weights, on a device."""
+    return copy.deepcopy(loss).to(device) if isinstance(loss, torch.nn.Module) else loss
 
 
 @contextmanager

@@ -106,7 +106,7 @@ def load_tensors(dataset: Any, name: str, dtype: DTypeLike) -> tuple[torch.Tenso
     elif whole:
         parts = samples[list(range(count))]
     else:
-        parts = default_collate([samples[index] for index in range(count)])
+        parts = stack_samples([samples[index] for index in range(count)], name)
     pair = isinstance(parts, (tuple, list)) and len(parts) == 2
     if not pair or not all(isinstance(part, torch.Tensor) for part in parts):
         raise ArgumentError(
@@ -122,6 +122,21 @@ def load_tensors(dataset: Any, name: str, dtype: DTypeLike) -> tuple[torch.Tenso
         if part.is_floating_point():
             check_finite(part.numpy(), f"{name}[{place}]")
     return inputs, targets
+
+
+def stack_samples(samples: list[Any], name: str) -> Any:
+    """Return the batch that PyTorch's ``default_collate`` makes of some samples.
+
+    Raises:
+        ArgumentError: It cannot stack them.
+    """
+    try:
+        return default_collate(samples)
+    except (RuntimeError, TypeError, KeyError) as error:
+        raise ArgumentError(
+            f"the samples of {name} cannot be stacked into a batch: {error}. Pass collate_fn=, as "
+            "to a DataLoader, to pad or convert them"
+        ) from error
 
 
 def by_label(partition: Any) -> bool:

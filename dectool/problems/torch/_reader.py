@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-import warnings
+import copy
+import os
+import re
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, final
@@ -14,13 +16,26 @@ from torch.utils.data import Subset, TensorDataset
 
 from dectool._user_code._files import ReadFiles
 from dectool._utils._memory import ALWAYS_FITS, memory_limit
+from dectool._utils._warnings import warn
+from dectool.errors import ArgumentError
 from dectool.problems._arrays import IndexArray
+from dectool.problems.torch._batches import are_equal, count_bytes
 from dectool.problems.torch._datasets import extract_labels, load_tensors, opened
 from dectool.problems.torch._seeding import Seeder
 
 Samples = tuple[torch.Tensor, torch.Tensor]
 """Inputs and targets."""
 
+KEPT_SAMPLES = 2048
+"""Number of samples that stand for such a training set in evaluations."""
+
+_LOCAL_SIZES = (
+    "MPI_LOCALNRANKS",
+    "OMPI_COMM_WORLD_LOCAL_SIZE",
+    "LOCAL_WORLD_SIZE",
+    "SLURM_STEP_TASKS_PER_NODE",
+)
+"""The variables in which launchers give the number of processes on a node."""
 _PROBED = 64
 """Number of samples that are read twice, to see whether they stay the same."""
 _CHUNK = 256
@@ -35,6 +50,8 @@ class Reader:
         dataset: The dataset.
         name: Name of the argument, for messages.
         dtype: Floating-point type of the samples.
+        is_raw: Whether it returns lists of samples as they are, instead of inputs and targets.
+        sharers: Number of such datasets in the memory of this node; at least one per process.
 
     Attributes:
         is_random: Whether a sample may differ between two reads.
@@ -43,25 +60,37 @@ class Reader:
     """
 
     files: ReadFiles | None = None
+    _is_raw = False
+    _sharers = 1
 
-    def __init__(self, dataset: Any, name: str, dtype: DTypeLike) -> None:
+    def __init__(
+        self, dataset: Any, name: str, dtype: DTypeLike, *, is_raw: bool = False, sharers: int = 1
+    ) -> None:
+        self._is_raw = is_raw
+        self._sharers = sharers
         self._dataset = dataset
         self._name = name
         self._dtype = dtype
         self._seeder = Seeder(dataset)
         self.is_random = False
-        self.sample_bytes = sum(part.nbytes for part in self._watch([0]))
+        self.sample_bytes = count_bytes(self._watch([0]))
 
     def __len__(self) -> int:
         return len(self._dataset)
 
     @property
     def fits(self) -> bool:
-        """Whether memory can hold all samples; they exist twice while they are collated."""
+        """Whether its share of memory holds all samples, which exist twice while collated."""
         needed = 2 * len(self) * self.sample_bytes
-        return needed <= ALWAYS_FITS or needed <= memory_limit()
+        sharers = max(self._sharers, _count_local_processes())
+        return needed * sharers <= ALWAYS_FITS or needed * sharers <= memory_limit()
 
-    def read(self, indices: IndexArray, seed: int) -> Samples:
+    def describe(self) -> str:
+        """Return what a history says about the dataset."""
+        reason = "is random" if self.is_random else "does not fit into memory"
+        return f"read for each batch, since it {reason}"
+
+    def read(self, indices: IndexArray, seed: int) -> Any:
         """Return some samples."""
         with self._seeder.seed(seed):
             return self._load(indices.tolist())
@@ -71,29 +100,30 @@ class Reader:
         for first in range(0, len(indices), _CHUNK):
             yield self.read(indices[first : first + _CHUNK], first)
 
-    def read_if_constant(self, whole: Any) -> Samples | None:
+    def read_if_constant(self, whole: Any) -> Any:
         """Return all samples of ``whole``, the given dataset, unless it is random or too large."""
         probed = self._select_probed()
         first = None if self.is_random else self._watch(probed)
         if first is not None and not self.is_random:
-            is_equal = _are_equal(first, self._watch(probed))
+            is_equal = are_equal(first, self._watch(probed))
             self.is_random |= not is_equal
+            self.sample_bytes = count_bytes(first) // len(probed)
         if self.is_random or not self.fits:
             return None
         load = partial(load_tensors, whole, self._name, self._dtype)
+        if self._is_raw:
+            load = partial(self._load, [*range(len(self))])
         samples, self.is_random = self._seeder.watch(load)
         return None if self.is_random else samples
 
     def warn_if_unseeded(self) -> None:
         """Warn if the same seed gives other samples."""
         probed = np.array(self._select_probed()[:8])
-        if not _are_equal(self.read(probed, 0), self.read(probed, 0)):
-            warnings.warn(
+        if not are_equal(self.read(probed, 0), self.read(probed, 0)):
+            warn(
                 f"{self._name} returns other samples after all its generators were seeded, so runs "
                 "are not reproducible, and a minibatch differs between two gradients. Draw from "
-                "torch, np.random or random, or from a generator that the dataset keeps",
-                RuntimeWarning,
-                stacklevel=3,
+                "torch, np.random or random, or from a generator that the dataset keeps"
             )
 
     def read_targets(self) -> NDArray[Any]:
@@ -111,30 +141,36 @@ class Reader:
         count = min(_PROBED, len(self))
         return [index * (len(self) - 1) // max(1, count - 1) for index in range(count)]
 
-    def _watch(self, indices: list[int]) -> Samples:
+    def _watch(self, indices: list[int]) -> Any:
         samples, has_drawn = self._seeder.watch(partial(self._load, indices))
         self.is_random |= has_drawn
         return samples
 
-    def _load(self, indices: list[int]) -> Samples:
+    def _load(self, indices: list[int]) -> Any:
         self.files = self.files or ReadFiles()
         with self.files.watch():
+            if self._is_raw:
+                return [self._dataset[index] for index in indices]
             return load_tensors(Subset(self._dataset, indices), self._name, self._dtype)
 
 
-def open_samples(dataset: Any, name: str, dtype: DTypeLike) -> Samples | Reader:
+def open_samples(
+    dataset: Any, name: str, dtype: DTypeLike, *, is_raw: bool = False, sharers: int = 1
+) -> Any:
     """Return all samples of a dataset, or its reader if it is random or too large.
 
-    See :func:`load_tensors` for the arguments and errors.
+    See `Reader` for the arguments, and :func:`load_tensors` for the errors.
     """
     source: Any = opened(dataset, dtype)[0]
-    if type(source) in (TensorDataset, list) or not len(source):
-        return load_tensors(dataset, name, dtype)
-    reader = Reader(source, name, dtype)
+    if not len(source):
+        raise ArgumentError(f"{name} has no samples")
+    if type(source) in (TensorDataset, list):
+        return copy.copy(source) if is_raw else load_tensors(dataset, name, dtype)
+    reader = Reader(source, name, dtype, is_raw=is_raw, sharers=sharers)
     return reader.read_if_constant(dataset) or reader
 
 
-def open_fixed_samples(dataset: Any, name: str, dtype: DTypeLike) -> Samples | Reader:
+def open_fixed_samples(dataset: Any, name: str, dtype: DTypeLike) -> Any:
     """Return one fixed draw of all samples of a dataset, or its reader if that is too large."""
     samples = open_samples(dataset, name, dtype)
     if isinstance(samples, Reader) and samples.fits:
@@ -142,5 +178,9 @@ def open_fixed_samples(dataset: Any, name: str, dtype: DTypeLike) -> Samples | R
     return samples
 
 
-def _are_equal(first: Samples, second: Samples) -> bool:
-    return all(map(torch.equal, first, second))
+def _count_local_processes() -> int:
+    """Return the number of processes that a launcher has started on this node."""
+    for name in _LOCAL_SIZES:
+        if count := re.match(r"\d+", os.environ.get(name, "")):  # Slurm writes "8(x2),7"
+            return int(count[0])
+    return 1

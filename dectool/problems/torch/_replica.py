@@ -6,15 +6,26 @@ nothing of it. Running statistics do not affect training; they are computed for 
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from operator import methodcaller
 from typing import Any, final
 
 import torch
 
 from dectool._utils._torch_compat import NormBase
+from dectool.problems.torch._model import copy_trained, list_trained
 from dectool.problems.torch._seeding import Seeder
+
+Pass = tuple[int, Callable[[torch.nn.Module], Any]]
+"""The size of a batch, and a function that applies a model to it."""
+Typical = Callable[[int], Iterable[Pass]]
+"""Returns the passes from which running statistics are computed, given their largest size."""
+
+TYPICAL = 256
+"""Number of samples from which running statistics are computed."""
+FEWEST_TYPICAL = 32
+"""Number of samples below which they are too noisy."""
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 _CALIBRATION_BATCHES = (32, 8, 3)
@@ -30,6 +41,12 @@ def uses_batch_statistics(layer: torch.nn.Module) -> bool:
     return layer.training
 
 
+def split_inputs(inputs: torch.Tensor, size: int) -> Iterator[Pass]:
+    """Yield the passes over copies of some inputs, in batches up to a size."""
+    for batch in inputs.tensor_split(-(-len(inputs) // size)):
+        yield len(batch), methodcaller("__call__", batch.clone())
+
+
 @final
 class Replica:
     """A working copy of a model, which gets the parameters of one rank at a time.
@@ -39,14 +56,14 @@ class Replica:
         loss: Its loss, which may hold generators too.
 
     Attributes:
-        model: The copy.
+        model: The copy, which shares the frozen weights.
         norms: Its layers whose running statistics have to be computed.
     """
 
     def __init__(self, model: torch.nn.Module, loss: Any) -> None:
         self._device = next(model.parameters()).device
-        self.model = copy.deepcopy(model).to(self._device)  # this packs recurrent weights for cuDNN
-        self._trained = [p for p in self.model.parameters() if p.requires_grad]
+        self.model = copy_trained(model, self._device)
+        self._trained = list_trained(self.model)
         self._seeder = Seeder((self.model, loss))
         layers: list[Any] = [*self.model.modules()]
         self.norms = [
@@ -58,13 +75,17 @@ class Replica:
                 layer.training = True
                 layer.dropout = 0.0
 
+    def seed(self, seed: int) -> AbstractContextManager[None]:
+        """Return a context in which all that the model and the loss draw from is seeded."""
+        return self._seeder.seed(seed, self._device)
+
     @contextmanager
     def train(self, parameters: Iterable[torch.Tensor], seed: int) -> Iterator[torch.nn.Module]:
         """Yield the model with some parameters, and with seeded generators."""
         with torch.no_grad():
             for own, value in zip(self._trained, parameters, strict=True):
                 own.copy_(value)
-        with self._seeder.seed(seed, self._device):
+        with self.seed(seed):
             yield self.model
 
     def write_gradient(
@@ -87,7 +108,7 @@ class Replica:
 
     @contextmanager
     def evaluate(
-        self, parameters: Iterable[torch.Tensor], typical: Callable[[], torch.Tensor]
+        self, parameters: Iterable[torch.Tensor], typical: Typical
     ) -> Iterator[torch.nn.Module]:
         """Yield the model in evaluation mode, with the running statistics of typical inputs."""
         modes = [(layer, layer.training) for layer in self.model.modules()]
@@ -96,32 +117,32 @@ class Replica:
                 for layer, _ in modes:  # a layer's own eval() may change its weights
                     layer.training = False
                 if self.norms:
-                    self._calibrate(typical())
+                    self._calibrate(typical)
                 yield model
         finally:
             for layer, mode in modes:
                 layer.training = mode
 
-    def _calibrate(self, inputs: torch.Tensor) -> None:
+    def _calibrate(self, typical: Typical) -> None:
         """Compute the running statistics, in smaller batches only if a GPU has no room."""
         for size in _CALIBRATION_BATCHES[:-1]:
             with suppress(torch.OutOfMemoryError):
-                return self._average_statistics(inputs, size)
-        return self._average_statistics(inputs, _CALIBRATION_BATCHES[-1])
+                return self._average_statistics(typical(size))
+        return self._average_statistics(typical(_CALIBRATION_BATCHES[-1]))
 
-    def _average_statistics(self, inputs: torch.Tensor, size: int) -> None:
+    def _average_statistics(self, passes: Iterable[Pass]) -> None:
         """Set the running statistics to their mean over batches, as ``update_bn`` does."""
         momenta = [layer.momentum for layer in self.norms]
         for layer in self.norms:
             layer.reset_running_stats()
         seen = 0
         try:
-            for batch in inputs.tensor_split(-(-len(inputs) // size)):
-                seen += len(batch)
+            for count, apply in passes:
+                seen += count
                 for layer in self.norms:
                     layer.training = True
-                    layer.momentum = len(batch) / seen
-                self.model(batch)
+                    layer.momentum = count / seen
+                apply(self.model)
         finally:
             for layer, momentum in zip(self.norms, momenta, strict=True):
                 layer.training = False

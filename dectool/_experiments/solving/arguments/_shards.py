@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -12,11 +12,13 @@ from dectool._experiments.solving._streams import SideStreams
 from dectool._user_code._caches import check_caches, holds_caches
 from dectool._user_code._generators import OwnGenerators
 from dectool._utils._origin import is_builtin
+from dectool._utils._unpickling import unpickle_result
 from dectool._utils._warnings import warn
+from dectool.backends._jobs._pack import dumps
 from dectool.communicator._generators import seed_globals
-from dectool.problems import Problem
+from dectool.problems import Network, Problem
 from dectool.problems._overrides import overrides
-from dectool.problems.objectives._on_demand import OnDemand, refuse_loading
+from dectool.problems.objectives._on_demand import get_loader, refuse_loading
 
 if TYPE_CHECKING:
     from dectool.communicator import Communicator
@@ -29,7 +31,7 @@ _GLOBAL = (
 
 def loads_shards(problem: Problem) -> bool:
     """Return whether a function loads the problem's shards."""
-    return isinstance(problem._source, OnDemand)
+    return get_loader(problem) is not None
 
 
 def is_local(problem: Problem, *, optimum: bool) -> bool:
@@ -52,9 +54,9 @@ def forbid_search() -> AbstractContextManager[None]:
 def warn_of_drawn_shards(problem: Problem, *, starts_processes: bool) -> None:
     """Warn if a run loads shards again that have drawn other random numbers before it."""
     source = problem._source
-    if not isinstance(source, OnDemand):
+    if (loader := get_loader(problem)) is None:
         return
-    if "_lost_draws" in vars(source) or (starts_processes and source._loader.drawn):
+    if "_lost_draws" in vars(source) or (starts_processes and loader.drawn):
         warn(
             f"the shards of {source!r} drew random numbers when they were loaded before this run, "
             "as by problem.optimum. The run's processes load them again with their own seeds, and "
@@ -63,15 +65,19 @@ def warn_of_drawn_shards(problem: Problem, *, starts_processes: bool) -> None:
 
 
 @holds_caches
-def load_shards(problem: Problem, rank: int | None = None) -> None:
-    """Load the shard of a rank, or all, if a function provides them; the same in every process."""
+def load_shards(problem: Problem, rank: int | None = None, local_size: int | None = None) -> None:
+    """Load the shard of a rank, or all, if a function provides them; the same in every process.
+
+    ``local_size`` is the number of real processes that share the memory of the rank's node.
+    """
     source = problem._source
     check_caches(source)
-    if not isinstance(source, OnDemand) or source._loader.whole is not None:
+    loader = get_loader(problem)
+    if loader is None or loader.whole is not None:
         return
     if rank is not None and source.size != problem.size:  # the problem has only some of its ranks
         return
-    loader = source._loader
+    loader.sharers = local_size
     ranks = range(source.size) if rank is None else [rank]
     generators = OwnGenerators(loader.function, loader.seed)
     try:
@@ -85,10 +91,25 @@ def load_shards(problem: Problem, rank: int | None = None) -> None:
     SideStreams(source, loader.seed, source.size).call(partial(source._count_samples, [*ranks]))
 
 
-def share_largest(comm: Communicator, problem: Problem) -> None:
-    """Tell each rank the size of the largest shard, to which gradients are padded; collective."""
+def share_summaries(comm: Communicator, problem: Problem) -> None:
+    """Tell each rank what it needs to know of the other shards; collective.
+
+    That is the size of the largest, to which gradients are padded, and the samples from which a
+    network takes the running statistics of the averaged model.
+    """
+    if (loader := get_loader(problem)) is None:
+        return
+    counts = problem.smooth._count_samples([comm.rank])
+    own = np.ones(1, np.int64) if counts is None else counts
+    loader.largest = int(comm.allreduce(own, "max")[0])
     source = problem._source
-    if isinstance(source, OnDemand):
-        counts = problem.smooth._count_samples([comm.rank])
-        own = np.ones(1, np.int64) if counts is None else counts
-        source._loader.largest = int(comm.allreduce(own, "max")[0])
+    if isinstance(source, Network) and source.size == problem.size:
+        loader.common = _concatenate_lists(comm, source._select_common(comm.rank))
+
+
+def _concatenate_lists(comm: Communicator, own: list[Any]) -> list[Any]:
+    """Return the items of all ranks; collective."""
+    data = np.frombuffer(dumps(own), np.uint8)
+    longest = int(comm.allreduce(np.array([data.size]), "max")[0])
+    rows = comm.allgather(np.pad(data, (0, longest - data.size)))  # pickle ignores the padding
+    return [item for row in rows for item in unpickle_result(row.tobytes(), "communicator")]

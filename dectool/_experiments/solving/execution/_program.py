@@ -18,7 +18,11 @@ from dectool._experiments.solving.arguments._device import (
     mention_idle_gpus,
 )
 from dectool._experiments.solving.arguments._duration import Duration
-from dectool._experiments.solving.arguments._shards import load_shards, loads_shards, share_largest
+from dectool._experiments.solving.arguments._shards import (
+    load_shards,
+    loads_shards,
+    share_summaries,
+)
 from dectool._experiments.solving.arguments._start import (
     RankStart,
     select_evaluations,
@@ -255,9 +259,9 @@ class Program:
         clock: Any = comm._clock
         with clock.paused(), clock.uncounted():
             if loads_shards(self.problem):
-                load_shards(self.problem, comm.rank)
+                load_shards(self.problem, comm.rank, comm.local_size)
                 if self.is_spread:
-                    share_largest(create_side_communicator(comm, "shards"), self.problem)
+                    share_summaries(create_side_communicator(comm, "shards"), self.problem)
                 if self.device is not None:
                     check_problem(self.device.name, self.problem._source)
             if self.start is not None:

@@ -199,6 +199,8 @@ class ShardMeter:
         columns["objective"] = judged["objective"].mean()
         if "accuracy" in by_rank:
             columns["accuracy"] = by_rank["accuracy"].mean()
+        elif "correct" in by_rank:
+            columns["accuracy"] = sum(by_rank["correct"]) / sum(by_rank["labeled"])
         if "grad_norm" in judged:
             columns["grad_norm"] = judged["grad_norm"][0]
         worst = judged["consensus_error"].argmax()

@@ -1,0 +1,124 @@
+"""Samples and batches of any structure: their copies, sizes and labels."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import pickle
+import sys
+from collections import UserDict
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+
+IGNORED = -100
+"""The label that PyTorch's losses ignore."""
+LABEL_KEYS = ("labels", "label", "targets", "target", "y")
+
+_ATOMS = frozenset({int, float, bool, str, bytes, type(None)})
+
+
+def copy_batch(batch: Any, device: torch.device | None = None) -> Any:
+    """Return a copy that the user's code may change in place, optionally on another device."""
+    if type(batch) in _ATOMS:
+        return batch
+    if isinstance(batch, torch.Tensor):
+        return batch.detach().to(device or batch.device, copy=True)
+    if isinstance(batch, dict | UserDict):
+        mapping = copy.copy(batch)
+        for key, item in batch.items():
+            mapping[key] = copy_batch(item, device)
+        return mapping
+    if isinstance(batch, Mapping):
+        return {key: copy_batch(item, device) for key, item in batch.items()}
+    if hasattr(batch, "to"):  # a packed sequence or a graph knows which of its parts move
+        made = copy.deepcopy(batch)
+        return made if device is None else made.to(device)
+    if isinstance(batch, list | tuple):
+        items = [copy_batch(item, device) for item in batch]
+        return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)
+    if _is_record(batch):
+        made = copy.copy(batch)
+        vars(made).update(copy_batch(vars(batch), device))
+        return made
+    return copy.deepcopy(batch)
+
+
+def is_pair(batch: Any) -> bool:
+    """Return whether a batch has two items, the inputs and the targets."""
+    return isinstance(batch, list | tuple) and len(batch) == 2
+
+
+def find_labels(batch: Any) -> torch.Tensor | None:
+    """Return the class labels: by their name, or else the last integer tensor after the inputs."""
+    if isinstance(batch, Mapping):
+        found = [batch.get(key) for key in LABEL_KEYS]
+    else:
+        found = [getattr(batch, key, None) for key in LABEL_KEYS]
+    if isinstance(batch, list | tuple):
+        found += batch[:0:-1]
+    for item in found:
+        if isinstance(item, torch.Tensor) and item.dim() and not item.is_floating_point():
+            return item.long()
+    return None
+
+
+def count_bytes(samples: Any) -> int:
+    """Return the approximate size of some samples [byte]."""
+    return sum(map(_measure_leaf, _list_leaves(samples)))
+
+
+def are_equal(first: Any, second: Any) -> bool:
+    """Return whether the arrays, numbers and strings of two batches are equal."""
+    left = [*_list_leaves(first)]
+    right = [*_list_leaves(second)]
+    return len(left) == len(right) and all(map(_are_equal_leaves, left, right))
+
+
+def sketch_batch(batch: Any) -> Any:
+    """Return the mean of each tensor in a batch, as a float32 array."""
+    tensors = [leaf for leaf in _list_leaves(batch) if isinstance(leaf, torch.Tensor)]
+    return np.array([float(tensor.double().mean()) for tensor in tensors], np.float32)
+
+
+def _is_record(value: Any) -> bool:
+    is_plain = dataclasses.is_dataclass(value) or isinstance(value, SimpleNamespace)
+    return is_plain and hasattr(value, "__dict__")
+
+
+def _list_leaves(value: Any) -> Iterator[Any]:
+    if _is_record(value):
+        value = vars(value)
+    if isinstance(value, Mapping):
+        value = [*value.values()]
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from _list_leaves(item)
+    elif isinstance(value, torch.Tensor):
+        yield value.to_dense()
+    else:
+        yield np.asarray(value) if hasattr(value, "__array_interface__") else value
+
+
+def _measure_leaf(leaf: Any) -> int:
+    if isinstance(leaf, torch.Tensor | np.ndarray):
+        return leaf.nbytes
+    if type(leaf) not in _ATOMS:
+        with suppress(Exception):  # not every object can be pickled
+            return len(pickle.dumps(leaf))
+    return sys.getsizeof(leaf)
+
+
+def _are_equal_leaves(first: Any, second: Any) -> bool:
+    if type(first) is not type(second):
+        return False
+    if isinstance(first, torch.Tensor):
+        is_alike = first.shape == second.shape
+        return is_alike and bool(((first == second) | (first.isnan() & second.isnan())).all())
+    if isinstance(first, np.ndarray | float):
+        return np.array_equal(first, second, equal_nan=np.asarray(first).dtype.kind == "f")
+    return type(first) not in _ATOMS or bool(first == second)

@@ -1,0 +1,260 @@
+"""Checks on a real batch that the ranks' copies train what the user's own model would."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+
+from dectool._utils._warnings import warn
+from dectool.errors import ArgumentError
+from dectool.problems._arrays import FloatArray
+from dectool.problems.torch._batches import are_equal, is_pair
+from dectool.problems.torch._copies import Copies
+from dectool.problems.torch._forward import USE_COMPUTE_LOSS, find_logits
+from dectool.problems.torch._model import borrow_model, check_classes, list_trained
+from dectool.problems.torch._reader import Samples
+from dectool.problems.torch._replica import Typical, split_inputs
+from dectool.problems.torch._seeding import Seeder
+from dectool.problems.torch._source import PROBED, Source, select_varied, split_evenly
+
+ROUNDING = 2e-5
+"""Relative difference up to which two ways to compute a loss count as equal."""
+NO_CLASSIFIER = (
+    "test= measures the accuracy of a classifier, with a score for each class and integer labels; "
+    "omit it"
+)
+_SMALL_INTEGERS = (torch.uint8, torch.int8, torch.int16, torch.uint16, torch.bool)
+
+
+def check_samples(copies: Copies, source: Source, original: torch.nn.Module | None) -> Any:
+    """Check that the model accepts a dataset, and return a batch with several classes.
+
+    Args:
+        copies: The model with its loss.
+        source: The dataset.
+        original: The user's model, which stays as it is; ``None`` if no code can reach it.
+
+    Raises:
+        ArgumentError: It does not; the message gives the reason and the fix.
+    """
+    if source.reader is not None:
+        source.reader.warn_if_unseeded()
+    probe = source.select_probe()
+    batch = source.read(probe, 0)
+    if source.reader is None and not are_equal(batch, source.read(probe, 0)):
+        warn(
+            "collate_fn returns other batches after all its generators were seeded, so runs are "
+            "not reproducible; draw from torch, np.random or random"
+        )
+    if not source.given_dtypes:
+        return batch
+    copies = copies.create_trial()
+    forward = copies.forward
+    with _borrow(original, copies, copies.start), translate_errors(copies, batch):
+        check_casts(copies, batch, source.given_dtypes, source.name)
+        if forward.loss is None and forward.compute_loss is None:
+            check_labels(copies, batch, (batch if source.reader else source.samples)[1])
+    return batch
+
+
+def check_labels(copies: Copies, batch: Samples, targets: torch.Tensor) -> None:
+    """Check that targets are classes of the model's outputs for a batch."""
+    with copies.open_replica(copies.start, partial(split_inputs, batch[0])) as model:
+        logits = find_logits(copies.forward.predict(batch, model))
+    if logits is not None:
+        check_classes(logits, targets)
+
+
+def check_casts(copies: Copies, batch: Samples, dtypes: Any, name: str) -> None:
+    """Warn if bytes or booleans give other results than the int64 to which a pair is cast."""
+    small = [dtype for dtype in dtypes or () if dtype in _SMALL_INTEGERS]
+    if not small:
+        return
+
+    def evaluate(pair: Any) -> list[torch.Tensor]:
+        with copies.open_replica(copies.create_probe(), repeat_batch(copies, pair)) as model:
+            loss, outputs = copies.forward.evaluate(pair, model)
+        return [one.double() for one in (loss, find_logits(outputs)) if one is not None]
+
+    inputs, targets = (
+        part.to(dtype) if dtype in small else part
+        for part, dtype in zip(batch, dtypes, strict=True)
+    )
+    for given in ((inputs, targets), (inputs, batch[1]), (batch[0], targets)):
+        try:
+            expected = evaluate(given)
+            break
+        except Exception:  # an embedding or a loss may need int64
+            continue
+    else:
+        return
+    cast = f"{name} has {small[0]} values, which are converted to int64"
+    fix = "pass collate_fn=torch.utils.data.default_collate, with which nothing is converted"
+    try:
+        found = evaluate(batch)
+    except Exception as error:
+        raise ArgumentError(f"{cast}, and then the model or the loss fails; {fix}") from error
+    if not all(map(partial(torch.allclose, equal_nan=True), found, expected)):
+        warn(f"{cast}, and that changes the outputs or the loss; {fix}")
+
+
+def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None) -> None:
+    """Check that a pass keeps no state, and has the gradient of the user's own model.
+
+    The arguments and errors are those of :func:`check_samples`.
+    """
+    copies = copies.create_trial()
+    x = copies.create_probe()
+    expected = None
+    if original is not None:
+        with _borrow(original, copies, x), translate_errors(copies, batch):
+            expected = _differentiate_original(original, copies, batch)
+    # compute_loss gets the rank's model, so it may mean the original as a constant teacher.
+    with _borrow(original, copies, x if copies.forward.compute_loss else copies.start):
+        with translate_errors(copies, batch):
+            found = _check_stateless(copies, x, batch)
+        if original is None or expected is None:
+            return
+        reached = [name for name, p in original.named_parameters() if p.grad is not None]
+    if reached or not _is_close(found, expected):
+        what = f"the parameter {reached[0]!r}" if reached else "a value or a gradient hook"
+        raise ArgumentError(
+            f"the loss, or a closure in the model, uses {what} of the original model, but each "
+            f"rank trains a copy; {USE_COMPUTE_LOSS}, use only the model that it gets, and replace "
+            "closures in the model by methods"
+        )
+
+
+def _differentiate_original(model: torch.nn.Module, copies: Copies, batch: Any) -> FloatArray:
+    with Seeder((model, copies.losses)).seed(0), torch.enable_grad():
+        copies.forward.train(batch, model).backward()
+    parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in list_trained(model)]
+    return torch.cat([part.detach().to_dense().reshape(-1) for part in parts]).numpy()
+
+
+def _differentiate(copies: Copies, x: FloatArray, batch: Any) -> FloatArray:
+    gradient = np.empty_like(x)
+    copies.write_gradient(x, batch, PROBED, 0, gradient)
+    return gradient
+
+
+def _check_stateless(copies: Copies, x: FloatArray, batch: Any) -> FloatArray:
+    """Return the gradient of an ordinary pass, unless a second pass differs."""
+    initial = copies.replica.list_other_buffers()
+    with copies.open_replica(copies.start, repeat_batch(copies, batch)) as model:
+        copies.forward.evaluate(batch, model)  # a first pass may fill a cache
+    before = copies.replica.list_other_buffers()
+    before |= {
+        name: old for name, old in initial.items() if old.shape == before.get(name, old).shape
+    }
+    first = _differentiate(copies, x, batch)
+    second = _differentiate(copies, x, batch)
+    changed = [
+        repr(name)
+        for name, now in copies.replica.list_other_buffers().items()
+        if not are_equal(now, before.get(name))
+    ]
+    if not np.allclose(first, second, rtol=1e-4, equal_nan=True):
+        changed.append("the gradient for the same samples and seed")
+    if changed:
+        raise ArgumentError(
+            f"model: {changed[0]} changes at each call, but a rank has only the parameters; "
+            "remove that operation, or call eval() on its layer"
+        )
+    if not are_equal([p.detach() for p in list_trained(model)], [*copies.split_point(x)]):
+        warn(
+            "the model changes its parameters in place, but only the algorithm changes x; the "
+            "change lasts for one pass, so apply it in the algorithm's step"
+        )
+    return first
+
+
+def is_sample_mean(copies: Copies, samples: Samples) -> bool:
+    """Return whether the loss of a batch is the mean of a function of each output and target.
+
+    Raises:
+        ArgumentError: It is their sum.
+    """
+    varied = select_varied([samples[1].numpy()], len(samples[1]))
+    inputs = samples[0][varied[:PROBED]]
+    try:
+        with copies.open_replica(copies.create_probe(), partial(split_inputs, inputs)) as model:
+            outputs = model(inputs.clone())
+            # Any outputs show the weight of a class, so the model sees only a few samples.
+            for group in split_evenly(varied, PROBED):
+                some = outputs[np.arange(len(group))]
+                each = copies.compute_each_loss(some, samples[1][group])
+                whole = copies.forward.compare(some, samples[1][group])
+                tolerance = ROUNDING * each.abs().mean()
+                is_undefined = whole.isnan() and each.isnan().all()
+                if not (is_undefined or abs(whole - each.mean()) <= tolerance):
+                    break
+            else:
+                return True
+    except Exception:  # the outputs are no tensor, or the loss needs several samples
+        return False
+    if abs(whole - each.sum()) <= len(each) * tolerance and each.count_nonzero() > 1:
+        raise ArgumentError(
+            f"loss of {len(each)} samples is {float(whole):.6g}, the sum of their losses; use a "
+            f"loss that is the mean over the samples, or, to train on the sum, {USE_COMPUTE_LOSS}"
+        )
+    return False
+
+
+def is_traced_alike(copies: Copies, batch: Samples) -> bool:
+    """Return whether ``vmap`` gives the ordinary gradients of a batch and of a padded shard."""
+    x = copies.create_probe()
+    count = max(2, len(batch[0]) // 2)
+    weights = np.where(np.arange(len(batch[0])) < count, 1.0 / count, 0.0).astype(x.dtype)
+    whole = _differentiate(copies, x, batch)
+    half = _differentiate(copies, x, [part[:count] for part in batch])
+    buffers = [*copies.template.buffers()]
+    try:
+        is_alike = _is_close(copies.vectorize(x, *batch), whole)
+        is_alike &= _is_close(copies.vectorize(x, *batch, torch.from_numpy(weights)), half)
+    except Exception:  # the ordinary pass has worked
+        return False
+    return is_alike and [*map(id, buffers)] == [*map(id, copies.template.buffers())]
+
+
+def repeat_batch(copies: Copies, batch: Any) -> Typical:
+    """Return the passes that take running statistics from one batch."""
+    return lambda _: [(1, partial(copies.forward.evaluate, batch))]
+
+
+@contextmanager
+def translate_errors(copies: Copies, batch: Any) -> Iterator[None]:
+    """Re-raise exceptions from the model as ``ArgumentError``, with an explanation."""
+    try:
+        yield
+    except (ArgumentError, Warning):
+        raise
+    except Exception as error:
+        reason = str(error).strip().partition("\n")[0].rstrip(".")
+        given = f"a batch of type {type(batch).__name__}"
+        if is_pair(batch) and isinstance(batch[0], torch.Tensor):
+            given = f"inputs of shape {tuple(batch[0].shape[1:])}"
+        raise ArgumentError(
+            f"{type(copies.template).__name__} on {given} cannot be trained here: {reason}. "
+            "collate_fn= says how to make a batch, and compute_loss= how to call the rank's model"
+        ) from error
+
+
+@contextmanager
+def _borrow(original: torch.nn.Module | None, copies: Copies, x: FloatArray) -> Iterator[None]:
+    if original is None:
+        yield
+        return
+    with borrow_model(original, copies.template, copies.split_point(x)):
+        yield
+
+
+def _is_close(found: FloatArray, expected: FloatArray) -> bool:
+    tolerance = 1e-3 if found.dtype == np.float32 else 1e-5  # a loss may compute in float32
+    with np.errstate(all="ignore"):
+        return not np.linalg.norm(found - expected) > tolerance * np.linalg.norm(expected)

@@ -1,0 +1,133 @@
+"""The forward pass of a training loop: from a model and a batch to the loss and the outputs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import torch
+
+from dectool.communicator._generators import changed_since, global_states
+from dectool.errors import ArgumentError
+from dectool.problems.torch._batches import LABEL_KEYS, copy_batch, is_pair
+
+Loss = Callable[[Any, Any], Any]
+USE_COMPUTE_LOSS = "pass compute_loss=lambda model, batch: ..."
+
+
+class Forward(NamedTuple):
+    """The user's loss. Each pass gets its own copy of the batch, as from a ``DataLoader``.
+
+    Attributes:
+        loss: Function of outputs and targets, if there is one.
+        compute_loss: Function of the model and the batch, if there is one.
+        device: The device of the model.
+    """
+
+    loss: Loss | None
+    compute_loss: Loss | None
+    device: torch.device
+
+    def train(self, batch: Any, model: torch.nn.Module) -> Any:
+        """Return the loss of a batch."""
+        if self.compute_loss is None:
+            return self._apply_model(batch, model)[0]
+        return _check_loss(self.compute_loss(model, copy_batch(batch, self.device)))
+
+    def evaluate(self, batch: Any, model: torch.nn.Module) -> tuple[torch.Tensor, Any]:
+        """Return the loss of a batch without its graph, and the model's outputs or ``None``."""
+        apply = self._apply_model if self.compute_loss is None else self._watch_model
+        try:
+            loss, outputs = apply(batch, model)
+        except torch.OutOfMemoryError:
+            raise
+        except RuntimeError:  # a gradient penalty needs the graph; a mistake raises again
+            with torch.enable_grad():
+                loss, outputs = apply(batch, model)
+        return loss.detach().reshape(()), outputs
+
+    def predict(self, batch: Any, model: torch.nn.Module) -> Any:
+        """Return the outputs for a mapping, or for the first item of a batch."""
+        if isinstance(batch, Mapping):
+            return model(**copy_batch(batch, self.device))
+        return model(copy_batch(batch[0], self.device))
+
+    def compare(self, outputs: Any, targets: Any) -> Any:
+        """Return the loss of outputs and targets; PyTorch's own losses get the logits."""
+        loss = self.loss or torch.nn.functional.cross_entropy
+        is_builtin = str(getattr(loss, "__module__", "")).startswith("torch.")
+        if is_builtin and (logits := read_field(outputs, "logits")) is not None:
+            outputs = logits
+        return _check_loss(loss(outputs, copy_batch(targets, self.device)))
+
+    def _apply_model(self, batch: Any, model: torch.nn.Module) -> tuple[Any, Any]:
+        if is_pair(batch):
+            outputs = self.predict(batch, model)
+            return self.compare(outputs, batch[1]), outputs
+        if not isinstance(batch, Mapping):
+            raise ArgumentError(
+                "a sample of dataset must be a pair of input and target, or a mapping of the "
+                f"model's arguments, and so must a batch; for any other, {USE_COMPUTE_LOSS}"
+            )
+        if self.loss is not None:
+            key = next((key for key in LABEL_KEYS if key in batch), None)
+            if key is None:
+                raise ArgumentError(
+                    f"loss= needs 'labels', but a batch has {[*batch]}; {USE_COMPUTE_LOSS}"
+                )
+            outputs = self.predict({name: batch[name] for name in batch if name != key}, model)
+            return self.compare(outputs, batch[key]), outputs
+        outputs = self.predict(batch, model)
+        if (loss := find_loss(outputs)) is None:
+            raise ArgumentError(
+                f"model(**batch) returns no loss for a batch with {[*batch]}; add 'labels' to the "
+                f"samples, or {USE_COMPUTE_LOSS}"
+            )
+        return loss, outputs
+
+    def _watch_model(self, batch: Any, model: torch.nn.Module) -> tuple[Any, Any]:
+        """Return the result of ``compute_loss``, and the outputs of its first call of the model."""
+        seen: list[Any] = []
+        states = global_states()
+        with model.register_forward_hook(lambda _, __, outputs: seen.append(outputs)):
+            loss = self.train(batch, model)
+            if not seen or changed_since(states):  # as in mixup, whose inputs have other labels
+                with suppress(Exception):  # only compute_loss may know how to call the model
+                    return loss, self.predict(batch, model)
+        return loss, seen[0] if seen else None
+
+
+def read_field(outputs: Any, name: str) -> Any:
+    """Return an item or an attribute of a model's outputs, or ``None``."""
+    return outputs.get(name) if isinstance(outputs, Mapping) else getattr(outputs, name, None)
+
+
+def find_loss(outputs: Any) -> torch.Tensor | None:
+    """Return the loss that a model has computed itself: by its name, or the first output."""
+    first = outputs[0] if isinstance(outputs, list | tuple) else outputs
+    for item in (read_field(outputs, "loss"), first):
+        if isinstance(item, torch.Tensor) and item.shape in ((), (1,)):
+            return item
+    return None
+
+
+def find_logits(outputs: Any) -> torch.Tensor | None:
+    """Return the scores of the classes: by their name, or the first output that has axes."""
+    items = outputs if isinstance(outputs, list | tuple) else [outputs]
+    for item in (read_field(outputs, "logits"), *items):
+        if isinstance(item, torch.Tensor) and item.dim():
+            return item.detach()
+    return None
+
+
+def _check_loss(loss: Any) -> torch.Tensor:
+    if not isinstance(loss, torch.Tensor):
+        found = f"is a {type(loss).__name__}"
+    elif loss.numel() != 1:
+        found = f"has shape {tuple(loss.shape)}"
+    else:
+        return loss
+    raise ArgumentError(
+        f"the loss of a batch {found}; loss and compute_loss must return a tensor with one number"
+    )

@@ -1,0 +1,251 @@
+"""The general form of a network's local functions: samples, a collator and ordinary passes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from functools import cached_property, partial
+from typing import Any, final
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import torch
+
+from dectool._device_arrays._placement import is_device_array
+from dectool.errors import ArgumentError
+from dectool.problems._arrays import FloatArray, IndexArray
+from dectool.problems.objectives._on_demand import Loader
+from dectool.problems.torch._batches import sketch_batch
+from dectool.problems.torch._checks import (
+    NO_CLASSIFIER,
+    check_casts,
+    check_gradient,
+    check_samples,
+    repeat_batch,
+    translate_errors,
+)
+from dectool.problems.torch._copies import Copies
+from dectool.problems.torch._model import find_original
+from dectool.problems.torch._reader import KEPT_SAMPLES, Reader
+from dectool.problems.torch._replica import FEWEST_TYPICAL, TYPICAL, Pass
+from dectool.problems.torch._shard import Score, Shard, compute_accuracy
+from dectool.problems.torch._source import Collate, Source, split_evenly
+
+
+@final
+class Loop:
+    """Reads and evaluates the shards of one dataset, or those that a function of the rank loads.
+
+    Args:
+        copies: The model and its loss.
+        size: Number of ranks.
+        shards: A dataset and the samples of each rank, or their loader.
+        collate_fn: The user's collator.
+        original: The user's model, if the first shard that is loaded has to be checked against it.
+    """
+
+    def __init__(
+        self,
+        copies: Copies,
+        size: int,
+        shards: tuple[Source, list[IndexArray]] | Loader,
+        collate_fn: Collate | None,
+        original: torch.nn.Module | None = None,
+    ) -> None:
+        copies.is_plain = True
+        copies.counts_frozen = True
+        self._copies = copies
+        self._size = size
+        self._collate_fn = collate_fn
+        self._original = original
+        self._test: Shard | None = None
+        self._loader: Loader | None = None
+        self._shards: list[Shard] = []
+        if isinstance(shards, Loader):
+            self._loader = shards
+        else:
+            self._shards = [self._create_shard(shards[0], part) for part in shards[1]]
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_weights"}
+
+    @cached_property
+    def _weights(self) -> WeakKeyDictionary[Shard, Any]:
+        """The results of :meth:`Shard.find_weight`."""
+        return WeakKeyDictionary()
+
+    def _create_shard(self, source: Source, indices: IndexArray) -> Shard:
+        return Shard(source, indices, max(FEWEST_TYPICAL, KEPT_SAMPLES // self._size))
+
+    def open_shard(self, rank: int) -> Shard:
+        """Return the shard of a rank; one from a function is loaded and checked at first use."""
+        loader = self._loader
+        if loader is None:
+            return self._shards[rank]
+        if rank not in loader.single:
+            dataset = loader.load_unseeded([rank])[rank]
+            options = self._copies.dtype, self._collate_fn, loader.sharers or self._size
+            with loader.files[rank].watch():
+                source = Source(dataset, f"dataset({rank})", *options)
+            if source.reader is not None:
+                source.reader.files = loader.files[rank]
+            original = self._original
+            if original is not None:
+                original = find_original(
+                    original, self._copies.template, self._copies.losses, is_sent=True
+                )
+            batch = check_samples(self._copies, source, original)
+            if not loader.single:
+                check_gradient(self._copies, batch, original)
+            loader.single[rank] = self._create_shard(source, np.arange(len(source)))
+        shard: Shard = loader.single[rank]
+        return shard
+
+    def _open_local_shard(self, rank: int, purpose: str, fix: str) -> Shard:
+        """Return a shard, unless it belongs to another real process."""
+        loader = self._loader
+        if loader is not None and loader.common is not None and rank not in loader.shards:
+            raise ArgumentError(
+                f"{purpose} the shard of rank {rank}, but a real process opens only its own; {fix}"
+            )
+        return self.open_shard(rank)
+
+    def open_data(self, dataset: Any, name: str) -> Shard:
+        """Return samples to classify."""
+        source = Source(dataset, name, self._copies.dtype, self._collate_fn)
+        return Shard(source, np.arange(len(source)))
+
+    def add_test(self, dataset: Any) -> None:
+        """Open and check the test set."""
+        self._test = test = self.open_data(dataset, "test")
+        trial = self._copies.create_trial()
+        probe = test.source.select_probe()
+        batch = test.source.read(probe, 0)
+        check_casts(trial, batch, test.source.given_dtypes, "test")
+        evaluation = trial.open_replica(trial.start, repeat_batch(trial, batch))
+        with translate_errors(trial, batch), evaluation as model:
+            if math.isnan(test.evaluate(trial.forward, model, [probe]).correct):
+                raise ArgumentError(NO_CLASSIFIER)
+
+    def list_shards(self) -> list[IndexArray]:
+        """Return the indices of each rank's samples in its dataset."""
+        return [self.open_shard(rank).indices for rank in range(self._size)]
+
+    def list_readers(self) -> list[Reader]:
+        """Return the readers of the datasets that the constructor has opened."""
+        shards = filter(None, [*self._shards[:1], self._test])
+        return [shard.source.reader for shard in shards if shard.source.reader]
+
+    def describe_reading(self) -> str:
+        """Return how the training samples are read, as far as this process knows."""
+        for shard in self._shards if self._loader is None else self._loader.single.values():
+            if (reader := shard.source.reader) is not None:
+                return reader.describe()
+        return "read once" if self._loader is None else "loaded by each rank"
+
+    def sketch_shard(self, rank: int) -> FloatArray:
+        """Return a few numbers that change with a rank's samples, without a pass of the model."""
+        shard = self.open_shard(rank)
+        return sketch_batch(shard.source.read(shard.select_random(8), 0))
+
+    def read_batch(
+        self, like: Any, ranks: IndexArray, rank: int, places: IndexArray, seed: int
+    ) -> Any:
+        """Return the batch at some positions in a shard; the pass moves it to its device."""
+        del like, ranks
+        shard = self.open_shard(rank)
+        return shard.source.read(shard.indices[places], seed)
+
+    def select_common(self, rank: int) -> list[Any]:
+        """Return a rank's part of the samples for the running statistics of the averaged model."""
+        if not self._copies.replica.norms:
+            return []
+        shard = self.open_shard(rank)
+        return shard.source.list_samples(shard.select_random(-(-TYPICAL // self._size)))
+
+    def list_typical(self, like: Any, rank: int | None, size: int) -> Iterator[Pass]:
+        """Yield the passes that give the running statistics of a rank's shard, or of all."""
+        loader = self._loader
+        if rank is not None:
+            fix = "call accuracy(x, rank=...) in that rank's process, or in one with all shards"
+            shard = self._open_local_shard(rank, "the running statistics need", fix)
+            samples = shard.source.list_samples(shard.select_random(TYPICAL))
+        elif loader is not None and loader.common is not None:
+            shard = next(iter(loader.single.values()))
+            samples = loader.common
+        else:
+            shard = self.open_shard(0)
+            samples = [one for owner in range(self._size) for one in self.select_common(owner)]
+        order = np.arange(len(samples))
+        if rank is None:
+            order = np.random.default_rng(0).permutation(order)
+        order = np.resize(order, max(2, len(order)))  # a variance needs two samples
+        forward = self._copies.on_device_of(like).forward
+        for part in split_evenly(order, size):
+            batch = shard.source.collate([samples[j] for j in part], int(part[0]))
+            yield len(part), partial(forward.evaluate, batch)
+
+    def _open_model(self, x: Any, rank: int | None = None) -> Any:
+        """Return a context with the model x in evaluation mode."""
+        return self._copies.on_device_of(x).open_replica(x, partial(self.list_typical, x, rank))
+
+    def _find_weight(self, shard: Shard, like: Any) -> Any:
+        """Return the weight of a shard's batches; it depends neither on x nor on other shards."""
+        if shard not in self._weights:
+            copies = self._copies.on_device_of(like)
+            x = copies.create_probe()
+            x = like.owner.upload(x) if is_device_array(like) else x
+            first = shard.split(like)[0]
+            typical = repeat_batch(copies, shard.source.read(first, 0))
+            with copies.open_replica(x, typical) as model:
+                self._weights[shard] = shard.find_weight(copies.forward, model, max(4, len(first)))
+        return self._weights[shard]
+
+    def _score(self, x: Any, ranks: Any, tested: slice | None) -> tuple[list[float], list[Score]]:
+        """Return the values of some ranks, and the scores of test batches or else of the shards."""
+        forward = self._copies.on_device_of(x).forward
+        jobs = []
+        for shard in map(self.open_shard, ranks):
+            parts = shard.split(x)
+            weight = {"weigh": self._find_weight(shard, x)} if len(parts) > 1 else {}
+            jobs.append(partial(shard.evaluate, forward, parts=parts, **weight))
+        count = len(jobs)
+        if self._test is not None and tested is not None:
+            jobs.append(partial(self._test.evaluate, forward, parts=self._test.split(x)[tested]))
+        scores = []
+        with self._open_model(x) as model:
+            for job in jobs:
+                with self._copies.on_device_of(x).replica.seed(0):  # as in the shard's own process
+                    scores.append(job(model))
+        return [score.loss for score in scores[:count]], scores[count:] or scores
+
+    def compute_values(self, X: FloatArray, ranks: IndexArray) -> FloatArray:
+        """Return the values (k, batch) of some ranks at X (k, batch, dim), in evaluation mode."""
+        rows = zip(X, ranks.tolist(), strict=True)
+        return np.array([[self._score(x, [rank], None)[0][0] for x in own] for own, rank in rows])
+
+    def compute_objective(self, x: FloatArray) -> float:
+        """Return the mean of the local values."""
+        return float(np.mean(self._score(x, range(self._size), None)[0]))
+
+    def measure(self, x: FloatArray) -> tuple[float, float]:
+        """Return the objective and the accuracy."""
+        values, scores = self._score(x, range(self._size), slice(None))
+        return float(np.mean(values)), compute_accuracy(scores)
+
+    def measure_locally(self, x: FloatArray, rank: int) -> dict[str, Any]:
+        """Return one rank's terms of the metrics."""
+        (value,), (score,) = self._score(x, [rank], slice(rank, None, self._size))
+        if math.isnan(score.correct):
+            return {"objective": value}
+        return {"objective": value, "correct": score.correct, "labeled": score.labeled}
+
+    def measure_accuracy(self, x: FloatArray, data: Any, rank: int | None) -> float:
+        """Return the accuracy on a result of :meth:`open_data`, or on the default samples."""
+        shards = [data or self._test]
+        if shards[0] is None:
+            reason = "the accuracy on the training samples needs", "pass test= or data="
+            shards = [self._open_local_shard(owner, *reason) for owner in range(self._size)]
+        forward = self._copies.on_device_of(x).forward
+        with self._open_model(x, rank) as model:
+            return compute_accuracy([one.evaluate(forward, model, one.split(x)) for one in shards])

@@ -1,0 +1,329 @@
+"""The fast form of a network's local functions: two tensors, and a loss that is a mean."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Any, final
+
+import numpy as np
+from numpy.typing import NDArray
+from torch.nn.functional import cross_entropy
+
+from dectool._device_arrays._placement import find_span, is_device_array
+from dectool.errors import ArgumentError
+from dectool.problems._arrays import FloatArray, IndexArray
+from dectool.problems.torch._accuracy import count_labeled
+from dectool.problems.torch._checks import (
+    NO_CLASSIFIER,
+    check_casts,
+    check_labels,
+    is_sample_mean,
+    is_traced_alike,
+)
+from dectool.problems.torch._copies import Copies, gather_samples
+from dectool.problems.torch._reader import KEPT_SAMPLES, Reader, open_fixed_samples
+from dectool.problems.torch._replica import FEWEST_TYPICAL, TYPICAL, Pass, split_inputs
+from dectool.problems.torch._source import PROBED, Source, find_pair_dtypes
+
+_Samples = tuple[Any, Any]
+"""Tensors of inputs and of targets."""
+
+_BLOCK = 256
+"""Maximum number of samples per rank in one chunk of a full-shard gradient."""
+_KEPT_BYTES = 1 << 26
+"""Limit of the fixed draw of a dataset that is read for each batch."""
+_STORED = ("_counts", "_first", "_inputs", "_order", "_read_shards", "_reader", "_targets", "_test")
+
+
+def create_pairs(copies: Copies, source: Source, parts: list[Any], batch: Any) -> Pairs | None:
+    """Return the fast form of some shards, if it gives the ordinary numbers on a batch."""
+    loss, compute_loss = copies.losses
+    is_partition = np.array_equal(np.sort(np.concatenate(parts)), np.arange(len(source)))
+    if not source.given_dtypes or compute_loss is not None or not is_partition:
+        return None
+    copies = Copies(copies.template, loss or cross_entropy)
+    pairs = Pairs(copies, source.samples, parts)
+    if loss is None and source.reader is not None:
+        check_labels(copies.create_trial(), batch, pairs._targets)
+    if not copies.is_plain:
+        copies.choose_pass(pairs._inputs[:2], pairs._targets[:2])
+    trial = copies.create_trial()
+    if not is_sample_mean(trial, (pairs._inputs, pairs._targets)):
+        return None
+    return pairs if copies.is_plain or is_traced_alike(trial, batch) else None
+
+
+@final
+class Pairs:
+    """Reads and evaluates shards whose inputs and targets are the rows of two tensors.
+
+    The names and values of its attributes are part of the keys of stored runs.
+
+    Args:
+        copies: The model and its loss.
+        samples: The tensors, or the reader of a dataset.
+        parts: The samples of each rank; together, each sample once.
+    """
+
+    _reader: Reader | None = None
+    """Reads the training set for each batch. The samples in memory are then its fixed draw."""
+    _read_shards: list[NDArray[np.intp]]
+    """The indices of each shard in that dataset."""
+
+    def __init__(self, copies: Copies, samples: Any, parts: list[NDArray[np.intp]]) -> None:
+        self._copies = copies
+        self._counts = np.array([part.size for part in parts])
+        self._order = np.concatenate(parts).astype(np.intp)
+        if isinstance(samples, Reader):
+            self._reader = samples
+            self._read_shards = parts
+            kept = _select_kept(parts, samples.sample_bytes)
+            samples = samples.read(np.concatenate(kept), 0)
+            self._counts = np.array([part.size for part in kept])
+            self._order = np.arange(self._counts.sum())
+            copies.is_plain = True
+        self._inputs, self._targets = samples
+        self._first = np.cumsum(self._counts) - self._counts
+        self._test: _Samples | Reader | None = None
+
+    @staticmethod
+    def extract(state: dict[str, Any]) -> Pairs:
+        """Remove the attributes of this class from a pickled network, and return their object."""
+        pairs = Pairs.__new__(Pairs)
+        vars(pairs).update({name: state.pop(name) for name in _STORED if name in state})
+        pairs._copies = state["_copies"]
+        return pairs
+
+    @property
+    def _size(self) -> int:
+        return len(self._counts)
+
+    @property
+    def _ranks(self) -> IndexArray:
+        return np.arange(self._size)
+
+    def open_data(self, dataset: Any, name: str) -> Any:
+        """Return samples to classify."""
+        dtypes = find_pair_dtypes(dataset, name)
+        samples = open_fixed_samples(dataset, name, self._copies.dtype)
+        if isinstance(samples, Reader):
+            batch = samples.read(np.arange(len(samples))[:PROBED], 0)
+        else:
+            batch = [part[:PROBED] for part in samples]
+        check_casts(self._copies, batch, dtypes, name)
+        return samples
+
+    def add_test(self, dataset: Any) -> None:
+        """Open and check the test set."""
+        self._test = test = self.open_data(dataset, "test")
+        if math.isnan(self._classify(self._copies.start, test, slice(2))):
+            raise ArgumentError(NO_CLASSIFIER)
+
+    def list_shards(self) -> list[NDArray[np.intp]]:
+        """Return the indices of each rank's samples in the dataset."""
+        return self._read_shards if self._reader else np.split(self._order, self._first[1:])
+
+    def list_readers(self) -> list[Reader]:
+        """Return the readers of the datasets that are read during a run."""
+        return [data for data in (self._reader, self._test) if isinstance(data, Reader)]
+
+    def describe_reading(self) -> str:
+        """Return how the training samples are read."""
+        return "read once" if self._reader is None else self._reader.describe()
+
+    def sketch_shard(self, rank: int) -> FloatArray:
+        """Return a few numbers that change with a rank's samples, without a pass of the model."""
+        places = np.linspace(0, self._counts[rank] - 1, 8, dtype=np.intp)
+        chosen = self._order[self._first[rank] + places]
+        rows = (part[chosen].reshape(len(chosen), -1) for part in (self._inputs, self._targets))
+        means = [row.double().mean(1).numpy() for row in rows]
+        return np.concatenate(means).astype(np.float32)
+
+    def read_batch(
+        self, like: Any, ranks: IndexArray, rank: int, places: IndexArray, seed: int
+    ) -> Any:
+        """Return the batch at some positions in a shard; a device keeps the shards of ``ranks``."""
+        if self._reader is not None:
+            return self._reader.read(self._read_shards[rank][places], seed)
+        return gather_samples(*self._locate(like, ranks, self._first[rank] + places), like)
+
+    def compute_gradients(
+        self,
+        X: FloatArray,
+        rows: IndexArray,
+        places: IndexArray,
+        weights: FloatArray | None = None,
+    ) -> FloatArray:
+        """Return the gradients (k, batch, dim) on the samples at the given positions in the shards.
+
+        Args:
+            X: Points (k, batch, dim).
+            rows: The ranks, (k,).
+            places: Positions in each rank's shard, (k, b).
+            weights: Weight of each sample's loss, (k, b); default: 1 / b.
+        """
+        k, batch, dim = X.shape
+        samples, chosen = self._locate(X, rows, self._first[rows, None] + places)
+        if batch > 1:
+            chosen = np.repeat(chosen, batch, axis=0)
+            weights = None if weights is None else np.repeat(weights, batch, axis=0)
+        flat = X.reshape(k * batch, dim)
+        slopes = self._copies.on_device_of(X).gradients(flat, *samples, chosen, weights)
+        return slopes.reshape(X.shape)
+
+    def compute_full_gradients(self, X: FloatArray, ranks: IndexArray) -> FloatArray:
+        """Return the gradients (k, batch, dim) on the whole shards of k ranks."""
+        counts = self._counts[ranks, None]
+        most = int(self._counts.max())
+        block = -(-most // -(-most // _BLOCK))
+        total: FloatArray | None = None
+        # All ranks use the same chunk size, so that a rank's gradient is bitwise identical whether
+        # it is computed alone or with others.
+        for start in range(0, most, block):
+            places = np.arange(start, start + block)[None]
+            weights = np.where(places < counts, 1.0 / counts, 0.0)
+            part = self.compute_gradients(X, ranks, np.minimum(places, counts - 1), weights)
+            total = part if total is None else np.add(total, part, out=total)
+        assert total is not None
+        return total
+
+    def compute_values(
+        self, X: FloatArray, ranks: IndexArray, places: Iterable[IndexArray] | None = None
+    ) -> FloatArray:
+        """Return the values (k, batch) on whole shards, or at the given positions in them."""
+        if places is None:
+            places = map(np.arange, self._counts[ranks])
+        values = []
+        for points, rank, own in zip(X, ranks, places, strict=True):
+            inputs, targets = gather_samples(*self._locate(X, ranks, self._first[rank] + own), X)
+            values.append([self._evaluate(x, (inputs, targets))[0] for x in points])
+        return np.array(values)
+
+    def compute_objective(self, x: FloatArray) -> float:
+        """Return the mean of the local values."""
+        return self._evaluate_global(x)[0]
+
+    def measure(self, x: FloatArray) -> tuple[float, float]:
+        """Return the objective and the accuracy."""
+        objective, accuracy = self._evaluate_global(x)
+        return objective, accuracy if self._test is None else self._evaluate_test(x, slice(None))
+
+    def measure_accuracy(self, x: FloatArray, data: Any, rank: int | None) -> float:
+        """Return the accuracy on a result of :meth:`open_data`, or on the default samples."""
+        if data is None and self._test is not None:
+            return self._evaluate_test(x, slice(None), rank)
+        if data is None:
+            data, _ = self._locate(x, self._ranks, self._first)
+        return self._classify(x, data, slice(None), rank)
+
+    def _evaluate_global(self, x: FloatArray) -> tuple[float, float]:
+        """Return the mean of the local values, and the accuracy on the samples of all ranks."""
+        samples, order = self._locate(x, self._ranks, np.arange(self._order.size))
+        weights = np.empty(order.size)
+        weights[order] = np.repeat(1.0 / (self._size * self._counts), self._counts)
+        return self._evaluate(x, samples, weights)
+
+    def _evaluate(
+        self, x: Any, samples: _Samples, weights: FloatArray | None = None
+    ) -> tuple[float, float]:
+        """Return the loss and the accuracy of a common model."""
+        typical = partial(self.list_typical, x, None)
+        copies = self._copies.on_device_of(x)
+        return copies.evaluate(x, [samples], len(samples[0]), typical, weights)
+
+    def _classify(
+        self, x: Any, samples: _Samples | Reader, part: slice, rank: int | None = None
+    ) -> float:
+        """Return the accuracy on a part of some samples, with a rank's or common statistics."""
+        chunks: Iterable[_Samples]
+        if isinstance(samples, tuple):
+            chunks, count = [(samples[0][part], samples[1][part])], len(samples[1][part])
+        else:
+            indices = np.arange(len(samples))[part]
+            chunks, count = samples.read_chunks(indices), len(indices)
+        typical = partial(self.list_typical, x, rank)
+        return self._copies.on_device_of(x).evaluate(x, chunks, count, typical)[1]
+
+    def list_typical(self, like: Any, rank: int | None, size: int) -> Iterator[Pass]:
+        """Yield the passes that give the running statistics of a rank's shard, or of all."""
+        return split_inputs(self._select_typical(like, rank), size)
+
+    def _select_typical(self, like: Any, rank: int | None) -> Any:
+        """Return training inputs of a rank or of all, to compute running statistics from."""
+        pool = self._order
+        if rank is not None:
+            pool = pool[self._first[rank] : self._first[rank] + self._counts[rank]]
+        if rank is not None and self._reader is not None and len(pool) < FEWEST_TYPICAL:
+            own = self._read_shards[rank]
+            if len(own) > len(pool):
+                chosen = np.random.default_rng(0).permutation(own)[: 4 * FEWEST_TYPICAL]
+                inputs = self._reader.read(chosen, 0)[0]
+                return inputs.to(like.device) if is_device_array(like) else inputs
+        chosen = np.random.default_rng(0).permutation(pool)[:TYPICAL]
+        chosen = np.resize(chosen, max(2, len(chosen)))  # a variance needs two samples
+        return _place_samples((self._inputs, self._targets), chosen, ("typical", rank), like)[0]
+
+    def _evaluate_test(self, x: Any, part: slice, rank: int | None = None) -> float:
+        """Return the accuracy on a part of the test set."""
+        assert self._test is not None
+        if not isinstance(self._test, tuple):
+            return self._classify(x, self._test, part, rank)
+        placed = _place_samples(self._test, part, ("test", part.start), x)
+        return self._classify(x, placed, slice(None), rank)
+
+    def measure_locally(self, x: FloatArray, rank: int) -> dict[str, Any]:
+        """Return one rank's terms of the metrics."""
+        samples, _ = self._locate(x, self._ranks[[rank]], self._first[[rank]])
+        objective, accuracy = self._evaluate(x, samples)
+        fraction = self._counts[rank] / self._order.size
+        if self._test is not None:
+            own = slice(rank, None, self._size)
+            if isinstance(self._test, tuple):
+                labels = self._test[1]
+                fraction = int(count_labeled(labels[own])) / max(1, int(count_labeled(labels)))
+            else:
+                fraction = len(range(len(self._test))[own]) / len(self._test)
+            accuracy = self._evaluate_test(x, own) if fraction else 0.0
+        if math.isnan(accuracy):
+            return {"objective": objective}
+        return {"objective": objective, "accuracy": self._size * fraction * accuracy}
+
+    def _locate(
+        self, like: Any, ranks: IndexArray, positions: IndexArray
+    ) -> tuple[_Samples, IndexArray]:
+        """Return samples on the device of ``like``, and the indices of some among them.
+
+        Args:
+            like: A point.
+            ranks: The ranks whose shards are needed; a device gets only these.
+            positions: Positions of samples in the concatenation of all shards.
+        """
+        samples = self._inputs, self._targets
+        if not is_device_array(like):
+            return samples, self._order[positions]
+        span, _ = find_span(ranks, self._size)
+        first = self._first[span.start]
+        shards = self._order[first : first + self._counts[span].sum()]
+        return _place_samples(samples, shards, (span.start, span.stop), like), positions - first
+
+
+def _select_kept(shards: list[NDArray[np.intp]], sample_bytes: int) -> list[IndexArray]:
+    """Return the part of each shard that stays in memory; at least two samples, if it has them."""
+    each = max(2, min(KEPT_SAMPLES, _KEPT_BYTES // sample_bytes) // len(shards))
+    rng = np.random.default_rng(0)
+    return [np.sort(rng.permutation(shard)[:each]) for shard in shards]
+
+
+def _place_samples(samples: _Samples, index: Any, key: Any, like: Any) -> _Samples:
+    """Return some of the samples on the device of ``like``, which keeps them under a key."""
+    inputs, targets = samples
+    if not is_device_array(like):
+        return inputs[index], targets[index]
+
+    def upload() -> _Samples:
+        return inputs[index].to(like.device), targets[index].to(like.device)
+
+    placed: _Samples = like.owner.cached(inputs, key, upload)
+    return placed
