@@ -9,7 +9,8 @@ Worst cases: :func:`certify` proves a rate for a class of functions and mixing m
 a problem. :func:`bounds` evaluates published convergence bounds.
 
 Gradient noise: :func:`steady_state`, :func:`mean_square_error` after a given number of steps, and
-:func:`transient_time` relative to all-reduce SGD.
+:func:`transient_time` relative to all-reduce SGD. These three, :func:`rate` and
+:func:`largest_stable_lr` also accept random graphs.
 
 Communication cost: :func:`seconds_per_round` of gossip and :func:`cost_to_accuracy`.
 

@@ -31,6 +31,7 @@ from dectool.theory._split import (
     split_fields,
     warn_if_slow,
 )
+from dectool.theory.random_graphs._analysis import RandomGraphs, resolve_graphs
 from dectool.topology import Schedule, Topology
 
 _Complex = np.ndarray[Any, np.dtype[np.complex128]]
@@ -208,19 +209,41 @@ def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) 
     algorithm's initialization fixes these quantities. For a step that is not affine, M is the
     Jacobian at the limit of the run; see :func:`iteration`.
 
+    On random graphs, where the step has the matrix :math:`M_k` with probability :math:`p_k`, it is
+    the factor of the root mean square distance:
+
+    .. math:: \max |\lambda(\textstyle\sum_k p_k M_k \otimes M_k)|^{1/2}
+
+    If the error has a floor, as that of DGD has, this is the rate at which a run forgets its start
+    and reaches the floor. The step must be affine in its state. On a problem that is not quadratic,
+    the optimum must be a fixed point on every graph.
+
+    A distribution that is unknown or has more than 4,096 graphs is replaced by up to 2,000 draws
+    with a fixed seed. The result is then a float with the attribute ``standard_error``. For a state
+    of more than 128 numbers, that is a first-order estimate, which leaves out the sample's bias.
+
     Args:
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables; if not quadratic, approximated with
             :func:`linearize`.
-        topology: A topology, or a periodic schedule.
+        topology: A topology, a periodic schedule, or a schedule of independent random graphs.
 
     Raises:
-        ArgumentError: :func:`iteration` does not support the algorithm or the schedule.
+        ArgumentError: :func:`iteration` does not support the algorithm; or, on random graphs, a
+            condition above fails or memory is too small.
+        TopologyError: The graphs of a schedule without a period are evidently not independent.
 
     Example:
         >>> from dectool import algorithms, problems, topology
         >>> q = problems.Quadratic(h=[[1.0], [1.0]], b=[[0.0], [2.0]])
         >>> round(rate(algorithms.ATC(lr=0.5), q, topology.ring(2)), 9)
         0.5
+        >>> pairs = topology.random_pair(topology.complete(3))
+        >>> values = problems.Averaging([[0.0], [1.0], [5.0]])
+        >>> round(rate(algorithms.Gossip(), values, pairs) ** 2, 9)
+        0.5
     """
-    return iteration(algorithm, problem, topology).rate
+    graphs = resolve_graphs("rate", algorithm, problem, topology)
+    if isinstance(graphs, RandomGraphs):
+        return graphs.analyze(algorithm).estimate_rate()
+    return iteration(algorithm, problem, graphs).rate

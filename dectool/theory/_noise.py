@@ -20,7 +20,9 @@ from dectool.theory._linearize import noise_of
 from dectool.theory._period_map import PeriodMap
 from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._split import nonconserved_basis, warn_if_slow
+from dectool.theory.random_graphs._analysis import RandomGraphs, resolve_graphs
 from dectool.topology import Schedule, Topology
+from dectool.topology._estimate import EstimatedArray
 
 _SAMPLES = 64
 _NONLINEAR = 0.05
@@ -68,11 +70,16 @@ def steady_state(
     A step that is not affine is linearized at the limit of its run without noise. The noise must
     then be too small to reach a kink, such as the edge of a clip, or to feel the curvature.
 
+    On random graphs, the right side is averaged over the graphs, and the covariance includes the
+    spread that they cause without any noise. The problem must be quadratic. For sampled graphs,
+    each attribute of the result has a ``standard_error``; see :func:`dectool.theory.rate`.
+
     Args:
         algorithm: An algorithm that uses gradients, with constant hyperparameters.
         problem: n local functions of d variables; if not quadratic, approximated with
             :func:`dectool.theory.linearize`.
-        topology: A topology, or a periodic schedule (the result is for the start of a period).
+        topology: A topology, a periodic schedule, or a schedule of independent random graphs. The
+            result is for the start of a period.
         noise: Standard deviation of each coordinate of a gradient: a scalar, or an array that
             broadcasts to (n, d). Default: that of ``problem.with_noise``, or 1 for other problems.
 
@@ -95,7 +102,33 @@ def steady_state(
         A. H. Sayed, Adaptation, learning, and optimization over networks, Foundations and Trends
         in Machine Learning 7(4-5), 2014, chapter 11.
     """
-    return build_noisy_map(algorithm, problem, topology, noise).steady_state()
+    graphs = resolve_graphs("steady_state", algorithm, problem, topology)
+    if isinstance(graphs, RandomGraphs):
+        return _solve_on_random_graphs(algorithm, graphs, noise)
+    return build_noisy_map(algorithm, problem, graphs, noise).steady_state()
+
+
+def _solve_on_random_graphs(algorithm: Algorithm, graphs: RandomGraphs, noise: Any) -> SteadyState:
+    problem = graphs.problem
+    sample = graphs.sample
+    analysis = graphs.analyze(algorithm, check_noise(problem, noise))
+    _check_converges(algorithm, analysis.compute_rate(sample.probabilities))
+    if not analysis.is_damped():
+        raise ArgumentError(
+            f"{algorithm.name} accumulates noise or the effect of its graphs in an undamped mode "
+            f"on {graphs.schedule.name}, so it has no unique steady state; use mean_square_error"
+        )
+    if sample.is_exact:
+        return _summarize(analysis.compute_covariance(sample.probabilities), problem.size)
+
+    def measure(p: Floats) -> Floats:
+        state = _summarize(analysis.compute_covariance(p), problem.size)
+        return np.append(state.covariance, [state.variance, state.mean_variance])
+
+    values = sample.estimate(measure)
+    shape = (problem.size * problem.dim, -1)
+    errors = values.standard_error[:-2].reshape(shape)
+    return SteadyState(EstimatedArray(values[:-2].reshape(shape), errors), values[-2], values[-1])
 
 
 @final
@@ -123,15 +156,41 @@ class NoisyMap:
 
     def steady_state(self) -> SteadyState:
         """Return the steady-state covariance of the iterates."""
-        block = self.to_x @ self.covariance @ self.to_x.T
-        covariance = (block + block.T) / 2
-        dim = len(covariance) // self.size
-        mean = np.kron(np.ones((1, self.size)) / self.size, np.eye(dim))
-        return SteadyState(
-            covariance=covariance,
-            variance=float(np.trace(covariance)) / self.size,
-            mean_variance=float(np.trace(mean @ covariance @ mean.T)),
+        return _summarize(self.to_x @ self.covariance @ self.to_x.T, self.size)
+
+
+def _summarize(block: Floats, size: int) -> SteadyState:
+    """Return the steady state of a covariance of the stacked iterates of ``size`` ranks."""
+    covariance = (block + block.T) / 2
+    dim = len(covariance) // size
+    mean = np.kron(np.ones((1, size)) / size, np.eye(dim))
+    return SteadyState(
+        covariance=covariance,
+        variance=float(np.trace(covariance)) / size,
+        mean_variance=float(np.trace(mean @ covariance @ mean.T)),
+    )
+
+
+def _check_converges(algorithm: Algorithm, rate: float) -> None:
+    if rate >= 1.0:
+        raise DivergesError(
+            f"{algorithm.name} does not converge here (rate {rate:.6g}), so the "
+            "variance grows without bound; lower lr: see largest_stable_lr"
         )
+
+
+def check_noise(problem: Problem, noise: Any) -> Floats:
+    """Return the standard deviations, (n d,), that the argument ``noise`` stands for."""
+    deviation = as_floats("noise", resolve_noise(problem, noise))
+    if not np.isfinite(deviation).all() or (deviation < 0.0).any():
+        raise ArgumentError("noise is a standard deviation, so it must be finite and at least 0")
+    try:
+        return np.broadcast_to(deviation, (problem.size, problem.dim)).ravel()
+    except ValueError:
+        raise ArgumentError(
+            f"noise has shape {deviation.shape}, which does not broadcast to "
+            f"{(problem.size, problem.dim)}"
+        ) from None
 
 
 def resolve_noise(problem: Problem, noise: Any) -> Any:
@@ -150,22 +209,9 @@ def build_noisy_map(
     """Return the noisy map of an algorithm; see :func:`steady_state` for arguments and errors."""
     found, period = probe_algorithm(algorithm, problem, topology, x0, noise=True)
     size = problem.size * problem.dim
-    deviation = as_floats("noise", resolve_noise(problem, noise))
-    if not np.isfinite(deviation).all() or (deviation < 0.0).any():
-        raise ArgumentError("noise is a standard deviation, so it must be finite and at least 0")
-    try:
-        scale = np.broadcast_to(deviation, (problem.size, problem.dim)).ravel()
-    except ValueError:
-        raise ArgumentError(
-            f"noise has shape {deviation.shape}, which does not broadcast to "
-            f"{(problem.size, problem.dim)}"
-        ) from None
+    scale = check_noise(problem, noise)
     iteration = Iteration.of(found, period)
-    if iteration.rate >= 1.0:
-        raise DivergesError(
-            f"{algorithm.name} does not converge here (rate {iteration.rate:.6g}), so the "
-            "variance grows without bound; lower lr: see largest_stable_lr"
-        )
+    _check_converges(algorithm, iteration.rate)
     warn_if_slow(len(found.matrix), times=4)
     basis = nonconserved_basis(found.matrix, iteration._tolerance)
     inputs = np.concatenate(

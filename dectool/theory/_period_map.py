@@ -11,8 +11,8 @@ on x, and they converge. The warm-up then continues until they change only by ro
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, NoReturn, final
 
@@ -27,13 +27,13 @@ from dectool.problems._oracle import Batch, Oracle
 from dectool.theory._arguments import Floats
 from dectool.theory._split import split_fields
 from dectool.theory._stepper import Stepper
-from dectool.topology import Schedule
+from dectool.topology import Schedule, Topology
 
 # Warm-up periods that take every algorithm past its initial steps, unless it keeps counts.
 WARM = 2
 _COLUMNS = 1024
 # Periods after which the map is checked again, for steps that depend on their number.
-_LATER = 1_000_003
+LATER = 1_000_003
 # An array has converged if its relative change is at most this rounding error.
 _STILL = 1e-13
 
@@ -196,7 +196,7 @@ class PeriodMap:
                 before = self.shared[name]
                 same = _has(state, name, before.shape) and is_close(state[name], before)
             else:
-                same = _is_same(self.shared[name], state[name])
+                same = is_same(self.shared[name], state[name])
             if not same:
                 names.append(name)
         return names
@@ -211,11 +211,42 @@ class PeriodMap:
 
     def check_period(self, s: Floats, expected: Floats) -> None:
         """Raise ArgumentError unless later periods take s to ``expected`` too."""
-        if not all(is_close(self.apply(s, later), expected, s) for later in (1, _LATER)):
-            raise ArgumentError(
-                f"{self.algorithm.name} changes from step to step, and does not repeat with its "
-                f"period of {self.algorithm.period}, so no single matrix describes it"
-            )
+        if not all(is_close(self.apply(s, later), expected, s) for later in (1, LATER)):
+            self.refuse_period()
+
+    def refuse_period(self) -> NoReturn:
+        """Raise ArgumentError for an algorithm whose later periods differ."""
+        raise ArgumentError(
+            f"{self.algorithm.name} changes from step to step, and does not repeat with its "
+            f"period of {self.algorithm.period}, so no single matrix describes it"
+        )
+
+    def step_on(
+        self, graph: Topology, state: State | Floats, k: int, noise: Mapping[int, Floats]
+    ) -> State:
+        """Return the state after step k alone, on any graph; ``draws`` becomes that of this step.
+
+        Given starting points instead of a state, ``init`` runs first. No warm-up is needed.
+        """
+        self._stepper.graph = graph
+        self._stepper.draws = 0
+        self.noise = noise
+        try:
+            before = state if isinstance(state, State) else self._stepper.init(state)
+            return self._stepper.step(before, k)
+        finally:
+            self.draws = self._stepper.draws
+            self._stepper.graph = None
+            self.noise = {}
+
+    @contextmanager
+    def skip_watching(self) -> Iterator[None]:
+        """Omit the check for random draws, in steps whose results are tested against others."""
+        self._stepper.is_watched = False
+        try:
+            yield
+        finally:
+            self._stepper.is_watched = True
 
     def run(self, state: State, later: int = 0) -> list[State]:
         """Return the state after a period, preceded by the intermediate states if requested.
@@ -343,7 +374,8 @@ def _is_mask(value: Any) -> bool:
     return isinstance(value, np.ndarray) and value.dtype.kind == "b"
 
 
-def _is_same(before: Any, after: Any) -> bool:
+def is_same(before: Any, after: Any) -> bool:
+    """Return whether two values of a state are equal."""
     if isinstance(before, np.ndarray) or isinstance(after, np.ndarray):
         return np.array_equal(before, after)
     return bool(np.all(before == after))

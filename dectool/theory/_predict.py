@@ -144,7 +144,8 @@ def predict(
     Args:
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables.
-        topology: A topology, or a periodic schedule.
+        topology: A topology, or a periodic schedule. For random graphs, use
+            :func:`dectool.theory.rate` and :func:`dectool.theory.mean_square_error`.
         x0: Starting points, as for :func:`dectool.solve`; default: the problem's own.
 
     Raises:

@@ -102,15 +102,39 @@ def probe_algorithm(
     schedule = as_schedule(topology)
     if schedule.period is None:
         raise ArgumentError(
-            f"topology {schedule.name} is random and has no period; pass a topology or a periodic "
-            "schedule"
+            f"topology {schedule.name} is random and has no period, so no single matrix describes "
+            "it; pass a topology or a periodic schedule, or use theory.rate, mean_square_error, "
+            "steady_state, largest_stable_lr or transient_time, which predict the mean square"
         )
+    start = check_setting(algorithm, problem, x0, noise)
+    period = math.lcm(schedule.period, algorithm.period)
+    _check_size(start.size)
+    quadratic, obstacle = _choose_model(problem)
+    maps: list[ProbedMap] = []
+
+    def program(comm: Communicator) -> None:
+        new_map = partial(PeriodMap, comm, algorithm, problem, schedule=schedule)
+        probed = None
+        # With too large a step size, the iterates may overflow while the weights converge.
+        with np.errstate(all="ignore"):
+            if problem.regularizer is None:
+                on_model = partial(new_map, quadratic, within=within)
+                probed = _read_if_affine(on_model, quadratic, start, noise)
+            maps.append(probed or _read_at_rest(new_map(problem), start, noise))
+
+    run(program, problem.size, backend="stacked", topology=schedule)
+    if obstacle is not None and maps[0].is_global:
+        raise obstacle
+    return maps[0], period
+
+
+def check_setting(algorithm: Algorithm, problem: Problem, x0: Any, noise: bool) -> Floats:
+    """Refuse what no matrix describes on any graph, and return the starting points, (n, d)."""
     x0 = starting_points(problem, None) if x0 is None else x0
     if callable(algorithm.period):
         raise ArgumentTypeError(
             f"{algorithm.name}.period is a method, but must be a number of steps; add @property"
         )
-    period = math.lcm(schedule.period, algorithm.period)
     if algorithm.asynchronous:
         raise ArgumentError(
             f"{algorithm.name} is asynchronous, so its steps depend on clocks and no single "
@@ -145,25 +169,7 @@ def probe_algorithm(
             f"x0 has shape {start.shape}; expected {problem.size} points of {problem.dim} "
             "finite numbers, or one for all"
         )
-    start = np.broadcast_to(start.reshape(-1, problem.dim), shape).copy()
-    _check_size(start.size)
-    quadratic, obstacle = _choose_model(problem)
-    maps: list[ProbedMap] = []
-
-    def program(comm: Communicator) -> None:
-        new_map = partial(PeriodMap, comm, algorithm, problem, schedule=schedule)
-        probed = None
-        # With too large a step size, the iterates may overflow while the weights converge.
-        with np.errstate(all="ignore"):
-            if problem.regularizer is None:
-                on_model = partial(new_map, quadratic, within=within)
-                probed = _read_if_affine(on_model, quadratic, start, noise)
-            maps.append(probed or _read_at_rest(new_map(problem), start, noise))
-
-    run(program, problem.size, backend="stacked", topology=schedule)
-    if obstacle is not None and maps[0].is_global:
-        raise obstacle
-    return maps[0], period
+    return np.broadcast_to(start.reshape(-1, problem.dim), shape).copy()
 
 
 def _check_size(unknowns: int) -> None:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import numpy as np
+from scipy import optimize
 
 from dectool._user_code._caches import holds_caches
 from dectool._utils._origin import is_builtin
@@ -20,7 +23,9 @@ from dectool.theory._probe import probe_algorithm
 from dectool.theory._rest import NoRateError
 from dectool.theory._search import find_edge, scale_by
 from dectool.theory._split import common_eigenvectors, warn_if_slow
+from dectool.theory.random_graphs._analysis import RandomGraphs, resolve_graphs
 from dectool.topology import Schedule, Topology
+from dectool.topology._estimate import Estimate
 
 _FIRST = 1e-3
 _SMALLEST = 1e-9
@@ -43,11 +48,14 @@ def largest_stable_lr(
     interval is then bisected to a relative width of 1e-10. Convergence theorems give lower bounds
     on this value. :func:`dectool.theory.tune` searches any other field in the same way.
 
+    On random graphs, stability is that of the mean square, and the step size doubles in the search.
+    For sampled graphs, the result has a ``standard_error``; see :func:`dectool.theory.rate`.
+
     Args:
         algorithm: An algorithm with a hyperparameter ``lr``, whose value is ignored.
         quadratic: n local functions of d variables; if not quadratic, approximated with
             :func:`dectool.theory.linearize`.
-        topology: A topology, or a periodic schedule.
+        topology: A topology, a periodic schedule, or a schedule of independent random graphs.
 
     Returns:
         The step size, or infinity if 1e6 / L_max is still stable.
@@ -71,13 +79,16 @@ def largest_stable_lr(
         raise ArgumentError(
             f"{algorithm.name} has no step size lr, so there is no largest stable one"
         )
+    graphs = resolve_graphs("largest_stable_lr", algorithm, quadratic, topology)
+    if isinstance(graphs, RandomGraphs):
+        return _search_random_graphs(algorithm, graphs)
     target = as_quadratic(quadratic)
     changed: Any = dataclasses.replace
     unit = 1.0 / target.L_max
     parts: list[Problem] = [*_decouple(target)]
     # A user's step may couple the coordinates, or depend on their number or on that of samples.
     if not is_builtin(type(algorithm)) or not _is_affine(
-        changed(algorithm, lr=_FIRST * unit), parts[0], topology
+        changed(algorithm, lr=_FIRST * unit), parts[0], graphs
     ):
         parts = [quadratic]
     # Each trial step size needs the eigenvalues of every decoupled part.
@@ -85,19 +96,49 @@ def largest_stable_lr(
 
     def stable(lr: float) -> bool:
         for k, part in enumerate(parts):
-            if not _converges(changed(algorithm, lr=lr), part, topology):
+            if not _converges(changed(algorithm, lr=lr), part, graphs):
                 parts.insert(0, parts.pop(k))  # this part is likely to fail again; try it first
                 return False
         return True
 
+    small = _find_stable(algorithm, stable, unit)
+    edge = find_edge(stable, small, scale_by(_GROWTH, _GROWTH * small, _LARGEST * unit), 1e-10)
+    return math.inf if edge is None else edge
+
+
+def _find_stable(algorithm: Algorithm, stable: Callable[[float], bool], unit: float) -> float:
+    """Return a small step size that is stable."""
     small = next(filter(stable, scale_by(0.1, _FIRST * unit, _SMALLEST * unit)), None)
     if small is None:
         raise ArgumentError(
             f"{algorithm.name} does not converge even with lr={_SMALLEST * unit:.3g}, so it has no "
             "largest stable step on this topology; see Algorithm.needs"
         )
-    edge = find_edge(stable, small, scale_by(_GROWTH, _GROWTH * small, _LARGEST * unit), 1e-10)
-    return math.inf if edge is None else edge
+    return small
+
+
+def _search_random_graphs(algorithm: Algorithm, graphs: RandomGraphs) -> float:
+    """Return the edge of mean-square stability, with few evaluations of the costly rate."""
+    changed: Any = dataclasses.replace
+    unit = 1.0 / graphs.model.L_max
+    sample = graphs.sample
+
+    @cache
+    def excess(lr: float) -> float:
+        return graphs.analyze(changed(algorithm, lr=lr)).compute_rate(sample.probabilities) - 1.0
+
+    small = _find_stable(algorithm, lambda lr: excess(lr) < 0.0, unit)
+    large = next((lr for lr in scale_by(2.0, small, _LARGEST * unit) if excess(lr) >= 0.0), None)
+    if large is None:
+        return math.inf
+    width = large * (1e-10 if sample.is_exact else 1e-5)
+    edge = float(optimize.brentq(excess, large / 2, large, xtol=width))
+    if sample.is_exact:
+        return edge
+    # An error of the rate moves the edge by that error over the slope of the rate. Both are taken
+    # beyond the edge, where a slow stable mode does not hide the unstable one.
+    beyond: Any = graphs.analyze(changed(algorithm, lr=1.02 * edge)).estimate_rate()
+    return Estimate(edge, 0.02 * edge * beyond.standard_error / abs(beyond - 1.0))
 
 
 def _converges(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> bool:

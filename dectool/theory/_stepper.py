@@ -37,7 +37,7 @@ from dectool.communicator import Communicator
 from dectool.communicator._generators import changed_since, global_states
 from dectool.errors import ArgumentError
 from dectool.problems import Oracle
-from dectool.topology import Schedule
+from dectool.topology import Schedule, Topology
 
 
 @final
@@ -60,6 +60,8 @@ class Stepper:
 
     Attributes:
         draws: Number of the next minibatch.
+        graph: If set, the topology of all steps, in place of the schedule's.
+        is_watched: Whether a user's step is checked for random draws, which doubles its cost.
     """
 
     def __init__(
@@ -80,6 +82,8 @@ class Stepper:
         self._is_checked = False
         self._generators = OwnGenerators(algorithm, 0)
         self.draws = 0
+        self.graph: Topology | None = None
+        self.is_watched = True
 
     def init(self, x0: np.ndarray[Any, Any]) -> State:
         """Return the initial state for the starting points, (n, d)."""
@@ -96,7 +100,7 @@ class Stepper:
     def _apply(self, k: int, value: Any) -> State:
         if self._is_builtin:
             return State(**self._run(k, value))
-        generators, own = global_states(), self._generators.read()
+        before = (global_states(), self._generators.read()) if self.is_watched else None
         try:
             after = self._run(k, value)
         except NotVectorized:
@@ -105,7 +109,7 @@ class Stepper:
         if after is None:
             self._run = self._run_each_rank
             after = self._run(k, value)
-        if changed_since(generators) or self._generators.read() != own:
+        if before and (changed_since(before[0]) or self._generators.read() != before[1]):
             raise self._randomized()
         if np.shape(after["x"]) != (self._comm.size, self._grad._problem.dim):
             raise ArgumentError(
@@ -116,11 +120,13 @@ class Stepper:
 
     def _call(self, comm: Communicator, grad: Oracle, k: int, value: Any, batched: bool) -> Any:
         """Call ``step`` for a state, or ``init`` for starting points."""
-        comm.topology, grad.step, grad.number = self._schedule.at(k), k, self.draws
+        comm.topology = self._schedule.at(k) if self.graph is None else self.graph
+        grad.step = k
+        grad.number = self.draws
         algorithm, is_step = self._algorithm.at(k), isinstance(value, Mapping)
         method: Any = algorithm.step if is_step else algorithm.init
         value = _state(dict(value), self._kind) if is_step else value
-        watched = is_step and not self._is_builtin
+        watched = is_step and self.is_watched and not self._is_builtin
         if watched:
             comm.rng("compression")  # every compressor opens this stream, but few draw from it
         streams = save_streams(comm._clock, np.size(comm.rank)) if watched else []

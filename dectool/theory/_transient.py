@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -24,9 +25,23 @@ from dectool.problems import Problem
 from dectool.theory._arguments import Floats, check_algorithm, check_problem
 from dectool.theory._fixed_point import solve_fixed_point
 from dectool.theory._linearize import as_quadratic
-from dectool.theory._noise import DivergesError, NoisyMap, build_noisy_map, resolve_noise
+from dectool.theory._noise import (
+    DivergesError,
+    NoisyMap,
+    build_noisy_map,
+    check_noise,
+    resolve_noise,
+)
 from dectool.theory._period_map import WARM
+from dectool.theory.random_graphs._analysis import (
+    Analysis,
+    RandomGraphs,
+    check_kronecker,
+    resolve_graphs,
+)
 from dectool.topology import Schedule, Topology
+from dectool.topology._estimate import EstimatedCount
+from dectool.topology.schedules._sample import Sample
 
 
 @holds_caches
@@ -49,11 +64,17 @@ def mean_square_error(
     :func:`dectool.theory.steady_state`. The map is extracted after a warm-up, which is treated as
     noise-free. The warm-up lasts two periods, or until weights or counts (as in push-sum) converge.
 
+    On random graphs, the expectation is over the graphs too, and the problem must be quadratic. The
+    second moment of the state is followed through exactly k steps, with noise from ``init`` on, and
+    even if it diverges. For sampled graphs, the result has a ``standard_error``; see
+    :func:`dectool.theory.rate`.
+
     Args:
         algorithm: An algorithm that uses gradients, with constant hyperparameters.
         problem: n local functions of d variables; if not quadratic, approximated with
             :func:`dectool.theory.linearize`.
-        topology: A topology, or a periodic schedule (``steps`` is rounded down to whole periods).
+        topology: A topology, a periodic schedule (``steps`` is rounded down to whole periods), or a
+            schedule of independent random graphs.
         steps: k, at least 0.
         noise: Standard deviation of each coordinate of a gradient: a scalar, or an array that
             broadcasts to (n, d). Default: that of ``problem.with_noise``, or 1 for other problems.
@@ -71,7 +92,10 @@ def mean_square_error(
         0.166666667
     """
     k = check_count("steps", steps, 0)
-    spread = build_noisy_map(algorithm, problem, topology, noise, x0)
+    graphs = resolve_graphs("mean_square_error", algorithm, problem, topology)
+    if isinstance(graphs, RandomGraphs):
+        return graphs.analyze(algorithm, check_noise(problem, noise), x0).estimate_error(k)
+    spread = build_noisy_map(algorithm, problem, graphs, noise, x0)
     return _error_after(spread, algorithm, problem, k)
 
 
@@ -99,11 +123,14 @@ def transient_time(
     The horizon is halved, starting from ``most``, until the condition fails; the last interval is
     then bisected.
 
+    On random graphs, a state of N numbers needs powers of a Kronecker matrix with N⁴ entries, which
+    is practical up to about N = 50. For sampled graphs, a finite result has a ``standard_error``.
+
     Args:
         algorithm: An algorithm with a hyperparameter ``lr``, whose value is ignored.
         problem: n local functions of d variables; if not quadratic, approximated with
             :func:`dectool.theory.linearize`.
-        topology: A topology, or a periodic schedule.
+        topology: A topology, a periodic schedule, or a schedule of independent random graphs.
         noise: Standard deviation of each coordinate of a gradient: a scalar, or an array that
             broadcasts to (n, d). Default: that of ``problem.with_noise``, or 1 for other problems.
         lr: :math:`\alpha` as a function of the horizon T; default: as above.
@@ -146,6 +173,10 @@ def transient_time(
         raise ArgumentTypeError(
             f"lr is {step!r}; expected a function of the horizon, such as lambda T: T ** -0.5"
         )
+    graphs = resolve_graphs("transient_time", algorithm, problem, topology)
+    if isinstance(graphs, RandomGraphs):
+        scale = check_noise(problem, noise)
+        return _search_random_graphs(algorithm, graphs, scale, start, step, factor, most)
     changed: Any = dataclasses.replace
     # A user's step may depend on the number of samples, which the quadratic does not have.
     probed = target if is_builtin(type(algorithm)) else problem
@@ -155,14 +186,70 @@ def transient_time(
         found = []
         for one in (changed(algorithm, lr=alpha), AllReduceGD(lr=alpha)):
             try:
-                spread = build_noisy_map(one, probed, topology, noise, start)
+                spread = build_noisy_map(one, probed, graphs, noise, start)
                 if not spread.found.is_global and probed is not problem:
-                    spread = build_noisy_map(one, problem, topology, noise, start)
+                    spread = build_noisy_map(one, problem, graphs, noise, start)
             except DivergesError:
                 return True
             found.append(_error_after(spread, one, target, horizon))
         return not found[0] <= factor * found[1]
 
+    return _find_horizon(fails, most)
+
+
+def _search_random_graphs(
+    algorithm: Algorithm,
+    graphs: RandomGraphs,
+    noise: Floats,
+    x0: Any,
+    lr: Callable[[int], float],
+    factor: float,
+    most: int,
+) -> float:
+    """Return the transient time on random graphs, for the standard deviations ``noise``, (n d,)."""
+    check_kronecker(noise.size)
+    changed: Any = dataclasses.replace
+    sample = graphs.sample
+    p = sample.probabilities
+    # All-reduce ignores the graph, but must count the noise of the first steps in the same way.
+    central = RandomGraphs(graphs.problem, graphs.schedule, Sample(sample.graphs[:1], np.ones(1)))
+
+    @lru_cache(maxsize=1)
+    def analyze(horizon: int) -> tuple[Analysis, float]:
+        alpha = float(lr(horizon))
+        baseline = central.analyze(AllReduceGD(lr=alpha), noise, x0)
+        analysis = graphs.analyze(changed(algorithm, lr=alpha), noise, x0)
+        if horizon == most:
+            analysis.check_explicit(2 * most.bit_length())
+        if not max(analysis.compute_rate(p), baseline.compute_rate(np.ones(1))) < 1.0:
+            raise DivergesError(f"{algorithm.name} or all-reduce SGD diverges with lr={alpha}")
+        return analysis, baseline.compute_error(np.ones(1), horizon, explicit=True)
+
+    def fails(horizon: int) -> bool:
+        try:
+            analysis, baseline = analyze(horizon)
+        except DivergesError:
+            return True
+        return not analysis.compute_error(p, horizon, explicit=True) <= factor * baseline
+
+    found = _find_horizon(fails, most)
+    if sample.is_exact or found == math.inf:
+        return found
+    horizon = int(found)
+
+    def compute_ratio(horizon: int, p: Floats) -> float:
+        analysis, baseline = analyze(horizon)
+        return analysis.compute_error(p, horizon, explicit=True) / max(baseline, 1e-300)
+
+    # An error of the ratio moves the crossing by that error over the slope of the ratio.
+    ratio = sample.estimate(partial(compute_ratio, horizon))
+    further = horizon // 16 + 1
+    slope = abs(compute_ratio(horizon + further, p) - ratio) / further
+    return EstimatedCount(horizon, ratio.standard_error / slope if slope else 0.0)
+
+
+def _find_horizon(fails: Callable[[int], bool], most: int) -> float:
+    """Return the horizon from which a condition holds up to ``most``."""
     if fails(most):
         return math.inf
     low = high = most

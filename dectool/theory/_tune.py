@@ -16,6 +16,7 @@ import numpy as np
 
 from dectool._display._html import display, panel, table_of
 from dectool._display._progress import search_progress
+from dectool._user_code._caches import holds_caches
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -84,6 +85,7 @@ class Tuning:
         return panel(headline, table_of(names, len(rows), rows.__getitem__))
 
 
+@holds_caches
 def tune(
     algorithm: Algorithm,
     *fields: str,

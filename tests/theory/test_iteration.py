@@ -78,5 +78,5 @@ def test_push_sum_on_doubly_stochastic_weights_is_gossip():
 
 def test_random_schedules_have_no_period():
     schedule = topology.random_matching(topology.complete(4), seed=0)
-    with pytest.raises(ArgumentError, match="random and has no period"):
-        theory.rate(algorithms.Gossip(), problems.Averaging(np.eye(4)), schedule)
+    with pytest.raises(ArgumentError, match=r"random and has no period.*mean_square_error"):
+        theory.predict(algorithms.Gossip(), problems.Averaging(np.eye(4)), schedule)

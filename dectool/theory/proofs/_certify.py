@@ -12,6 +12,7 @@ from typing import final
 import numpy as np
 
 from dectool._display._progress import search_progress
+from dectool._user_code._caches import holds_caches
 from dectool._utils._warnings import advise
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
@@ -47,6 +48,7 @@ _MOST_WITH_MEMORY = 24
 """Signals in a window. The solver's time grows with the sixth power of their number."""
 
 
+@holds_caches
 def certify(
     algorithm: Algorithm,
     *,
