@@ -133,8 +133,8 @@ def load(tmp_path):
 
 def compare(problem, folder, **options):
     """Return the times at which the runs of a comparison were stored."""
-    options |= {"topologies": [topology.ring(3)], "steps": 2, "processes": 1, "directory": folder}
-    dectool.compare([algorithms.DGD(0.1)], problem, **{"seeds": [0, 1]} | options)
+    usual = {"topologies": [topology.ring(3)], "steps": 2, "processes": 1, "seeds": [0, 1]}
+    dectool.compare([algorithms.DGD(0.1)], problem, directory=folder, **usual | options)
     return {path.stat().st_mtime_ns for path in folder.glob("runs/*/result.json")}
 
 
@@ -231,3 +231,16 @@ def test_evaluations_continue_after_a_resume(path, batch_size, has_counts, tmp_p
     assert resumed.about["execution"] == path
     np.testing.assert_array_equal(resumed.x, whole.x)
     np.testing.assert_array_equal(resumed["gradients"], whole["gradients"])
+
+
+@pytest.mark.parametrize(("step", "advice"), [(1, "not yet written"), (3, r"resume='.*\.npz'")])
+def test_an_interrupted_history_names_its_checkpoint(step, advice, tmp_path):
+    def lr(k):
+        if k == step:
+            raise KeyboardInterrupt
+        return 0.1
+
+    with pytest.raises(KeyboardInterrupt) as caught:
+        requeue(tmp_path, algorithm=algorithms.DGD(lr))
+    with pytest.raises(dectool.errors.ArgumentError, match=advice):
+        dectool.solve(algorithms.DGD(0.1), create(), steps=4, resume=caught.value.history)

@@ -78,7 +78,7 @@ class _Walk:
 
     def hash_all(self, root: Any) -> dict[str, str]:
         hasher = _hashing.Hasher(self._list_parts, None)
-        keys = {}
+        keys: dict[str, str] = {}
         self._pending.append(("", root))
         while self._pending and len(keys) < _VARIABLES:
             self._count = 0

@@ -20,6 +20,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from multiprocessing.connection import Connection, Pipe, wait
 from typing import Any, NamedTuple, TypeVar, final
@@ -72,7 +73,8 @@ class _JobResult(NamedTuple):
 
 
 @final
-class Part(NamedTuple):
+@dataclass(frozen=True)
+class Part:
     """An item of a job that returns a generator; it is sent at once, to survive an interrupt."""
 
     item: Any

@@ -54,7 +54,10 @@ def study(
             of the figure, such as ``{"graph": {"ring": ring, "torus": torus}}``.
         seeds: The seeds, or their number.
         directory: Where to store each finished run, under a fingerprint of its code and values. A
-            later call repeats only the runs that are missing there.
+            later call repeats only the runs that are missing there, or whose input files have
+            changed: those that your code has opened, failed to open, listed or globbed. It does not
+            notice environment variables, ``os.path.exists``, ``globals()[name]``, or a file that
+            your own cache has read before the run.
         processes: Number of worker processes, or 1 to run in the calling process; default: one per
             core. Pass 1 if ``experiment`` launches MPI processes or uses a GPU. The runs of a
             shared study are always made in the tasks themselves.

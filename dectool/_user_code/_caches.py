@@ -38,6 +38,11 @@ class CacheOwner:
     def _assigned_caches(self) -> frozenset[str]:
         return frozenset()
 
+    @functools.cached_property
+    def _copied_files(self) -> ReadFiles | None:
+        """The files from which the original of this copy has filled the caches."""
+        return None
+
     @property
     def _is_editable(self) -> bool:
         """Whether it has functions of the user; otherwise it is never checked."""
@@ -51,8 +56,8 @@ class CacheOwner:
         """Forget what was computed, and keep what the user has given."""
         raise NotImplementedError
 
-    def _drop_outdated(self) -> bool:
-        """Forget the parts that it knows to be outdated itself; return whether there were any."""
+    def _has_edited_files(self) -> bool:
+        """Return whether one of the files that it watches itself has changed."""
         return False
 
 
@@ -202,24 +207,40 @@ def check_caches(owner: CacheOwner) -> None:
     with hold_caches(runs_code=False):
         is_unknown = owner._edit_watch is None
         watch = _hold(owner)
-        if watch.update(owner) or is_unknown or watch.files.find_changed():
+        if (
+            watch.update(owner)
+            or is_unknown
+            or watch.files.find_changed()
+            or owner._has_edited_files()
+        ):
             watch.drop_caches(owner)
-        elif owner._drop_outdated():
-            watch.version = object()
 
 
 def accept_caches(owner: CacheOwner) -> None:
     """Note that the caches of a new object, or of a copy, hold for the present inputs."""
     if needs_check(owner):
         with hold_caches(runs_code=False):
-            _hold(owner).update(owner)
+            watch = _hold(owner)
+            watch.files = vars(owner).pop("_copied_files", None) or watch.files
+            watch.update(owner)
 
 
 def export_state(owner: CacheOwner) -> dict[str, Any]:
     """Return the attributes to pickle, which include no outdated cache."""
     if vars(owner).get("_edit_watch") is not None:
         check_caches(owner)
-    return {name: value for name, value in vars(owner).items() if name != "_edit_watch"}
+    state = dict(vars(owner))
+    watch = state.pop("_edit_watch", None)
+    if watch is not None and watch.files.digests:
+        state["_copied_files"] = watch.files
+    return state
+
+
+def get_cache_files(owner: CacheOwner) -> ReadFiles | None:
+    """Return the files from which an object's caches were filled."""
+    watch = vars(owner).get("_edit_watch")
+    files: ReadFiles | None = vars(owner).get("_copied_files") if watch is None else watch.files
+    return files
 
 
 def note_files(owner: CacheOwner) -> AbstractContextManager[None]:

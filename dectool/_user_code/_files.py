@@ -2,6 +2,7 @@
 
 A file's *digest* is the hash of its contents, followed by "@" and its size and dates. Equal dates
 spare a check from reading the file, and the hash tells a copied or touched file from an edited one.
+The digest of a missing file is empty, and that of a search is the hash of the names that it finds.
 """
 
 from __future__ import annotations
@@ -9,13 +10,15 @@ from __future__ import annotations
 import functools
 import hashlib
 import os
-import stat
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from types import FrameType
 from typing import Any, final
 
+from dectool._user_code._searches import EVENTS, MOST_NAMES, SEPARATOR, hash_names, read_search
+from dectool._utils._code import is_dectool, is_user_module
 from dectool._utils._installed import is_installed
 
 MOST_FILES = 2000
@@ -29,6 +32,9 @@ _HASHED_TO_STORE = 1 << 30
 """Size up to which the files of a block are hashed for a stored run [byte]."""
 _NO_DATA = ("/proc/", "/sys/", os.path.join(os.path.dirname(os.path.dirname(__file__)), ""))
 _ABSENT = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
+_EVENTS = frozenset({"open", "sqlite3.connect", "os.rename", *EVENTS})
+_READERS = ("dectool._io", "dectool.problems.data", "dectool.topology.io")
+"""The packages that read a file for their caller."""
 
 _watching: list[ReadFiles] = []  # not a context variable, since a loader may read in threads
 
@@ -37,36 +43,61 @@ _watching: list[ReadFiles] = []  # not a context variable, since a loader may re
 class ReadFiles:
     """The data files that some blocks have read through Python's ``open``, and not written.
 
+    Args:
+        only_users: Whether to leave out what dectool and imports read, for a block with a run.
+
     Attributes:
-        digests: The digest that each file had when it was first opened, by absolute path.
-        is_partial: Whether there were more than :data:`MOST_FILES`.
+        digests: The digest that each file or search had at first, by absolute path.
+        is_partial: Whether there were more than :data:`MOST_FILES`, or too many names.
     """
 
-    __slots__ = ("_budget", "_skipped", "digests", "is_partial")
+    __slots__ = (
+        "_budget", "_folder", "_missing", "_names_left", "_only_users", "_relative", "_skipped",
+        "digests", "is_partial",
+    )  # fmt: skip
 
-    def __init__(self) -> None:
+    def __init__(self, *, only_users: bool = False) -> None:
         self.digests: dict[str, str] = {}
         self.is_partial = False
+        self._only_users = only_users
         self._skipped: set[str] = set()
+        self._missing: list[str] = []
+        self._relative: dict[str, str] = {}  # the path for which each relative name has stood
+        self._folder = ""
         self._budget = _HASHED
+        self._names_left = MOST_NAMES
 
     @contextmanager
     def watch(self) -> Iterator[None]:
         """Add the files that this process reads during the block."""
         _install_hook()
+        with suppress(OSError):  # it has been deleted
+            self._folder = os.getcwd()
         _watching.append(self)
         try:
             yield
         finally:
             _watching.remove(self)
+            for path in filter(os.path.exists, self._missing):  # a cache, written outside Python
+                self._note_write(path)
+            self._missing.clear()
 
     def find_changed(self) -> str | None:
         """Return a file that has other contents now; one that is gone or unreadable is no edit."""
-        for path, known in self.digests.items():
+        with suppress(OSError):
+            self._follow_working_directory()
+        for path, known in [*self.digests.items()]:
             with suppress(OSError):
-                if os.path.exists(path) and has_changed(path, known):
-                    return path
+                if has_changed(path, known) and is_readable(path):
+                    return os.path.normpath(path)
         return None
+
+    def _follow_working_directory(self) -> None:
+        """Expect the contents of each relative name in the file that it names now, if any."""
+        for name, old in self._relative.items():
+            if (new := _locate(name)) != old and old in self.digests and is_readable(new):
+                self.digests[new] = self.digests.pop(old)
+                self._relative[name] = new
 
     def complete_digests(self) -> dict[str, str]:
         """Return the digests, with the hashes that would have slowed a run that is not stored."""
@@ -79,17 +110,45 @@ class ReadFiles:
                         self.digests[path] = _hash(path, status) + known
         return dict(self.digests)
 
-    def _note_read(self, path: str) -> None:
-        if self.is_partial or path in self.digests or path in self._skipped:
+    def _note_read(self, name: str, event: str, caller: FrameType) -> None:
+        if self.is_partial and len(self.digests) >= MOST_FILES:
             return
-        if path.endswith((".py", ".pyc")) or path.startswith(_NO_DATA) or is_installed(path):
+        path = _locate(name)
+        if path in self.digests or path in self._skipped:
             return
-        status = os.stat(path)
-        if not stat.S_ISREG(status.st_mode):
+        if path.endswith((".py", ".pyc")) or path.startswith(_NO_DATA):
+            return
+        is_missing = event == "open" and not os.path.exists(path)
+        is_search = event in EVENTS
+        if (self._only_users or is_missing or is_search) and not _is_users_call(caller):
+            return
+        if not (is_missing or is_search or os.path.isfile(path)) or is_installed(path):
             return
         if len(self.digests) >= MOST_FILES:
             self.is_partial = True
             return
+        if name != path and os.getcwd() == self._folder:  # else the code has chosen the folder
+            self._relative[name] = path
+        if is_search:
+            self._note_search(path)
+        elif is_missing:
+            self.digests[path] = ""
+            self._missing.append(path)
+        else:
+            self._note_contents(path)
+
+    def _note_search(self, search: str) -> None:
+        if self._names_left < 0:
+            return
+        names, count = _search(search)
+        self._names_left -= count
+        if self._names_left < 0:
+            self.is_partial = True
+        else:
+            self.digests[search] = names
+
+    def _note_contents(self, path: str) -> None:
+        status = os.stat(path)
         # It is noted before it is hashed, which opens it again.
         self.digests[path] = dates = f"@{_stamp(status)}"
         if status.st_size <= self._budget:
@@ -108,17 +167,49 @@ def _install_hook() -> None:
 
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
-    if not _watching or event not in ("open", "sqlite3.connect", "os.rename"):
+    if not _watching or event not in _EVENTS:
         return
     # A file that is opened with "r+", as by np.memmap, is data; logs and caches are created.
     is_write = event == "os.rename" or (event == "open" and args[2] & os.O_CREAT)
-    with suppress(OSError, ValueError):  # the user's own call reports it
-        if path := to_absolute(args[1] if event == "os.rename" else args[0]):
-            for files in _watching[:]:
-                if is_write:
-                    files._note_write(path)
-                else:
-                    files._note_read(path)
+    # The user's own call reports an error, and a file descriptor has no name.
+    with suppress(OSError, TypeError, ValueError):
+        caller = sys._getframe(1)
+        if event in EVENTS:
+            name = read_search(event, args, caller)
+        else:
+            name = os.path.normpath(os.fsdecode(args[1] if event == "os.rename" else args[0]))
+        if name is None:
+            return
+        for files in _watching[:]:
+            if is_write:
+                files._note_write(_locate(name))
+            else:
+                files._note_read(name, event, caller)
+
+
+def _is_users_call(frame: FrameType | None) -> bool:
+    """Return whether a call comes from the user's code, rather than from dectool or an import."""
+    while frame is not None:
+        module = frame.f_globals.get("__name__") or "__main__"
+        if module.startswith("importlib."):
+            return False
+        if is_dectool(module) and not module.startswith(_READERS):
+            return False
+        if is_user_module(module) or module not in sys.modules:
+            return True
+        frame = frame.f_back
+    return False
+
+
+def _locate(name: str) -> str:
+    """Return the absolute form of a path or a search."""
+    path, separator, pattern = name.partition(SEPARATOR)
+    return os.path.abspath(path) + separator + pattern
+
+
+def is_readable(path: str) -> bool:
+    """Return whether this process can read a file, or finds any name in a search."""
+    return bool(_search(path)[0]) if SEPARATOR in path else os.access(path, os.R_OK)
 
 
 def to_absolute(file: object) -> str | None:
@@ -141,6 +232,8 @@ def has_changed(path: str, known: str) -> bool:
     Raises:
         OSError: The file may exist, but cannot be read.
     """
+    if SEPARATOR in path:
+        return _search(path)[0] != known
     if not known:
         return bool(digest(path))
     content, has_dates, dates = known.partition("@")
@@ -151,6 +244,22 @@ def has_changed(path: str, known: str) -> bool:
         return _stamp(status) != dates and (not content or _hash(path, status) != content)
     except _ABSENT:
         return True
+
+
+def _search(search: str) -> tuple[str, int]:
+    """Return :func:`hash_names`; the dates of a single folder spare listing it again."""
+    folder, _, pattern = search.partition(SEPARATOR)
+    with suppress(OSError):
+        status = os.stat(folder)
+        if not (os.sep in pattern or "**" in pattern or _is_recent(status)):
+            return _recall_names(search, _stamp(status))
+    return hash_names(search)
+
+
+@functools.lru_cache(2 * MOST_FILES)
+def _recall_names(search: str, stamp: str) -> tuple[str, int]:
+    del stamp  # it is only a part of the cache's key
+    return hash_names(search)
 
 
 def _read_digest(path: str) -> str:

@@ -174,7 +174,9 @@ class Inputs:
             try:
                 return self._read_array(value.detach().numpy())
             except TypeError:  # it is on a GPU, or NumPy lacks its type
-                return {"version": f"{id(value)} {value._version}"}
+                from dectool._utils._torch_compat import version
+
+                return {"version": f"{id(value)} {version(value)}"}
         if kind.__module__.startswith("pandas") and hasattr(kind, "iloc"):
             columns = getattr(value, "columns", ())
             return {"blocks": [block.values for block in value._mgr.blocks], "names": [*columns]}

@@ -99,7 +99,8 @@ class Problem(CacheOwner, ABC):
     attributes, or the variables and files that they read. A value that you have assigned, or cache
     yourself, stays. Beyond 128 MiB of arrays, 4,000 objects or 20,000 items of a container, an edit
     in place is noticed only if it changes most entries. Outside a run, each access makes this
-    check, so read `optimum` or `L` before a loop.
+    check, so read `optimum` or `L` before a loop. It does not see environment variables,
+    ``os.path.exists``, ``globals()[name]``, or a file that your own cache has read earlier.
 
     On real processes, a subclass is called only with the process's own rank, so it may read its
     shard from a local disk. That holds unless the run needs the optimum, or the class overrides

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import dectool
-from tests.test_run_identity import Decaying, compare, create, requeue, shard
+from tests.test_run_identity import Decaying, compare, create, gradient, requeue, shard
 
 pytestmark = pytest.mark.slow
 
@@ -26,3 +26,9 @@ def test_shards_that_only_the_ranks_load_are_checked(tmp_path):
         assert compare(problem, tmp_path, backend=cluster).isdisjoint(stored)
         with pytest.warns(RuntimeWarning, match=r"2\.npy"):
             requeue(tmp_path, **run, steps=8)
+        reading = create(grad=lambda x, A: gradient(x, np.load(tmp_path / "0.npy")))
+        options = {"backend": cluster, "check": False, "seeds": [0]}
+        stored = compare(reading, tmp_path / "steps", **options)
+        assert compare(reading, tmp_path / "steps", **options) == stored
+        np.save(tmp_path / "0.npy", 2 * shard(0))
+        assert compare(reading, tmp_path / "steps", **options).isdisjoint(stored)

@@ -17,11 +17,12 @@ import numpy as np
 
 from dectool._runtime._seeded_schedule import _SeededSteps
 from dectool._user_code._files import has_changed
+from dectool._user_code._searches import SEPARATOR
 from dectool.backends._jobs._variable_keys import EMPTY, hash_variables, list_edited
-from dectool.problems import Network
+from dectool.problems import Network, Problem
 
 if TYPE_CHECKING:
-    from dectool._experiments.solving._request import Request
+    from dectool._experiments.solving._options import Options
     from dectool.topology import Schedule
 
 METRIC = "metric "
@@ -36,18 +37,21 @@ _GRAPHS = 32
 class Identity:
     """The keys of a run's parts; create it before the user's code runs.
 
+    Args:
+        parts: The result of :func:`list_parts`.
+
     Attributes:
         mixed: The parts that have differed at a resume, so that no single call gives this run.
     """
 
-    def __init__(self, request: Request) -> None:
-        self._parts = _list_parts(request)
+    def __init__(self, parts: dict[str, Any]) -> None:
+        self._parts = parts
         self._weights: list[Any] = []
-        source = request.problem._source
+        source = parts["problem"]._source
         if isinstance(source, Network):  # its initial weights are x0, and no part of the problem
             trained = [one for one in source._copies._model.parameters() if one.requires_grad]
             self._weights = [source._copies.start, *trained]
-            if request.options.x0 is None:
+            if parts["x0"] is None:
                 self._parts["x0"] = source._copies.start.copy()
         self._keys = {name: self._hash(name) for name in self._parts}
         self._files: dict[str, str] = {}
@@ -103,27 +107,34 @@ class Identity:
         self._writes += 1
         if is_last or self._writes in (1, 10, 100):  # most code shows early what it changes
             self._drop_own_changes()
-        files = {**self._files, **files}
+        # A listed folder may gain the checkpoint itself; the objective reveals new data there.
+        files = self._files | {path: key for path, key in files.items() if SEPARATOR not in path}
         return {"keys": dict(self._keys), "files": files, "mixed": sorted(self.mixed)}
 
 
-def _list_parts(request: Request) -> dict[str, Any]:
+def list_parts(
+    algorithm: Any,
+    problem: Problem,
+    schedule: Schedule,
+    metrics: Mapping[str, Any],
+    options: Options,
+    backend: str,
+) -> dict[str, Any]:
     """Return what decides a run, apart from the plain values in ``history.about``."""
-    options = request.options
     x0 = options.x0
     with suppress(Exception):  # the check of x0 reports it
         x0 = None if x0 is None else np.asarray(x0, np.float64)
     parts = {
-        "algorithm": request.algorithm,
-        "problem": request.problem,
-        "topology": _describe_schedule(request.schedule),
+        "algorithm": algorithm,
+        "problem": problem,
+        "topology": _describe_schedule(schedule),
         "x0": x0,
         "channel": options.channel,
-        RECORDS: (options.pick("stop", "record_every", "optimum"), sorted(request.metrics)),
+        RECORDS: (options.pick("stop", "record_every", "optimum"), sorted(metrics)),
     }
-    if request.place.backend not in ("mpi", "elastic"):  # real processes need no models
+    if backend not in ("mpi", "elastic"):  # real processes need no models
         parts |= options.pick("network", "compute", "ranks_per_node")
-    return parts | {METRIC + name: metric for name, metric in request.metrics.items()}
+    return parts | {METRIC + name: metric for name, metric in metrics.items()}
 
 
 def _describe_schedule(schedule: Schedule) -> Any:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, final
 
-from dectool._experiments.solving._identity import Identity
+from dectool._experiments.solving._identity import Identity, list_parts
 from dectool._experiments.solving._options import Options
 from dectool._experiments.solving.arguments._among import check_among, judged_by
 from dectool._experiments.solving.arguments._channel import UsersChannel
@@ -153,7 +153,10 @@ class Request:
         self.checkpoint = check() if tasks is None else tasks.call_on_first(check)
         has_keys = history is not None and history._identity is not None
         needs_keys = self.place.records_here and (has_keys or self.checkpoint is not None)
-        self.identity = Identity(self) if needs_keys else None
+        self.identity: Identity | None = None
+        if needs_keys:
+            code = self.algorithm, self.problem, self.schedule, self.metrics
+            self.identity = Identity(list_parts(*code, options, self.place.backend))
 
     def _check_assumptions(self) -> None:
         """Check that the algorithm, the problem and the options fit together."""

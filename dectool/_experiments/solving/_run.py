@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._experiments.solving._inputs import (
-    Inputs,
+    InputFiles,
     current_sources,
     explain_hidden_reads,
+    find_cached_inputs,
     find_inputs,
     warn_of_old_samples,
 )
@@ -118,11 +119,16 @@ class Run:
         if (sources := current_sources.get()) is None:
             return
         request = self._request
-        sources.inputs.add(conclusion.inputs or Inputs())
+        sources.inputs.add(conclusion.inputs or InputFiles())
         sources.inputs.add(find_inputs(request.problem, with_read_once=not sources.is_keyed))
-        sources.inputs.add(Inputs(unchecked=explain_hidden_reads(request.problem)))
+        sources.inputs.add(InputFiles(unchecked=explain_hidden_reads(request.problem)))
         if conclusion.history is not None and conclusion.history._identity is not None:
-            sources.inputs.add(Inputs(conclusion.history._identity["files"]))  # of earlier jobs too
+            of_all_jobs = conclusion.history._identity["files"]
+            sources.inputs.add(InputFiles(of_all_jobs))
+        if sources.is_stored:
+            code = [request.schedule, request.algorithm, request.metrics]
+            has_files = bool(sources.inputs.digests)
+            sources.inputs.add(find_cached_inputs(request.problem, code, has_files=has_files))
         if request.checkpoint is not None:
             sources.checkpoints.add(request.checkpoint.path)
 

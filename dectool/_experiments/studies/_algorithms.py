@@ -346,7 +346,7 @@ def _solve(
     problem: Problem,
     tolerance: Mapping[str, float],
     options: Mapping[str, Any],
-    _: Path | None,
+    place: Path | None,
     revision: int = 0,
 ) -> Outcome:
     """Return the fields of one run.
@@ -354,7 +354,10 @@ def _solve(
     ``revision`` only changes the key: in timed runs of version 0.5, "step" is a record's index.
     """
     try:
-        with record_warnings() as warned, collect_sources(is_keyed=True) as sources:
+        with (
+            record_warnings() as warned,
+            collect_sources(is_keyed=True, is_stored=place is not None) as sources,
+        ):
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
     except (MissingDeviceError, UnreadableError):  # facts of the machine must not be stored
         raise
@@ -362,8 +365,8 @@ def _solve(
         sources.inputs.add(find_inputs(problem))  # a shard may be the cause
         return {"status": "refused", "error": str(error), **describe_sources(sources)}
     except Exception as error:
-        place = f"{run.topology}, {run.network}, {run.compute}"
-        error.add_note(f"in the run of {run.algorithm} on {place}, seed={run.seed}")
+        setting = f"{run.topology}, {run.network}, {run.compute}"
+        error.add_note(f"in the run of {run.algorithm} on {setting}, seed={run.seed}")
         raise
     return {**summarize(history, tolerance, warned), **describe_sources(sources)}
 

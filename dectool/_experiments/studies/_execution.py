@@ -50,7 +50,8 @@ class Group(NamedTuple):
 
     Attributes:
         key: What they have in common.
-        run: Takes some of their jobs by number, and yields each number with the job's outcome.
+        run: Takes some of their jobs by number, with their directories bound, and yields each
+            number with the job's outcome.
     """
 
     key: Hashable
@@ -324,8 +325,8 @@ def _run_share(share: Mapping[int, _Placed]) -> Iterator[tuple[int, Outcome]]:
     """Run trials of one group, and store each at once, so that an interrupt does not lose it."""
     number, (first, _) = next(iter(share.items()))
     assert first.group is not None
-    jobs = {index: trial.job for index, (trial, _) in share.items()}
-    for index, outcome in first.group.run(jobs) if len(jobs) > 1 else [(number, first.job(None))]:
+    jobs = {index: partial(trial.job, place) for index, (trial, place) in share.items()}
+    for index, outcome in first.group.run(jobs) if len(jobs) > 1 else [(number, jobs[number]())]:
         if (place := share[index][1]) is not None:
             yield index, save(place, outcome)
         else:

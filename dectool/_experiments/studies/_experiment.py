@@ -130,13 +130,13 @@ def _bind(
     return partial(experiment, *unnamed, **named)
 
 
-def _run_call(call: Callable[[], History], seed: int, _: Path | None) -> Outcome:
+def _run_call(call: Callable[[], History], seed: int, place: Path | None) -> Outcome:
     """Return the outcome of one call."""
     with (
         seeded_process(seed, 0),
         hide_progress(),
         record_warnings() as warned,
-        collect_sources(is_keyed=False) as sources,
+        collect_sources(is_keyed=False, is_stored=place is not None) as sources,
     ):
         history: Any = call()
     if not isinstance(history, History):

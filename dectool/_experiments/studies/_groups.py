@@ -77,7 +77,7 @@ class _Group:
 
     def __init__(self, jobs: Mapping[int, Any]) -> None:
         self._jobs = jobs
-        self._left = {number: Member(number, *job.args[1:]) for number, job in jobs.items()}
+        self._left = {number: Member(number, *job.args[1:-1]) for number, job in jobs.items()}
         self._first = next(iter(self._left.values()))
         self._reference: Outcome = {}
         self._shares_seeds = False
@@ -87,12 +87,12 @@ class _Group:
     def solve(self) -> _Outcomes:
         first = self._first
         with watch_effects([first]) as effects:
-            self._reference = self._jobs[first.number](None)
+            self._reference = self._jobs[first.number]()
         yield from self._finish(first, self._reference)
         records = self._reference.get("records")
         twins = self._list_twins(first)
         if records and twins and effects.is_repeatable:
-            outcome = self._jobs[twins[0].number](None)
+            outcome = self._jobs[twins[0].number]()
             self._shares_seeds = _are_equal(records, outcome.get("records", {}))
             yield from self._finish(twins[0], outcome, is_repeatable=True)
         # The members of a joint run have one dtype, so a warning about that holds for all.
@@ -107,9 +107,9 @@ class _Group:
 
     def _solve_alone(self, member: Member) -> _Outcomes:
         if not self._shares_seeds:
-            return self._finish(member, self._jobs[member.number](None))
+            return self._finish(member, self._jobs[member.number]())
         with watch_effects([member]) as effects:
-            outcome = self._jobs[member.number](None)
+            outcome = self._jobs[member.number]()
         return self._finish(member, outcome, is_repeatable=effects.is_repeatable)
 
     def _list_twins(self, member: Member) -> list[Member]:
@@ -181,6 +181,7 @@ class _Group:
                 if member is not self._first:
                     history.records = {name: history[name] for name in self._reference["records"]}
                     outcome = summarize(history, member.tolerance, read_warnings(self._reference))
+                    outcome = {**self._reference, **outcome}  # it has read the same files
                     yield from self._finish(member, outcome, is_repeatable=effects.is_repeatable)
             going = [member for member, own in pairs if not (own.has_ended or _is_huge(own))]
             if len(going) == len(joined):

@@ -19,7 +19,8 @@ import numpy as np
 
 from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
-from dectool._user_code._files import has_changed
+from dectool._user_code._files import has_changed, is_readable
+from dectool._user_code._searches import SEPARATOR
 from dectool._utils._memory import available_bytes, memory_limit
 from dectool._utils._system import avoid_device_name, try_lock
 from dectool._utils._warnings import advise, warn
@@ -171,10 +172,14 @@ def _drop_unreadable(outcome: Outcome) -> Outcome:
     """Return the outcome of a solve without the inputs that only another host can read."""
     if UNCHECKED not in outcome:
         return outcome
-    inputs = {path: known for path, known in outcome["inputs"].items() if os.access(path, os.R_OK)}
-    if hidden := outcome["inputs"].keys() - inputs.keys():
+    inputs = {
+        path: known for path, known in outcome["inputs"].items() if not known or is_readable(path)
+    }
+    if hidden := [path for path in outcome["inputs"].keys() - inputs if SEPARATOR not in path]:
+        # That host's folders have other names than ours.
+        inputs = {path: known for path, known in inputs.items() if SEPARATOR not in path}
         return {**outcome, "inputs": inputs, UNCHECKED: f"this process cannot read {min(hidden)}"}
-    return outcome
+    return {**outcome, "inputs": inputs}
 
 
 def _store_iterates(place: Path, x: object) -> StoredIterates | None:

@@ -88,22 +88,18 @@ class Loader(CacheOwner):
         return {"function": self.function}
 
     def _drop_caches(self) -> None:
-        self._unload([*self.shards])
-
-    def _drop_outdated(self) -> bool:
-        ranks = [rank for rank, files in self.files.items() if files.find_changed()]
-        self._unload(ranks)
-        return bool(ranks)
-
-    def _unload(self, ranks: list[int]) -> None:
-        for rank in ranks:
-            del self.shards[rank]
-            self.files.pop(rank, None)
-            self.single.pop(rank, None)
-            self.drawn.discard(rank)
+        if self.shards:
+            self.shards.clear()
+            self.files.clear()
+            self.single.clear()
+            self.drawn.clear()
             self.whole = None
             self.largest = None
             self.common = None
+
+    def _has_edited_files(self) -> bool:
+        # Any file outdates all shards: behind a cache of the user's, one rank reads it for all.
+        return any(files.find_changed() for files in self.files.values())
 
     @follows_edits
     def load_unseeded(self, ranks: Sequence[int]) -> dict[int, Any]:

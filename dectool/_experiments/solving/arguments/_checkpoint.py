@@ -350,9 +350,15 @@ def check_resume(
         )
     check_windows("resume", algorithm.name, history.about.get("windows", ()))
     if history.about.get("partial_state"):
+        if (file := history.about.get("checkpoint")) is None:
+            advice = "pass checkpoint= to runs that you may want to resume"
+        elif exists(Path(file)):
+            advice = f"continue from its checkpoint with resume={file!r}"
+        else:
+            advice = f"repeat the run, whose checkpoint {file!r} was not yet written"
         raise ArgumentError(
             f"{what} was interrupted at step {history.step}, of which only x was kept; start a new "
-            "run with x0=history.x, or pass checkpoint= to runs that you may want to resume"
+            f"run with x0=history.x, or {advice}"
         )
     if not with_values:
         return history

@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Any, cast, final
 import numpy as np
 
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
-from dectool._experiments.solving._inputs import Inputs, find_inputs, list_files
+from dectool._experiments.solving._inputs import InputFiles, list_files, merge_files
 from dectool._experiments.solving._streams import Draws
 from dectool._experiments.solving.arguments._checkpoint import describe_unsaved
 from dectool._experiments.solving.execution._handles import WindowTracker, name_handles
 from dectool._experiments.solving.execution._vectorize import draws_outside, gather_state
 from dectool._experiments.solving.records._report import Report
+from dectool._user_code._files import ReadFiles
 from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import State
@@ -72,6 +73,7 @@ class Reporter:
         self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
         self.held: dict[str, Any] = {}  # fields of a report, as they were at the time of its record
         self._records = 0
+        self.files = ReadFiles(only_users=True)  # what the steps of a real process read
         self._reported_files = 0
         self.notes: list[str] = []  # warnings for the caller
         self._clock = cast(Any, self.comm._clock)
@@ -172,13 +174,13 @@ class Reporter:
         )
         self._clock.observe(step, report._replace(**self.held) if self.held else report)
 
-    def _find_new_inputs(self) -> Inputs | None:
-        problem = self.program.problem
-        count = sum(len(files.digests) + files.is_partial for files in list_files(problem))
+    def _find_new_inputs(self) -> InputFiles | None:
+        blocks = [*list_files(self.program.problem), self.files]
+        count = sum(len(files.digests) + files.is_partial for files in blocks)
         if count == self._reported_files:
             return None
         self._reported_files = count
-        return find_inputs(problem)
+        return merge_files(blocks)
 
     def _list_doubts(self) -> list[str]:
         """Warn of a window that is opened anew, since checkpoints up to 0.7 do not list theirs."""

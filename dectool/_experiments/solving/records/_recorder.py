@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._experiments.solving._identity import Identity
-from dectool._experiments.solving._inputs import Inputs, find_inputs
+from dectool._experiments.solving._inputs import InputFiles, find_inputs
 from dectool._experiments.solving.arguments._checkpoint import (
     Checkpoint,
     check_windows,
@@ -55,7 +55,7 @@ class Conclusion(NamedTuple):
     warnings: list[str]
     graphs: list[UsedGraphs]
     stalls: tuple[str, ...] = ()
-    inputs: Inputs | None = None
+    inputs: InputFiles | None = None
 
     def describe_split(self, schedule: Schedule, least: int) -> str | None:
         """Return a warning if the graphs of at least this many steps do not connect the ranks."""
@@ -113,7 +113,7 @@ class HistoryRecorder:
         self._reported = 0  # records up to the last reports
         self._warned: set[str] = set()
         self._has_written = False
-        self._inputs = Inputs()
+        self._inputs = InputFiles()
         self.identity: Identity | None = None  # that of a run with a checkpoint
         self._caller = os.getpid()
         if self.checkpoint is not None:
@@ -303,6 +303,8 @@ class HistoryRecorder:
                 x = np.full((records.problem.size, records.problem.dim), np.nan, history.x0.dtype)
             history.state = {"x": x}
             history.about["partial_state"] = True
+            if self.checkpoint is not None:
+                history.about["checkpoint"] = str(self.checkpoint.path)
         return history
 
     def _list_new_warnings(self) -> list[str]:

@@ -14,7 +14,7 @@ from dectool.communicator import Channel, Observation
 from dectool.communicator._used_graphs import UsedGraphs
 
 if TYPE_CHECKING:
-    from dectool._experiments.solving._inputs import Inputs
+    from dectool._experiments.solving._inputs import InputFiles
     from dectool._experiments.solving.records._shard_meter import Summary
 
 
@@ -69,7 +69,7 @@ class Report(NamedTuple):
     is_blank: bool = False
     is_at_time: bool = False
     stall: str = ""
-    inputs: Inputs | None = None
+    inputs: InputFiles | None = None
 
     @staticmethod
     def create_blank(x: Any) -> Report:
