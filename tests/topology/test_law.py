@@ -393,8 +393,7 @@ def identity(X):
         (lambda: topology.expected_contraction(topology.b_connected(topology.ring(6), 2)),
          TopologyError,
          r"expected_contraction: the distribution of a step .* law=topology.Law.finite"),
-        (lambda: topology.mean_square_rate(
-            topology.Schedule(lambda k: topology.ring(4), size=4, period=None, name="mine")),
+        (lambda: topology.Schedule(lambda k: np.eye(4), size=4, period=None, name="mine").law,
          TopologyError, r"a step of mine is not known; pass one, as in Schedule\("),
         (lambda: topology.expected_contraction(topology.alternating_ring(6)),
          TopologyError, r"period 2.*use mean_square_rate"),
@@ -411,7 +410,7 @@ def identity(X):
          ArgumentError, r"up to size 500; use expected_contraction"),
         (lambda: topology.expected_contraction(topology.equidyn(3001, hops=[1])),
          ArgumentError, r"up to size 3000"),
-        (lambda: topology.expected_contraction(topology.random_matching(topology.torus(5, 5))),
+        (lambda: topology.random_matching(topology.torus(5, 5)).law,
          TopologyError, r"more than 20000 matchings; study a smaller"),
         (lambda: topology.random_choice([]), ArgumentError, "at least 1 Topology, got none"),
         (lambda: topology.random_choice([topology.ring(4), 3]), ArgumentTypeError, r"\[1\] must"),

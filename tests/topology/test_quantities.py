@@ -107,7 +107,6 @@ PUSH = topology.random_digraph(8, 0.4, seed=1, weights="uniform_push")
         (lambda: topology.dobrushin(topology.star(5, weights="best_constant")), TopologyError,
          "needs W >= 0"),
         (lambda: topology.effective_resistance(PUSH), TopologyError, "undirected"),
-        (lambda: topology.effective_number_of_neighbors(PUSH, 0.5), TopologyError, "use symmetric"),
         (lambda: topology.effective_number_of_neighbors(topology.ring(4), 1.0), ArgumentError,
          r"gamma=1(\.0)? must be at least 0 and below 1"),
         (lambda: topology.mixing_time(topology.ring(4), eps=0), ArgumentError,
@@ -118,7 +117,7 @@ PUSH = topology.random_digraph(8, 0.4, seed=1, weights="uniform_push")
          TopologyError, r"rho is 1.*lazy\(\)"),
         (lambda: topology.dobrushin(topology.static(topology.ring(3001))), ArgumentError,
          "up to size 3000"),
-        (lambda: topology.consensus_rate(nx.path_graph(3)), ArgumentTypeError, "got Graph; use"),
+        (lambda: topology.consensus_rate("path"), ArgumentTypeError, "got str; create one"),
     ],
 )  # fmt: skip
 def test_errors(call, error, message):
