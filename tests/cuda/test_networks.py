@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
+from dectool import problems
 from tests.cuda.checks import checked
 from tests.problems import models
 
@@ -78,3 +79,18 @@ def test_with_cudnn_a_model_reaches_the_first_call_of_the_library(gpus, layer):
 
     outcome = gpus.run(lambda comm: program(), n=1, timeout=120).values[0]
     assert "CUDNN_STATUS_NOT_INITIALIZED" in outcome or "Could not run 'aten::cudnn_" in outcome
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+def test_a_gpu_holds_frozen_weights_once(gpus, backend):
+    assert run_on_one_gpu(gpus, lambda: models.count_frozen_copies(backend, "cuda")) == 1
+
+
+def test_own_datasets_with_class_weights_have_the_history_of_the_cpu(gpus):
+    loss = torch.nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 5.0]).double())
+    model = models.create_model("batch norm", "frozen")
+    problem = problems.Network(model, models.load_shard, loss, n=models.N)
+    found = models.solve(problem, steps=2, backend=gpus, device="cuda")
+    expected = models.solve(problem, steps=2)
+    for name in ("objective", "accuracy", "consensus_error"):
+        assert found[name] == pytest.approx(expected[name], rel=1e-9)

@@ -1,6 +1,7 @@
 """Generated models in training mode, random datasets, and a plain PyTorch loop over replicas."""
 
 import copy
+import gc
 import random
 
 import numpy as np
@@ -134,3 +135,22 @@ def check_device(backend, names, dataset=(INPUTS, LABELS)):
     np.testing.assert_allclose(found.x, expected.x, rtol=1e-9, atol=1e-12)
     for name in ("objective", "accuracy", "local"):
         np.testing.assert_allclose(found[name], expected[name], rtol=1e-9, err_msg=name)
+
+
+def load_shard(rank):
+    return INPUTS[PARTS[rank]], LABELS[PARTS[rank]]
+
+
+def count_frozen_copies(backend, device):
+    """Return how often a frozen weight exists on a device during a run, besides the user's own."""
+    model = create_model("dropout")
+    model.table = nn.Parameter(torch.zeros(13, 17), requires_grad=False)
+
+    def count(X):
+        gc.collect()
+        tensors = [one for one in gc.get_objects() if type(one) in (torch.Tensor, nn.Parameter)]
+        tables = [one for one in tensors if one.shape == (13, 17) and one is not model.table]
+        return len({one.data_ptr() for one in tables if one.device.type == (device or "cpu")})
+
+    options = {"backend": backend, "device": device, "metrics": {"copies": count}}
+    return solve(create_problem(model), steps=2, **options)["copies"].max()

@@ -1,4 +1,4 @@
-"""Neural networks as problems: the mean loss of a PyTorch model over each rank's samples."""
+"""Neural networks as problems: the loss of a PyTorch model over each rank's samples."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class Network(LoadsShards):
     statistics, the processes send each other about 256 samples in total, before the first step.
 
     **Evaluation.** A history has the columns "objective" and "accuracy" of the averaged model; for
-    the local models, see `local_accuracy`. A model with dropout or batch statistics is evaluated in
+    the local models, see `local_accuracy`. A model that takes ordinary passes is evaluated in
     evaluation mode, with running statistics from 256 training samples of all shards. A record takes
     a pass over the samples, so `dectool.solve` takes about 50 unless ``record_every`` is set. The
     optimum, L and mu are unknown, and the columns that need them are NaN. "accuracy" needs integer
@@ -245,7 +245,7 @@ class Network(LoadsShards):
     def model(self, x: ArrayLike, *, rank: int | None = None) -> torch.nn.Module:
         """Return a new model with given parameters, such as the mean over the ranks of a history.
 
-        A model with dropout or batch statistics is in evaluation mode, and has the running
+        A model that takes ordinary passes is in evaluation mode, and has the running
         statistics with which `accuracy` evaluates it. Call its ``train()`` to train it further.
         It shares no memory with the problem.
 

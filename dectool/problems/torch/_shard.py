@@ -72,7 +72,7 @@ class Shard:
     def find_weight(self, forward: Forward, model: torch.nn.Module, most: int) -> _Weigh | None:
         """Return the weight with which the losses of parts average to that of a batch, if any."""
         varied = self.source.select_varied(self.evaluated)
-        weights = [*_WEIGHTS]
+        errors = dict.fromkeys(_WEIGHTS, 0.0)
         for group in split_evenly(varied, most):
             # Parts of two and three samples, since a model may fail on a single one.
             cuts = [cut for cut in range(2, len(group) - 1) if cut % 5 in (0, 2)] or [1]
@@ -84,14 +84,16 @@ class Shard:
             except Exception:  # the loss needs more samples; a mistake raises again
                 return None
             parts = [(count, find_labels(batch)) for count, batch in batches[1:]]
-            if any(labels is None for _, labels in parts):
-                weights = [weigh for weigh in weights if weigh is _WEIGHTS[0]]
-            errors = {
-                weigh: abs(_average(losses[1:], [weigh(*part) for part in parts]) - losses[0])
-                for weigh in weights
-            }
-            weights = [weigh for weigh in weights if errors[weigh] <= ROUNDING * abs(losses[0])]
-        return weights[0] if weights else None
+            has_labels = all(labels is not None for _, labels in parts)
+            for weigh in [*errors]:
+                error = math.inf
+                if has_labels or weigh is _WEIGHTS[0]:
+                    error = abs(_average(losses[1:], [weigh(*part) for part in parts]) - losses[0])
+                errors[weigh] += error
+                if not error <= ROUNDING * abs(losses[0]):
+                    del errors[weigh]
+        # The losses of an untrained model are nearly equal, so several weights may come close.
+        return min(errors, key=errors.__getitem__, default=None)
 
     def _read_together(self, group: IndexArray, parts: list[IndexArray]) -> list[tuple[int, Any]]:
         """Return the size and the batch of some samples, and then those of their parts."""

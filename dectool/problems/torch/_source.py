@@ -24,6 +24,8 @@ Collate = Callable[[list[Any]], Any]
 PROBED = 8
 """Number of samples in the batch of a check."""
 _SEARCHED = 256
+"""Number of samples among which they are chosen, if each has to be collated for its label."""
+_CHUNK = 32
 """Number of samples that are read at a time for their labels."""
 
 
@@ -122,7 +124,7 @@ class Source:
         """Return a few samples with several classes."""
         indices = np.random.default_rng(0).permutation(len(self))
         if not isinstance(self.samples, tuple):
-            indices = indices[: _SEARCHED if self.reader is None else 4 * PROBED]
+            indices = indices[: _SEARCHED if self.reader is None else _CHUNK]
         return self.select_varied(indices)[:PROBED]
 
     def _read_targets(self, indices: IndexArray) -> list[NDArray[Any]]:
@@ -130,7 +132,7 @@ class Source:
         if isinstance(self.samples, tuple):
             return [self.samples[1].numpy()[indices]]
         parts = []
-        for chunk in split_evenly(indices, _SEARCHED):
+        for chunk in split_evenly(indices, _CHUNK):
             labels = find_labels(self.read(chunk, 0))
             if labels is None or len(labels) != len(chunk):
                 return []
