@@ -11,7 +11,7 @@ import dectool
 from dectool import algorithms, problems, theory, topology
 from dectool.algorithms import State
 from dectool.errors import ArgumentError, TopologyError
-from dectool.theory.random_graphs import _analysis
+from dectool.theory.random_graphs import _analysis, _solvers
 from dectool.theory.random_graphs._moments import RandomMap
 
 pytestmark = pytest.mark.slow
@@ -226,6 +226,16 @@ def test_both_sums_equal_the_expectation(count, is_by_rank):
     np.testing.assert_allclose(maps.build_operator(p)(S), expected, atol=1e-12)
 
 
+def test_both_eigensolvers_agree_on_a_step_that_is_far_from_normal(monkeypatch):
+    problem = problems.Quadratic.random(8, 2, seed=0)
+    setting = algorithms.EXTRA(lr=1e-3 / problem.L_max), problem, topology.equidyn(8)
+    with monkeypatch.context() as patch:
+        patch.setattr(_solvers, "_run_davidson", lambda *arguments: None)
+        expected = theory.rate(*setting)
+    monkeypatch.delattr(_solvers, "_run_arnoldi")
+    assert theory.rate(*setting) == pytest.approx(expected, abs=1e-10)
+
+
 RESULTS = {
     "rate": theory.rate,
     "error": lambda *setting: theory.mean_square_error(*setting, 41, noise=2.0),
@@ -235,8 +245,17 @@ RESULTS = {
 }
 
 
-@pytest.mark.sample(2)
-@pytest.mark.parametrize("name", RESULTS)
+@pytest.mark.parametrize(
+    "name",
+    [
+        "rate",
+        "error",
+        *(
+            pytest.param(name, marks=pytest.mark.nightly)
+            for name in ("lr", "variance", "covariance")
+        ),
+    ],
+)
 def test_sampled_results_are_within_three_standard_errors(name):
     exact, sampled = (RESULTS[name](METHODS["DIGing"], PROBLEM, s) for s in (LISTED, UNKNOWN))
     assert "estimate" in repr(sampled)

@@ -49,7 +49,7 @@ class _Resolvent:
 
 
 def find_radius(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Floats]:
-    """Return the spectral radius of T and its eigenvector, by Davidson's method.
+    """Return the spectral radius of T and its eigenvector.
 
     Args:
         T: The operator.
@@ -58,13 +58,50 @@ def find_radius(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Flo
     """
     if not len(mean):
         return 0.0, mean
+    # A state with past iterates makes Ā far from normal, so that projections of T have spurious
+    # eigenvalues. In the norm of a Lyapunov function of Ā, its norm is near its spectral radius.
+    adjoint = _Resolvent(mean.T)
+    weights, axes = np.linalg.eigh(adjoint.solve(np.eye(len(mean)), 1.01 * adjoint.radius + 1e-2))
+    roots = np.sqrt(np.maximum(weights, 1.0))
+    into = (axes * roots).T
+    back = axes / roots
+
+    def balanced(S: Floats) -> Floats:
+        return into @ T(back @ S @ back.T) @ into.T
+
+    found = _run_davidson(balanced, into @ mean @ back, tolerance)
+    radius, S = found or _run_arnoldi(balanced, len(mean))
+    return radius, back @ S @ back.T
+
+
+def _run_arnoldi(T: Operator, m: int) -> tuple[float, Floats]:
+    """Return the rightmost eigenpair without a preconditioner, which is slower but safer."""
+
+    def apply(flat: Floats) -> Floats:
+        S = flat.reshape(m, m)
+        return T((S + S.T) / 2).ravel()
+
+    linalg: Any = scipy.sparse.linalg
+    system = linalg.LinearOperator((m * m, m * m), apply, dtype=np.float64)
+    options = {"v0": np.eye(m).ravel(), "ncv": min(_BASIS, m * m), "tol": 1e-12, "maxiter": 500}
+    try:
+        values, vectors = linalg.eigs(system, 1, which="LR", **options)
+    except linalg.ArpackError:
+        raise ArgumentError(
+            f"the computation of the mean-square rate does not converge; {REMEDY}"
+        ) from None
+    return float(abs(values[0])), vectors.real.reshape(m, m)
+
+
+def _run_davidson(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Floats] | None:
+    """Return the rightmost eigenpair by Davidson's method, or ``None`` if that stalls."""
     resolvent = _Resolvent(mean)
     V = np.empty((_BASIS, mean.size))
     images = np.empty_like(V)
     H = np.empty((_BASIS, _BASIS))
     # A definite matrix has a share of every semidefinite eigenvector.
     new = resolvent.solve(np.eye(len(mean)), 1.01 * resolvent.radius + 1e-2).ravel()
-    for _ in range(_RESTARTS):
+    for _ in range(2):
         for j in range(_BASIS):
             V[j] = new / np.linalg.norm(new)
             images[j] = T(V[j].reshape(mean.shape)).ravel()
@@ -91,7 +128,7 @@ def find_radius(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Flo
             new = (new.reshape(mean.shape) + new.reshape(mean.shape).T).ravel()
             _orthogonalize(new, V[: j + 1])
         new = vector
-    raise ArgumentError(f"the computation of the mean-square rate does not converge; {REMEDY}")
+    return None
 
 
 def solve_stationary(T: Operator, mean: Floats, source: Floats, tolerance: float) -> Floats:
