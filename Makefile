@@ -175,6 +175,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.proofs
 	$(BIN)/python -m benchmarks.saved_proofs
 	$(BIN)/python -m benchmarks.networks
+	$(BIN)/python -m benchmarks.lora
 	$(BIN)/python -m benchmarks.import_time
 	$(BIN)/python -m benchmarks.compression
 	$(BIN)/python -m benchmarks.mpi
@@ -279,7 +280,7 @@ $(CUDA)/.cupy: $(CUDA)/.torch
 	@touch $@
 
 $(CUDA)/.tests: $(CUDA)/.torch $(FILES) | $(CUDA)/.cupy
-	$(CUDA_PIP) hypothesis pytest pytest-timeout -e '.[elastic,mpi,torch]' scikit-learn
+	$(CUDA_PIP) hypothesis pytest pytest-timeout -e '.[elastic,mpi,torch]' scikit-learn transformers
 	@touch $@
 
 $(WINE_ENV)/.tests: pyproject.toml constraints.txt .ci/wine | $(VENV)/.dev
