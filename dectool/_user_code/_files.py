@@ -11,6 +11,7 @@ import functools
 import hashlib
 import os
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -52,8 +53,16 @@ class ReadFiles:
     """
 
     __slots__ = (
-        "_budget", "_folder", "_missing", "_names_left", "_only_users", "_relative", "_skipped",
-        "digests", "is_partial",
+        "_budget",
+        "_folder",
+        "_missing",
+        "_names_left",
+        "_only_users",
+        "_other_threads",
+        "_relative",
+        "_skipped",
+        "digests",
+        "is_partial",
     )  # fmt: skip
 
     def __init__(self, *, only_users: bool = False) -> None:
@@ -62,6 +71,7 @@ class ReadFiles:
         self._only_users = only_users
         self._skipped: set[str] = set()
         self._missing: list[str] = []
+        self._other_threads: set[int | None] = set()
         self._relative: dict[str, str] = {}  # the path for which each relative name has stood
         self._folder = ""
         self._budget = _HASHED
@@ -73,11 +83,18 @@ class ReadFiles:
         _install_hook()
         with suppress(OSError):  # it has been deleted
             self._folder = os.getcwd()
+        # Threads that run already do other work, unless they belong to a pool.
+        self._other_threads = {
+            thread.ident
+            for thread in threading.enumerate()
+            if thread is not threading.current_thread() and not thread.name.startswith("ThreadPool")
+        }
         _watching.append(self)
         try:
             yield
         finally:
             _watching.remove(self)
+            self._other_threads = set()
             for path in filter(os.path.exists, self._missing):  # a cache, written outside Python
                 self._note_write(path)
             self._missing.clear()
@@ -183,7 +200,7 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         for files in _watching[:]:
             if is_write:
                 files._note_write(_locate(name))
-            else:
+            elif threading.get_ident() not in files._other_threads:
                 files._note_read(name, event, caller)
 
 

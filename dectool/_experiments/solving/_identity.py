@@ -7,7 +7,7 @@ changed itself. What either side lacks is not compared.
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import cached_property
 from types import SimpleNamespace
@@ -80,10 +80,13 @@ class Identity:
                 now = self._hash(name)
                 self._keys[name] = {path: key for path, key in keys.items() if now.get(path) == key}
 
-    def continue_from(self, stored: Mapping[str, Any], *, has_x0: bool) -> dict[str, str]:
+    def continue_from(
+        self, stored: Mapping[str, Any], *, has_x0: bool, schedules: Collection[str]
+    ) -> dict[str, str]:
         """Return the parts that differ from a stored identity, each with a variable or a file.
 
         Without ``has_x0``, the call cannot name the initial point. Its key stays the stored one.
+        The hyperparameters in ``schedules`` may differ.
         """
         self._drop_own_changes()
         if not has_x0:
@@ -92,7 +95,10 @@ class Identity:
         self.mixed = {*stored["mixed"]}
         differences = {}
         for name, keys in self._keys.items():
-            if edited := list_edited(stored["keys"].get(name, {}), keys):
+            edited = list_edited(stored["keys"].get(name, {}), keys)
+            if name == "algorithm":
+                edited = [path for path in edited if path[1:].partition("/")[0] not in schedules]
+            if edited:
                 differences[name] = edited[0].rpartition("/")[2].partition("#")[0]
         for path, known in stored["files"].items():
             with suppress(OSError):

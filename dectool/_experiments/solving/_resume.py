@@ -70,7 +70,12 @@ class Resumption:
         parts = {}
         if request.identity is not None and history._identity is not None:
             has_x0 = request.resumes_own and not keys  # compare has checked x0, and omits it
-            parts = request.identity.continue_from(history._identity, has_x0=has_x0)
+            # A run that continues from another file may change a schedule, as it may a number.
+            is_same_call = request.resumes_own or self._is_finished
+            schedules = () if is_same_call else request.algorithm._schedules()
+            parts = request.identity.continue_from(
+                history._identity, has_x0=has_x0, schedules=schedules
+            )
         self._has_other_records = parts.pop(RECORDS, None) is not None
         self._metrics = [name for name in request.metrics if METRIC + name in parts]
         self._parts = {name: where for name, where in parts.items() if not name.startswith(METRIC)}
