@@ -6,6 +6,7 @@ changed itself. What either side lacks is not compared.
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import Collection, Mapping
 from contextlib import suppress
@@ -18,6 +19,7 @@ import numpy as np
 from dectool._runtime._seeded_schedule import _SeededSteps
 from dectool._user_code._files import has_changed
 from dectool._user_code._searches import SEPARATOR
+from dectool._utils._origin import is_builtin
 from dectool.backends._jobs._variable_keys import EMPTY, hash_variables, list_edited
 from dectool.problems import Network, Problem
 
@@ -160,7 +162,12 @@ def _describe_algorithm(algorithm: Any) -> Any:
         for name, value in vars(algorithm).items()
         if not isinstance(getattr(kind, name, None), cached_property)
     }
-    for name, value in algorithm.parameters().items():
+    parameters = algorithm.parameters()
+    if not is_builtin(kind):  # its parameters() may leave out fields that do not matter
+        for field in dataclasses.fields(algorithm):
+            if field.name not in parameters:
+                attributes.pop(field.name, None)
+    for name, value in parameters.items():
         if isinstance(value, int | float | np.number) and not isinstance(value, bool):
             attributes[name] = "a number"
     return kind, SimpleNamespace(**attributes)
