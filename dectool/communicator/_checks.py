@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -33,7 +33,7 @@ def check_topology_size(topology: Any, size: int, argument: str = "topology") ->
             f"{argument} is a {topology.name} with {topology.size} ranks, but the "
             f"communicator has {size}; build it for {size}"
         )
-    return topology
+    return cast(Topology, topology)
 
 
 def check_elapsed(seconds: Any, lead: tuple[int, ...]) -> Any:

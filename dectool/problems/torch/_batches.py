@@ -79,7 +79,7 @@ def are_equal(first: Any, second: Any) -> bool:
     return len(left) == len(right) and all(map(_are_equal_leaves, left, right))
 
 
-def sketch_batch(batch: Any) -> Any:
+def sketch_batch(batch: Any) -> np.ndarray[Any, Any]:
     """Return the mean of each tensor in a batch, as a float32 array."""
     tensors = [leaf for leaf in _list_leaves(batch) if isinstance(leaf, torch.Tensor)]
     return np.array([float(tensor.double().mean()) for tensor in tensors], np.float32)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cached_property, partial
 from typing import Any, final
 from weakref import WeakKeyDictionary
@@ -204,7 +204,7 @@ class Loop:
     def _score(self, x: Any, ranks: Any, tested: slice | None) -> tuple[list[float], list[Score]]:
         """Return the values of some ranks, and the scores of test batches or else of the shards."""
         forward = self._copies.on_device_of(x).forward
-        jobs = []
+        jobs: list[Callable[..., Score]] = []
         for shard in map(self.open_shard, ranks):
             parts = shard.split(x)
             weight = {"weigh": self._find_weight(shard, x)} if len(parts) > 1 else {}
@@ -242,8 +242,9 @@ class Loop:
 
     def measure_accuracy(self, x: FloatArray, data: Any, rank: int | None) -> float:
         """Return the accuracy on a result of :meth:`open_data`, or on the default samples."""
-        shards = [data or self._test]
-        if shards[0] is None:
+        given = data or self._test
+        shards: list[Shard] = [] if given is None else [given]
+        if not shards:
             reason = "the accuracy on the training samples needs", "pass test= or data="
             shards = [self._open_local_shard(owner, *reason) for owner in range(self._size)]
         forward = self._copies.on_device_of(x).forward

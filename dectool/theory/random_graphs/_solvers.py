@@ -67,7 +67,8 @@ def find_radius(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Flo
     back = axes / roots
 
     def balanced(S: Floats) -> Floats:
-        return into @ T(back @ S @ back.T) @ into.T
+        image: Floats = into @ T(back @ S @ back.T) @ into.T
+        return image
 
     found = _run_davidson(balanced, into @ mean @ back, tolerance)
     radius, S = found or _run_arnoldi(balanced, len(mean))
