@@ -76,6 +76,10 @@ class Resumption:
             parts = request.identity.continue_from(
                 history._identity, has_x0=has_x0, schedules=schedules
             )
+            # It may also build the problem in another way, which the objective then judges.
+            is_rebuilt = "problem" in parts and not (is_same_call or _is_named(parts["problem"]))
+            if is_rebuilt and checks_objective and not self._objective:
+                del parts["problem"]
         self._has_other_records = parts.pop(RECORDS, None) is not None
         self._metrics = [name for name in request.metrics if METRIC + name in parts]
         self._parts = {name: where for name, where in parts.items() if not name.startswith(METRIC)}
@@ -103,7 +107,7 @@ class Resumption:
         """Issue one warning with all differences, if there are any."""
         found = [*self._settings.values()]
         parts = [
-            f"{name} ({where})" if where and not where.startswith("_") else name
+            f"{name} ({where})" if _is_named(where) else name
             for name, where in self._parts.items()
             # x0 serves only the first job, and may be random in each.
             if name not in self._settings and (name != "x0" or self._is_finished)
@@ -157,6 +161,11 @@ class Resumption:
             names = request.identity.mixed
         if sources is not None:
             sources.differences |= names
+
+
+def _is_named(where: str) -> bool:
+    """Return whether a difference lies in a variable or a file of the user."""
+    return bool(where) and not where.startswith("_")
 
 
 def _compare_settings(history: History, about: Mapping[str, Any]) -> dict[str, str]:
