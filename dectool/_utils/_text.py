@@ -130,4 +130,6 @@ def describe_gap(gap: float) -> str:
     """Return a spectral gap 1 - ρ for display, and explain a negative one."""
     if gap < -1e-9:
         return f"{gap:.4g} (negative: ρ > 1, so one round can increase the error; see slem)"
-    return f"{max(gap, 0.0):.4g}"
+    if gap < 0.0:
+        return f"{gap:.4g} (0 up to rounding)"
+    return f"{gap:.4g}"
