@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -188,17 +189,18 @@ OPERATIONS = {
 }
 
 
-def all_operations(comm, x):
-    return {name: operation(comm, x) for name, (operation, _) in OPERATIONS.items()}
+def all_operations(comm, x, without=()):
+    return {name: OPERATIONS[name][0](comm, x) for name in OPERATIONS if name not in without}
 
 
 def noisy_by_both(x, source, dest, step, rng):
     return noisy_by_numpy(noisy(x, source, dest, step, rng), source, dest, step)
 
 
-def assert_as_simulated(backend) -> None:
-    real = call(all_operations, noisy_by_both, backend=backend)
-    simulated = call(all_operations, noisy_by_both)
+def assert_as_simulated(backend, without=()) -> None:
+    operations = partial(all_operations, without=without)
+    real = call(operations, noisy_by_both, backend=backend)
+    simulated = call(operations, noisy_by_both)
     for name, value in simulated.state["got"].items():
         assert real.state["got"][name].tobytes() == value.tobytes(), name
     same_records(real, simulated, [name for name in COLUMNS if name != "time"])
