@@ -28,6 +28,8 @@ Edges = Iterable[tuple[Any, Any]]
 
 _MOST_ITEMS = 100_000
 """Size above which a container counts as plain data."""
+_ATOMS = frozenset({bool, int, float, str, bytes})
+"""Types whose instances refer to nothing."""
 _CONSTRUCTORS = ("__init__", "__post_init__", "__new__")
 """They run during a run only if its code names their class."""
 _OUTSIDE_RUNS = (
@@ -57,6 +59,8 @@ def walk(
     while first or further:
         if id((reached := (first or further).pop()).value) not in found:
             found[id(value := reached.value)] = reached
+            if type(value) in _ATOMS:  # a tokenizer's vocabulary has tens of thousands
+                continue
             for left, edges in ((first, _list_first(value)), (further, _list_further(value))):
                 left += [
                     Reached(one, reached, key)

@@ -10,6 +10,7 @@ import pytest
 
 import dectool
 from dectool import testing, topology
+from dectool.errors import UnsupportedOperation
 from dectool.testing import strategies
 from tests.channels import assert_as_simulated
 from tests.clusters import choose_timeout
@@ -66,7 +67,12 @@ def test_training_equals_the_simulator(elastic, missing):
 
 
 def test_a_channel_alters_every_operation_as_on_sim(elastic):
-    assert_as_simulated(elastic(), without=["recv_any"])  # this backend refuses it
+    assert_as_simulated(elastic(), without=["recv_any"])
+
+
+def test_recv_any_is_refused_with_the_way_out(pool):
+    with pytest.raises(UnsupportedOperation, match="recv_any; use backend='sim' or 'mpi'"):
+        dectool.run(lambda comm: comm.recv_any(), 2, backend=pool)
 
 
 def test_a_trace_has_every_message(elastic):
