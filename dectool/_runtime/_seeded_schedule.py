@@ -60,7 +60,7 @@ def seed_schedule(schedule: Schedule, seed: int, *, is_copied: bool = True) -> S
     seeded = schedule._with_steps(make)
     repeated = min(_REPEATED, schedule.period or _REPEATED) if make.generators.unseeded else 0
     for k in range(repeated):
-        if _differ(seeded.at(k), make(k)):
+        if _differ(seeded.at(k), seeded._make_step(k)):
             raise TopologyError(
                 f"the schedule {schedule.name} returns another topology each time for step {k}, so "
                 "ranks would disagree; seed its generator by the step, as in "

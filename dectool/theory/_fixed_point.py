@@ -92,7 +92,7 @@ def solve_fixed_point(
 ) -> FixedPoint:
     """Return the fixed point of a map, with conserved quantities at their initial values."""
     s = _solve_affine(algorithm, found, iteration) if found.rest is None else found.rest.state
-    state = iteration.unpack(s)
+    state = iteration.unpack(s * found.units)
     x = state["x"].reshape(problem.size, -1)
     mean, optimum = x.mean(axis=0), problem.optimum.reshape(-1)
     return FixedPoint(

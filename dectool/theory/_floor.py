@@ -70,7 +70,9 @@ def _long_run_variance(noisy: NoisyMap, bias: Floats, periods: int) -> float:
 def _count_settling_steps(prediction: Prediction, noisy: NoisyMap, predicted: float) -> int:
     """Return steps after which the start has a negligible effect on the squared distance."""
     found = noisy.found
-    offset = noisy.basis.T @ (found.warm - noisy.iteration.pack(prediction.limit.state))
+    offset = noisy.basis.T @ (
+        found.warm - noisy.iteration.pack(prediction.limit.state) / found.units
+    )
     power, periods = noisy.core, 1
     while np.linalg.norm(power @ offset) > _LEFT / 4 * math.sqrt(predicted):
         power, periods = power @ power, 2 * periods

@@ -58,17 +58,20 @@ class Iteration:
     period: int
     _turn: BasisChange | None = field(default=None, repr=False)
     _tolerance: float = field(default=CONSERVED, repr=False)
+    _units: Floats | float = field(default=1.0, repr=False)
 
     @classmethod
     def of(cls, found: ProbedMap, period: int) -> Iteration:
         """Build an iteration from the map extracted from an algorithm."""
         tolerance = CONSERVED if found.rest is None else found.rest.tolerance
-        return cls(found.matrix, found.constant, found.fields, period, found.turn, tolerance)
+        matrix = _change_units(found.matrix, 1.0 / found.units)
+        constant = found.constant * found.units
+        return cls(matrix, constant, found.fields, period, found.turn, tolerance, found.units)
 
     @cached_property
     def blocks(self) -> list[tuple[Ints, Floats]]:
         """The (indices, entries) of each block of M, in a basis that makes it block diagonal."""
-        blocks = diagonal_blocks(self.matrix, self._turn)
+        blocks = diagonal_blocks(_change_units(self.matrix, self._units), self._turn)
         warn_if_slow(max(len(part) for part, _ in blocks))
         return blocks
 
@@ -77,7 +80,8 @@ class Iteration:
         is_active = self._find_active()
         blocks = self.blocks
         if not is_active.all():
-            blocks = diagonal_blocks(self.matrix * is_active[:, None], self._turn)
+            matrix = _change_units(self.matrix, self._units)
+            blocks = diagonal_blocks(matrix * is_active[:, None], self._turn)
         return [_core(block) for _, block in blocks]
 
     def _find_active(self) -> np.ndarray[Any, np.dtype[np.bool_]]:
@@ -122,6 +126,13 @@ class Iteration:
     def unpack(self, s: Floats) -> dict[str, Floats]:
         """Split the vector s into the named arrays of a state."""
         return split_fields(self.fields, s)
+
+
+def _change_units(matrix: Floats, units: Floats | float) -> Floats:
+    """Return the matrix that acts on s / units."""
+    if np.all(units == 1.0):
+        return matrix
+    return matrix * units / np.reshape(units, (-1, 1))
 
 
 def _core(matrix: Floats) -> Floats:
@@ -221,6 +232,8 @@ def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) 
     A distribution that is unknown or has more than 4,096 graphs is replaced by up to 2,000 draws
     with a fixed seed. The result is then a float with the attribute ``standard_error``. For a state
     of more than 128 numbers, that is a first-order estimate, which leaves out the sample's bias.
+    The test of independence sees only those first steps. It misses a later change, and a graph
+    that is used in three steps or fewer, such as an all-reduce at the start.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.

@@ -27,6 +27,7 @@ from dectool.problems._oracle import Batch, Oracle
 from dectool.theory._arguments import Floats
 from dectool.theory._split import split_fields
 from dectool.theory._stepper import Stepper
+from dectool.theory._units import find_units
 from dectool.topology import Schedule, Topology
 
 # Warm-up periods that take every algorithm past its initial steps, unless it keeps counts.
@@ -115,6 +116,7 @@ class PeriodMap:
     Attributes:
         period: Steps in a period.
         fields: Names and shapes of the arrays that make up s.
+        units: The units in which s has some of them; see :meth:`choose_units`.
         shared: The other values of the state, which all vectors share.
         draws: Number of minibatches in a period.
         noise: What is added to the gradients, (n, d), by the number of the minibatch in a period.
@@ -135,6 +137,7 @@ class PeriodMap:
         self.schedule = schedule
         self.period = math.lcm(schedule.period or 1, algorithm.period)
         self.fields: dict[str, tuple[int, ...]] = {}
+        self.units: dict[str, float] = {}
         self.shared: dict[str, Any] = {}
         self.draws = 0
         self.noise: Mapping[int, Floats] = {}
@@ -172,6 +175,18 @@ class PeriodMap:
         self.refuse_changes([name for name in self.changes(after) if not _is_mask(state.get(name))])
         return states
 
+    def choose_units(self, x0: Floats, gradient_unit: float) -> None:
+        """Measure the arrays of s that are gradients in this unit."""
+        self.units = find_units(self._run_from, x0, gradient_unit)
+
+    def _get_array(self, state: State, name: str) -> Floats:
+        return np.asarray(state[name]) / self.units.get(name, 1.0)
+
+    def _split(self, s: Floats, *batch: int) -> dict[str, Floats]:
+        """Return new arrays of a state, with ``batch`` as trailing axes."""
+        arrays = split_fields(self.fields, s, *batch)
+        return {name: array * self.units.get(name, 1.0) for name, array in arrays.items()}
+
     def share(self, state: State) -> None:
         """Take the values outside s from this state."""
         self.shared = {name: value for name, value in state.items() if name not in self.fields}
@@ -182,7 +197,7 @@ class PeriodMap:
 
     def pack(self, state: State) -> Floats:
         """Return the vector s of a state."""
-        return np.concatenate([np.ravel(state[name]) for name in self.fields])
+        return np.concatenate([self._get_array(state, name).ravel() for name in self.fields])
 
     def changes(self, state: State) -> list[str]:
         """Return the names of the values in which a state differs from all that s can express."""
@@ -265,13 +280,11 @@ class PeriodMap:
 
     def run_vector(self, s: Floats, later: int = 0) -> list[State]:
         """Return the states of :meth:`run` from a vector."""
-        arrays = {name: array.copy() for name, array in split_fields(self.fields, s).items()}
-        return self.run(State(**arrays, **self.shared), later)
+        return self.run(State(**self._split(s), **self.shared), later)
 
     def rows(self, states: list[State]) -> Floats:
         """Return the vector of the last of these states, followed by the iterates of the others."""
-        blocks = [*(states[-1][name] for name in self.fields), *(s["x"] for s in states[:-1])]
-        return np.concatenate([np.ravel(block) for block in blocks])
+        return np.concatenate([self.pack(states[-1]), *(np.ravel(s["x"]) for s in states[:-1])])
 
     def apply(self, s: Floats, later: int = 0) -> Floats:
         """Apply a period to a vector of shape (N,)."""
@@ -300,7 +313,7 @@ class PeriodMap:
     def _apply_batch(self, columns: Floats) -> Floats:
         arrays = {
             name: np.ascontiguousarray(np.moveaxis(block, -1, 1))
-            for name, block in split_fields(self.fields, columns, -1).items()
+            for name, block in self._split(columns, -1).items()
         }
         still = {
             name: np.repeat(self.shared[name][:, None], columns.shape[1], axis=1)
@@ -310,7 +323,8 @@ class PeriodMap:
         for name, block in arrays.items():
             if result[name].shape != block.shape:
                 raise ValueError(f"{name} does not keep its shape")
-        blocks = [*(result[name] for name in self.fields), *(s["x"] for s in before)]
+        blocks = [self._get_array(result, name) for name in self.fields]
+        blocks += [state["x"] for state in before]
         parts = [np.moveaxis(block, 1, -1).reshape(-1, columns.shape[1]) for block in blocks]
         return np.concatenate(parts)
 

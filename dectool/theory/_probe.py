@@ -29,6 +29,7 @@ from dectool.theory._linearize import as_quadratic, check_deterministic
 from dectool.theory._period_map import WARM, ChangingError, PeriodMap, is_close
 from dectool.theory._rest import Rest, find_rest
 from dectool.theory._split import BasisChange, choose_basis, visit
+from dectool.theory._units import find_gradient_unit, spread_units
 from dectool.topology import Schedule, Topology, as_schedule
 
 
@@ -56,6 +57,7 @@ class ProbedMap:
         is_global: Whether the step is affine everywhere.
         rest: If it is not, the end of the run, where the map is its linearization.
         shared: The values of the state outside s at that end.
+        units: The unit of each entry of s, in which all the vectors and matrices here are.
     """
 
     matrix: Floats
@@ -73,6 +75,7 @@ class ProbedMap:
     is_global: bool
     rest: Rest | None = None
     shared: Mapping[str, Any] | None = None
+    units: Floats | float = 1.0
 
 
 def probe_algorithm(
@@ -216,6 +219,8 @@ def _read_units(
     period: PeriodMap, quadratic: Quadratic, x0: Floats, noise: bool, *, settle: bool
 ) -> ProbedMap | None:
     """Return the map that unit states give, or ``None`` if it fails on another state."""
+    unit = find_gradient_unit(quadratic)
+    period.choose_units(x0, unit)
     first = period.warm_up(x0, max(WARM, quadratic.size) if settle else WARM, settle)
     warm = period.pack(first[-1])
     # A queue of past iterates may not be full yet after the first periods.
@@ -239,13 +244,29 @@ def _read_units(
         raise _OutsideDomainError(f"{period.algorithm.name} fails on a test state") from error
     s = np.random.default_rng(0).normal(size=total)
     period.check_period(s, matrix @ s + constant)
-    inputs = _probe_noise(period, np.zeros(total), lambda push: push(1.0) - c) if noise else []
+    inputs = []
+    if noise:
+        inputs = _probe_noise(period, np.zeros(total), lambda push: (push(unit) - c) / unit)
     iterates = [np.array(state["x"]) for state in first]
     # The rows after the first `total` hold the iterates of the period's intermediate steps.
     places = range(total, len(matrix), x0.size)
     within = [(matrix[p : p + x0.size], constant[p : p + x0.size]) for p in places]
-    setting = x0, quadratic, period.schedule, True
-    return ProbedMap(M, c, period.fields, warm, early, iterates, inputs, within, turn, *setting)
+    return ProbedMap(
+        matrix=M,
+        constant=c,
+        fields=period.fields,
+        warm=warm,
+        early=early,
+        first=iterates,
+        noise=inputs,
+        within=within,
+        turn=turn,
+        start=x0,
+        quadratic=quadratic,
+        schedule=period.schedule,
+        is_global=True,
+        units=spread_units(period.units, period.fields),
+    )
 
 
 def _test_states(

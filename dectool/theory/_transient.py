@@ -292,7 +292,7 @@ def _error_after(spread: NoisyMap, algorithm: Algorithm, problem: Problem, steps
         )
     limit = solve_fixed_point(algorithm, problem, found, iteration)
     power: Floats = np.linalg.matrix_power(spread.core, (steps - done) // iteration.period)
-    moved = power @ (spread.basis.T @ (found.warm - iteration.pack(limit.state)))
+    moved = power @ (spread.basis.T @ (found.warm - iteration.pack(limit.state) / found.units))
     mean = limit.x.reshape(problem.size, -1) + (spread.to_x @ moved).reshape(problem.size, -1)
     covariance = spread.covariance - power @ spread.covariance @ power.T
     noisy = float(np.sum((spread.to_x @ covariance) * spread.to_x))

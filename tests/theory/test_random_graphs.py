@@ -337,3 +337,33 @@ def test_what_does_not_fit_is_refused_before_a_step(function, dim):
     problem = problems.Quadratic(h=np.ones((3, dim)), b=np.ones((3, dim)))
     with pytest.raises(ArgumentError, match="GB of memory"):
         function(Generated(0.1, ()), problem, LISTED)
+
+
+@pytest.mark.parametrize("steps", [5, 50, 1000])
+def test_the_error_keeps_the_distance_between_the_limit_and_the_optimum(steps):
+    """Gossip conserves the mean, so a shifted start adds the squared shift at every step."""
+    values = np.arange(8.0)[:, None]
+    setting = (
+        algorithms.Gossip(),
+        problems.Averaging(values),
+        topology.random_pair(topology.ring(8)),
+    )
+    shifted = theory.mean_square_error(*setting, steps, x0=values + 1.0)
+    assert shifted == pytest.approx(theory.mean_square_error(*setting, steps) + 1.0, rel=1e-9)
+
+
+@pytest.mark.parametrize("period", [50, 400])
+def test_a_rare_periodic_allreduce_is_no_independent_draw(period):
+    pairs = topology.random_pair(topology.ring(16))
+    complete = topology.complete(16)
+    schedule = own_schedule(lambda k: pairs.at(k) if (k + 1) % period else complete, 16)
+    with pytest.raises(TopologyError, match=f"step k \\+ {period} is correlated"):
+        theory.rate(algorithms.Gossip(), problems.Averaging(np.ones((16, 1))), schedule)
+
+
+def test_a_schedule_that_draws_matrices_is_solved_as_one_of_topologies():
+    def solve(choices):
+        schedule = own_schedule(lambda k: choices[np.random.default_rng(k).integers(2)])
+        return dectool.solve(algorithms.DGD(0.1), PROBLEM, topology=schedule, steps=20).x
+
+    np.testing.assert_array_equal(solve(MATRICES), solve(GRAPHS))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import final
 
 import numpy as np
@@ -178,7 +179,7 @@ class Moments:
         It solves Σ = T(Σ) + Q, where Q is the covariance after one period from the mean's limit.
         """
         run = self._run
-        mean = multiply(step.linear.combine(self._p) for step in run.steps[run.start :])
+        mean = self._mean_period
         z = find_limit(mean, self._early[-1][-1])
         S = np.outer(z, z)
         basis = np.zeros((len(z), decay.moving.shape[1]))
@@ -222,8 +223,23 @@ class Moments:
         def advance(S: Floats) -> Floats:
             return self._project(units * self._advance(S / units, self._length))
 
-        for S in apply_powers(advance, units * self._early[-1], periods, self._tolerance):
+        def correct(S: Floats, count: int) -> Floats:
+            S[-1] = S[:, -1] = units[-1] * self._compute_mean(count)
+            return S
+
+        for S in apply_powers(advance, units * self._early[-1], periods, self._tolerance, correct):
             yield S / units
+
+    def _compute_mean(self, periods: int) -> Floats:
+        """Return E[z] after some periods, which is the last row of S."""
+        B = self._basis
+        mean = B.T @ self._mean_period @ B
+        mean[-1, -1] = 1.0  # the sum of the probabilities, without rounding
+        return B @ apply_matrix_power(mean, periods, B.T @ self._early[-1][-1])
+
+    @cached_property
+    def _mean_period(self) -> Floats:
+        return multiply(step.linear.combine(self._p) for step in self._run.steps[self._run.start :])
 
     def _square(self, periods: int) -> Floats:
         """Return S after some periods, from the Kronecker matrix on the upper triangle of S."""

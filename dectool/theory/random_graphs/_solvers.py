@@ -10,7 +10,7 @@ mean Ā, whose resolvent is cheap and so serves as a preconditioner.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, final
 
 import numpy as np
@@ -152,12 +152,17 @@ def solve_stationary(T: Operator, mean: Floats, source: Floats, tolerance: float
 
 
 def apply_powers(
-    T: Operator, S: Floats, exponents: Iterable[int], tolerance: float
+    T: Operator,
+    S: Floats,
+    exponents: Iterable[int],
+    tolerance: float,
+    correct: Callable[[Floats, int], Floats] = lambda S, _: S,
 ) -> Iterator[Floats]:
     """Yield T^k(S) for ascending k; after an overflow, the entries are not finite.
 
     Arnoldi's method gives T V ≈ V H on the span of S, T(S), ..., and so T^k(S) ≈ V H^k Vᵀ S. This
-    is exact for k below the dimension m of V, and usually accurate up to a multiple of m².
+    is exact for k below the dimension m of V, and usually accurate up to a multiple of m². Errors
+    are relative to the largest entry, so ``correct(T^k(S), k)`` may restore small, known entries.
     """
     waiting = list(exponents)
     done = 0
@@ -170,9 +175,10 @@ def apply_powers(
         V, H, reach = _expand(T, S / size, waiting[-1] - done, tolerance)
         size *= float(np.linalg.norm(S / size))
         while waiting and waiting[0] < done + reach:
-            yield size * (_raise(H, waiting.pop(0) - done) @ V).reshape(S.shape)
+            k = waiting.pop(0)
+            yield correct(size * (_raise(H, k - done) @ V).reshape(S.shape), k)
         before = S
-        S = size * (_raise(H, reach) @ V).reshape(S.shape)
+        S = correct(size * (_raise(H, reach) @ V).reshape(S.shape), done + reach)
         is_at_rest = np.abs(S - before).max() <= 1e-15 * reach * size
         done += reach
         if is_at_rest and reach > _KRYLOV and np.abs(T(S) - S).max() <= 1e-14 * size:

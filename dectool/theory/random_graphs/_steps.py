@@ -10,7 +10,7 @@ import math
 import warnings
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import final
 
 import numpy as np
@@ -23,6 +23,7 @@ from dectool.problems._memory import check_memory
 from dectool.theory._arguments import Floats, Ints
 from dectool.theory._period_map import LATER, WARM, ChangingError, PeriodMap, is_close, is_same
 from dectool.theory._split import BasisChange, split_fields, visit
+from dectool.theory._units import find_gradient_unit, find_units, spread_units
 from dectool.theory.random_graphs._exchanges import OpenStep, Sparse, read_affine
 from dectool.theory.random_graphs._moments import REMEDY, RandomMap, check_size, multiply
 from dectool.topology.schedules._sample import Sample
@@ -46,10 +47,16 @@ class Layout:
     Attributes:
         example: Such a state; all others share its values outside ``fields``.
         fields: Names and shapes of the arrays that make up s.
+        units: The units in which s has some of them.
     """
 
     example: State
     fields: dict[str, tuple[int, ...]]
+    units: dict[str, float]
+
+    @cached_property
+    def _units(self) -> Floats:
+        return spread_units(self.units, self.fields)
 
     @property
     def size(self) -> int:
@@ -58,11 +65,14 @@ class Layout:
 
     def pack(self, state: State) -> Floats:
         """Return z = (s, 1)."""
-        return np.concatenate([*(np.ravel(state[name]) for name in self.fields), [1.0]])
+        z = np.concatenate([*(np.ravel(state[name]) for name in self.fields), [1.0]])
+        z[:-1] /= self._units
+        return z
 
     def unpack(self, z: Floats) -> State:
         """Return the state of a vector that starts with s."""
-        return State(**{**self.example, **split_fields(self.fields, z.copy())})
+        s = z[: len(self._units)] * self._units
+        return State(**{**self.example, **split_fields(self.fields, s)})
 
     def locate(self, name: str) -> Ints:
         """Return the indices of an array in s."""
@@ -167,23 +177,26 @@ class StepReader:
     def _find_layouts(self, start: int, holds_constants: bool) -> None:
         """Run until a period after step ``start``, and note the form of each state."""
         length = self._period.period
-        states = self._run_from(self._x0, start + length)
+        run = partial(self._run_from, self._draw_graphs(start + length))
+        units = find_units(run, self._x0, find_gradient_unit(self._period.model))
+        states = run(self._x0)
         constants = set()
         if holds_constants:
-            other = self._run_from(self._x0 + self._rng.normal(size=self._x0.shape), start + length)
-            changes = Layout(states[-1], {}).list_changes
+            elsewhere = self._x0 + self._rng.normal(size=self._x0.shape)
+            other = self._run_from(self._draw_graphs(start + length), elsewhere)
+            changes = Layout(states[-1], {}, {}).list_changes
             constants = set(states[-1]) - {"x", *changes(other[-1]), *changes(states[start])}
         self._layouts = []
         for state in states:
             names = [name for name in sorted(state) if name not in constants]
             fields = {name: state[name].shape for name in names if _is_floats(state[name])}
-            self._layouts.append(Layout(state, fields))
+            self._layouts.append(Layout(state, fields, units))
         check_size(self._layouts[-1].size)
         self._period.refuse_changes(self._layouts[start].list_changes(states[-1]))
 
-    def _run_from(self, x0: Floats, steps: int) -> list[State]:
+    def _run_from(self, graphs: list[int], x0: Floats) -> list[State]:
         states = [State()]
-        for k, index in enumerate(self._draw_graphs(steps)):
+        for k, index in enumerate(graphs):
             graph = self._sample.graphs[index]
             states.append(self._period.step_on(graph, states[-1] if k else x0, k, {}))
             if self._noise is not None and self._noise.any():

@@ -1,7 +1,7 @@
 """Tests of whether the steps of a schedule are independent and identically distributed (IID).
 
 Each test has a tail bound that holds for every distribution, however rare some graphs are.
-Together they reject IID steps with a probability below 1e-6.
+Together they reject IID steps with a probability below 2e-6.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ def find_dependence(graphs: Sequence[Topology], draws: Ints) -> str | None:
     lags = [
         *map(_find_correlation, differences),
         *(_find_recurrence((draws == index).astype(np.float64)) for index in common),
+        _find_period(draws),
     ]
     lag = min(filter(None, lags), default=None)
     return None if lag is None else f"step k + {lag} is correlated with step k"
@@ -76,6 +77,25 @@ def _find_correlation(differences: Floats) -> int | None:
     products = differences @ differences.T
     lags = range(1, len(products))
     return next((lag for lag in lags if _is_one_sided(products.diagonal(lag).copy())), None)
+
+
+def _find_period(draws: Ints) -> int | None:
+    """Return the period of a graph that occurs at equal distances throughout, however rarely.
+
+    Of the C(K, m) ways to place m events among K steps, fewer than (K / m)² do that for m > 3.
+    """
+    steps = len(draws)
+    counts = np.bincount(draws)
+    for index in np.flatnonzero((counts > 3) & (2 * counts <= steps)):
+        events = int(counts[index])
+        places = np.flatnonzero(draws == index)
+        period = int(places[1] - places[0])
+        if not np.array_equal(places, np.arange(places[0] % period, steps, period)):
+            continue
+        candidates = int(np.count_nonzero(counts == events))
+        if 10**6 * candidates * (steps // events) ** 2 < math.comb(steps, events):
+            return period
+    return None
 
 
 def _find_recurrence(occurs: Floats) -> int | None:
