@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch.nn.functional import binary_cross_entropy, cross_entropy
 
-from dectool.problems.torch._batches import IGNORED
-from dectool.problems.torch._forward import Forward, find_logits, find_loss
+from dectool.problems.torch._batches import IGNORED, list_labels
+from dectool.problems.torch._forward import Forward, find_loss, list_logits
 
 Losses = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 """Returns the loss of each sample, from outputs and targets."""
@@ -22,17 +22,16 @@ def count_labeled(targets: torch.Tensor) -> Any:
 
 
 def score_outputs(
-    forward: Forward, loss: torch.Tensor, outputs: Any, labels: torch.Tensor | None
+    forward: Forward, loss: torch.Tensor, outputs: Any, batch: Any
 ) -> tuple[float, float]:
     """Return `count_correct` and `count_labeled` for outputs of any structure, given their loss."""
-    logits = find_logits(outputs)
-    if logits is None or labels is None or len(logits) != len(labels):
-        return math.nan, 0.0
-    labels = labels.to(logits.device)
     own = find_loss(outputs)
     loss = loss if own is None else own.detach()
+    if (reading := _choose_reading(loss, outputs, batch)) is None:
+        return math.nan, 0.0
+    logits, labels = reading
     if logits.shape == (len(labels), 1) and labels.dim() == 1:
-        is_positive = _predict_positive(forward, loss, outputs, labels)
+        is_positive = _predict_positive(forward, loss, outputs, logits[:, 0], labels)
         is_right = (is_positive == (labels > 0)) & (labels != IGNORED)
         return float(is_right.sum()), float(count_labeled(labels))
     if labels.dim() > 1 and logits.shape[:-1] == labels.shape:
@@ -44,9 +43,35 @@ def score_outputs(
     return float((right / counts.clamp(min=1)).sum()), float(count_labeled(labels))
 
 
-def _predict_positive(forward: Forward, loss: Any, outputs: Any, labels: torch.Tensor) -> Any:
+def _choose_reading(loss: torch.Tensor, outputs: Any, batch: Any) -> tuple[Any, Any] | None:
+    """Return the logits and the labels, beside which there may be features and sample indices."""
+    readings = [
+        (logits, labels.to(logits.device))
+        for labels in list_labels(batch)
+        for logits in list_logits(outputs)
+        if len(logits) == len(labels)
+    ]
+    fitting = [pair for pair in readings if _are_classes(*pair)] if len(readings) > 1 else []
+    if not fitting:
+        return next(iter(readings), None)
+    for logits, labels in fitting:
+        entropy = cross_entropy(logits, labels.masked_fill(labels < 0, IGNORED))
+        if torch.isclose(entropy, loss.to(entropy), rtol=1e-4):
+            return logits, labels
+    if not all(torch.equal(labels, fitting[0][1]) for _, labels in fitting):
+        return None
+    return min(fitting, key=lambda pair: pair[0].shape[1])  # features are usually wider
+
+
+def _are_classes(logits: torch.Tensor, labels: torch.Tensor) -> bool:
+    is_table = logits.is_floating_point() and logits.dim() == 2 and labels.dim() == 1
+    return is_table and int(labels.max()) < logits.shape[1]
+
+
+def _predict_positive(
+    forward: Forward, loss: Any, outputs: Any, scores: torch.Tensor, labels: torch.Tensor
+) -> Any:
     """Return where a single output, which is a logit or a probability, stands for class 1."""
-    scores = cast(torch.Tensor, find_logits(outputs))[:, 0]
     if not ((scores >= 0) & (scores <= 1)).all():
         return scores > 0
     if forward.loss is not None and isinstance(outputs, torch.Tensor):

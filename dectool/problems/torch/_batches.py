@@ -54,17 +54,22 @@ def is_pair(batch: Any) -> bool:
 
 
 def find_labels(batch: Any) -> torch.Tensor | None:
-    """Return the class labels: by their name, or else the last integer tensor after the inputs."""
-    if isinstance(batch, Mapping):
-        found = [batch.get(key) for key in LABEL_KEYS]
-    else:
-        found = [getattr(batch, key, None) for key in LABEL_KEYS]
-    if isinstance(batch, list | tuple):
-        found += batch[:0:-1]
-    for item in found:
-        if isinstance(item, torch.Tensor) and item.dim() and not item.is_floating_point():
-            return item.long()
-    return None
+    """Return the first result of :func:`list_labels`, if there is one."""
+    return next(iter(list_labels(batch)), None)
+
+
+def list_labels(batch: Any) -> list[torch.Tensor]:
+    """Return the class labels by their name, or else the integer tensors from the last on."""
+    for key in LABEL_KEYS:
+        item: Any = batch.get(key) if isinstance(batch, Mapping) else getattr(batch, key, None)
+        if _is_integers(item):
+            return [item.long()]
+    targets = batch[:0:-1] if isinstance(batch, list | tuple) else ()
+    return [item.long() for item in targets if _is_integers(item)]
+
+
+def _is_integers(item: Any) -> bool:
+    return isinstance(item, torch.Tensor) and item.dim() > 0 and not item.is_floating_point()
 
 
 def count_bytes(samples: Any) -> int:

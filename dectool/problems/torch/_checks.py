@@ -28,6 +28,8 @@ NO_CLASSIFIER = (
     "test= measures the accuracy of a classifier, with a score for each class and integer labels; "
     "omit it"
 )
+_MOST_OUTPUTS = 1 << 20
+"""Elements of the largest outputs on which a loss is tried."""
 _SMALL_INTEGERS = (torch.uint8, torch.int8, torch.int16, torch.uint16, torch.bool)
 
 
@@ -161,6 +163,8 @@ def _check_stateless(copies: Copies, x: FloatArray, batch: Any) -> FloatArray:
     ]
     if not np.allclose(first, second, rtol=1e-4, equal_nan=True):
         changed.append("the gradient for the same samples and seed")
+        if copies.replica.norms:
+            changed[-1] += ", which may depend on running statistics,"
     if changed:
         raise ArgumentError(
             f"model: {changed[0]} changes at each call, but a rank has only the parameters; "
@@ -174,8 +178,10 @@ def _check_stateless(copies: Copies, x: FloatArray, batch: Any) -> FloatArray:
     return first
 
 
-def is_sample_mean(copies: Copies, samples: Samples) -> bool:
+def is_sample_mean(copies: Copies, samples: Samples, largest: int) -> bool:
     """Return whether the loss of a batch is the mean of a function of each output and target.
+
+    ``largest`` is the size of the largest shard, which a loss may treat unlike a small batch.
 
     Raises:
         ArgumentError: It is their sum.
@@ -186,8 +192,10 @@ def is_sample_mean(copies: Copies, samples: Samples) -> bool:
         with copies.open_replica(copies.create_probe(), partial(split_inputs, inputs)) as model:
             outputs = model(inputs.clone())
             # Any outputs show the weight of a class, so the model sees only a few samples.
-            for group in split_evenly(varied, PROBED):
-                some = outputs[np.arange(len(group))]
+            count = min(largest, max(PROBED, _MOST_OUTPUTS // outputs[0].numel()))
+            shard = np.random.default_rng(0).permutation(len(samples[1]))[:count]
+            for group in [*split_evenly(varied, PROBED), shard]:
+                some = outputs[np.arange(len(group)) % len(outputs)]
                 each = copies.compute_each_loss(some, samples[1][group])
                 whole = copies.forward.compare(some, samples[1][group])
                 tolerance = ROUNDING * each.abs().mean()

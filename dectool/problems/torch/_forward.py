@@ -10,7 +10,7 @@ import torch
 
 from dectool.communicator._generators import changed_since, global_states
 from dectool.errors import ArgumentError
-from dectool.problems.torch._batches import LABEL_KEYS, copy_batch, is_pair
+from dectool.problems.torch._batches import LABEL_KEYS, are_equal, copy_batch, is_pair
 
 Loss = Callable[[Any, Any], Any]
 USE_COMPUTE_LOSS = "pass compute_loss=lambda model, batch: ..."
@@ -87,15 +87,18 @@ class Forward(NamedTuple):
         return loss, outputs
 
     def _watch_model(self, batch: Any, model: torch.nn.Module) -> tuple[Any, Any]:
-        """Return the result of ``compute_loss``, and the outputs of its first call of the model."""
-        seen: list[Any] = []
+        """Return the result of ``compute_loss``, and the outputs of its call of the model."""
+        seen: list[tuple[Any, Any]] = []
         states = global_states()
-        with model.register_forward_hook(lambda _, __, outputs: seen.append(outputs)):
+        with model.register_forward_hook(lambda _, *call: seen.append(call)):
             loss = self.train(batch, model)
             if not seen or changed_since(states):  # as in mixup, whose inputs have other labels
                 with suppress(Exception):  # only compute_loss may know how to call the model
                     return loss, self.predict(batch, model)
-        return loss, seen[0] if seen else None
+        if len(seen) > 1 and isinstance(batch, list | tuple):  # others may be on further views
+            inputs = copy_batch(batch[:1], self.device)
+            seen = [call for call in seen if are_equal(call[0][:1], inputs)] or seen
+        return loss, seen[0][1] if seen else None
 
 
 def read_field(outputs: Any, name: str) -> Any:
@@ -113,12 +116,16 @@ def find_loss(outputs: Any) -> torch.Tensor | None:
 
 
 def find_logits(outputs: Any) -> torch.Tensor | None:
-    """Return the scores of the classes: by their name, or the first output that has axes."""
+    """Return the first result of :func:`list_logits`, if there is one."""
+    return next(iter(list_logits(outputs)), None)
+
+
+def list_logits(outputs: Any) -> list[torch.Tensor]:
+    """Return the scores of the classes by their name, or else the outputs that have axes."""
     items = outputs if isinstance(outputs, list | tuple) else [outputs]
-    for item in (read_field(outputs, "logits"), *items):
-        if isinstance(item, torch.Tensor) and item.dim():
-            return item.detach()
-    return None
+    if isinstance(named := read_field(outputs, "logits"), torch.Tensor):
+        items = [named]
+    return [item.detach() for item in items if isinstance(item, torch.Tensor) and item.dim()]
 
 
 def _check_loss(loss: Any) -> torch.Tensor:

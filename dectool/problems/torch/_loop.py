@@ -198,7 +198,7 @@ class Loop:
             first = shard.split(like)[0]
             typical = repeat_batch(copies, shard.source.read(first, 0))
             with copies.open_replica(x, typical) as model:
-                self._weights[shard] = shard.find_weight(copies.forward, model, max(4, len(first)))
+                self._weights[shard] = shard.find_weight(copies.forward, model, like)
         return self._weights[shard]
 
     def _score(self, x: Any, ranks: Any, tested: slice | None) -> tuple[list[float], list[Score]]:

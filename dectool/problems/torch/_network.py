@@ -82,8 +82,9 @@ class Network(LoadsShards):
     evaluation mode, with running statistics from 256 training samples of all shards. A record takes
     a pass over the samples, so `dectool.solve` takes about 50 unless ``record_every`` is set. The
     optimum, L and mu are unknown, and the columns that need them are NaN. "accuracy" needs integer
-    labels. A record splits a shard into small batches if a trial shows that the result is the same;
-    otherwise, and for a full gradient from an ordinary pass, memory must hold it as one batch.
+    labels. A record splits a shard into batches of 32 to 128 samples if a trial of about that size
+    shows that the result is the same. Otherwise, and for a full gradient from an ordinary pass,
+    memory must hold it as one batch.
 
     Runs on CPUs are deterministic. They are bitwise identical on all backends if large models use
     one thread each (``torch.set_num_threads(1)``), and, under ``vmap``, if the batch size and the
@@ -283,10 +284,12 @@ class Network(LoadsShards):
         that is correct, without negative labels, which are padding. A sample whose labels are all
         -100 does not count. Within a metric of a run with a ``device``, it is computed there.
 
-        The labels are a batch's "labels", "label", "targets", "target" or "y", or else its last
-        integer tensor. The scores are the model's ``logits``, or its first output. They come from
-        the first call of the model in ``compute_loss``, unless that draws random numbers, as mixup
-        does. If the loss is the cross-entropy of the next token, that token is the label.
+        The labels are a batch's "labels", "label", "targets", "target" or "y", or else an integer
+        tensor after the inputs; classes start at 0. The scores are the model's ``logits``, or one
+        of its outputs. Among several, the pair counts whose cross-entropy is the loss, or else the
+        narrowest output. The outputs come from the call of the model on the batch's inputs in
+        ``compute_loss``, unless that draws random numbers, as mixup does. If the loss is the
+        cross-entropy of the next token, that token is the label.
 
         Args:
             x: Point of shape (\*batch, \*shape).

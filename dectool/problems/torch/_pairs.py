@@ -50,7 +50,7 @@ def create_pairs(copies: Copies, source: Source, parts: list[Any], batch: Any) -
     if not copies.is_plain:
         copies.choose_pass(pairs._inputs[:2], pairs._targets[:2])
     trial = copies.create_trial()
-    if not is_sample_mean(trial, (pairs._inputs, pairs._targets)):
+    if not is_sample_mean(trial, (pairs._inputs, pairs._targets), max(map(len, parts))):
         return None
     return pairs if copies.is_plain or is_traced_alike(trial, batch) else None
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, final
 
 import numpy as np
@@ -69,13 +69,23 @@ class Shard:
             most = min(most, max(4, 2 * like.owner.batch_size))
         return split_evenly(self.evaluated, most)
 
-    def find_weight(self, forward: Forward, model: torch.nn.Module, most: int) -> _Weigh | None:
-        """Return the weight with which the losses of parts average to that of a batch, if any."""
-        varied = self.source.select_varied(self.evaluated)
-        errors = dict.fromkeys(_WEIGHTS, 0.0)
-        for group in split_evenly(varied, most):
+    def _list_trials(self, like: Any) -> Iterator[tuple[IndexArray, list[int]]]:
+        """Yield the samples of each trial of :meth:`find_weight`, and where to cut them."""
+        most = max(4, len(self.split(like)[0]))
+        for group in split_evenly(self.source.select_varied(self.evaluated), most):
             # Parts of two and three samples, since a model may fail on a single one.
-            cuts = [cut for cut in range(2, len(group) - 1) if cut % 5 in (0, 2)] or [1]
+            yield group, [cut for cut in range(2, len(group) - 1) if cut % 5 in (0, 2)] or [1]
+        # A contrastive loss needs repeated classes, and the mining of hard examples many samples.
+        has_room = self.source.given_dtypes and not is_device_array(like)
+        group = self.select_random(2 * most if has_room else most)
+        size = max(3, len(group) // 16)
+        if len(group) >= 2 * size:
+            yield group, [*range(size, len(group) - 1, size)]
+
+    def find_weight(self, forward: Forward, model: torch.nn.Module, like: Any) -> _Weigh | None:
+        """Return the weight with which the losses of parts average to that of a batch, if any."""
+        errors = dict.fromkeys(_WEIGHTS, 0.0)
+        for group, cuts in self._list_trials(like):
             batches = self._read_together(group, np.split(np.arange(len(group)), cuts))
             try:
                 losses = [float(forward.evaluate(batch, model)[0]) for _, batch in batches]
@@ -119,9 +129,8 @@ class Shard:
         weights = []
         for part in parts:
             batch = self.source.read(part, int(part[0]))
-            labels = find_labels(batch)
-            scores.append(_score(forward, *forward.evaluate(batch, model), labels))
-            weights.append(weigh(len(part), labels))
+            scores.append(_score(forward, *forward.evaluate(batch, model), batch))
+            weights.append(weigh(len(part), find_labels(batch)))
         loss = _average([score.loss for score in scores], weights)
         return Score(loss, sum(s.correct for s in scores), sum(s.labeled for s in scores))
 
@@ -134,8 +143,8 @@ class Shard:
             outputs = _predict_in_parts(forward, model, batch[0], len(parts))
             if outputs is not None:
                 loss = forward.compare(outputs, batch[1])
-                return _score(forward, loss, outputs, find_labels(batch))
-        return _score(forward, *forward.evaluate(batch, model), find_labels(batch))
+                return _score(forward, loss, outputs, batch)
+        return _score(forward, *forward.evaluate(batch, model), batch)
 
 
 def compute_accuracy(scores: list[Score]) -> float:
@@ -144,8 +153,8 @@ def compute_accuracy(scores: list[Score]) -> float:
     return sum(score.correct for score in scores) / labeled if labeled else math.nan
 
 
-def _score(forward: Forward, loss: torch.Tensor, outputs: Any, labels: Any) -> Score:
-    return Score(float(loss), *score_outputs(forward, loss, outputs, labels))
+def _score(forward: Forward, loss: torch.Tensor, outputs: Any, batch: Any) -> Score:
+    return Score(float(loss), *score_outputs(forward, loss, outputs, batch))
 
 
 def _predict_in_parts(forward: Forward, model: torch.nn.Module, inputs: Any, count: int) -> Any:
