@@ -1,7 +1,8 @@
 """The one source of events for all backward passes and optimizer steps of a process.
 
 However many modules subscribe, PyTorch gets one wrapper of its autograd engine and one pair of
-global step hooks. A subscription lasts for the process. This module imports PyTorch.
+global step hooks. A subscription lasts for the process. Dynamo is kept out of the subscribers,
+since compiled code may call ``backward`` and ``step``. This module imports PyTorch, but not Dynamo.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import torch
@@ -21,9 +23,7 @@ from torch.optim.optimizer import (
 from torch.utils.hooks import RemovableHandle
 
 from dectool._utils import _patches, _torch_compat
-
-_untraced: Callable[..., Any] = torch.compiler.disable
-"""Keeps Dynamo out of the subscribers, since compiled code may call ``backward`` and ``step``."""
+from dectool.communicator import when_imported
 
 # -- backward passes ---------------------------------------------------------------------------
 
@@ -62,7 +62,14 @@ def subscribe_to_backward(subscriber: BackwardSubscriber) -> None:
 @functools.cache
 def _patch_autograd_engine() -> None:
     run_engine = getattr(torch.autograd, _torch_compat.RUN_BACKWARD)
-    notify = _untraced(_notify_backward)
+    notify = _notify_backward
+
+    def hide_from_compiler(_: ModuleType) -> None:
+        nonlocal notify
+        notify = torch.compiler.disable(_notify_backward)  # type: ignore[no-untyped-call]
+
+    # Unlike an optimizer, a backward pass does not need the compiler.
+    when_imported(_torch_compat.COMPILER, hide_from_compiler)
 
     @_patches.BACKWARD.replace(torch.autograd, _torch_compat.RUN_BACKWARD)
     def run_backward(roots: Any, *args: Any, **kwargs: Any) -> Any:
@@ -123,8 +130,12 @@ def _register_hooks() -> None:
     for hook in _hooks:
         hook.remove()
     _hooks[:] = (
-        register_optimizer_step_pre_hook(_untraced(_notify_before_step)),
-        register_optimizer_step_post_hook(_untraced(_notify_after_step)),
+        register_optimizer_step_pre_hook(
+            _torch_compat.disable_compiler_lazily(_notify_before_step)
+        ),
+        register_optimizer_step_post_hook(
+            _torch_compat.disable_compiler_lazily(_notify_after_step)
+        ),
     )
 
 

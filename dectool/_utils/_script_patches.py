@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dectool._utils._patches import Patch
 
-_PLANNERS = "torch.distributed.checkpoint.default_planner"
+PLANNERS = "torch.distributed.checkpoint.default_planner"
 _LOADER = "torch.utils.data.dataloader"
 _LIGHTNING = "lightning.pytorch", "pytorch_lightning"
 _SCRIPT, _SIMULATED, _GPU = "any script", "a simulated script", "the virtual GPU"
@@ -111,7 +111,7 @@ MODEL_WRITERS = Patch(
         "torch.save",
         "torch.nn.Module.state_dict",
         "safetensors.torch.save_file",
-        f"{_PLANNERS}.DefaultSavePlanner.create_local_plan",
+        f"{PLANNERS}.DefaultSavePlanner.create_local_plan",
     ),
     "Notices when one rank's model is saved while the ranks' models differ. In a study, keeps a "
     "save from overwriting the user's original file.",
@@ -229,9 +229,9 @@ UPDATE_COLLECTIVES = Patch(
 )
 WORKER_STATE = Patch(
     (
-        f"{_PLANNERS}.DefaultSavePlanner.set_up_planner",
-        f"{_PLANNERS}.DefaultLoadPlanner.create_local_plan",
-        f"{_PLANNERS}.DefaultLoadPlanner.commit_tensor",
+        f"{PLANNERS}.DefaultSavePlanner.set_up_planner",
+        f"{PLANNERS}.DefaultLoadPlanner.create_local_plan",
+        f"{PLANNERS}.DefaultLoadPlanner.commit_tensor",
     ),
     "Stores each worker's weights and state in the script's own checkpoint. PyTorch keeps only "
     "one copy of a shard.",

@@ -32,6 +32,14 @@ REPLICATE_WITH_FSDP_MODULE = "torch.distributed._composable.replicate_with_fsdp"
 _torch: Any = torch
 _autograd: Any = torch._C._autograd
 
+# -- the compiler ------------------------------------------------------------------------------
+
+
+def disable_compiler_lazily(function: Callable[..., Any]) -> Any:
+    """Return ``torch.compiler.disable(function)``, but import the compiler at the first call."""
+    return _torch._disable_dynamo(function)
+
+
 # -- process groups outside the registry -------------------------------------------------------
 
 
@@ -82,6 +90,12 @@ def start_all_gather(group: Any, out: torch.Tensor, x: torch.Tensor) -> Any:
 
 
 # -- modules and operators ---------------------------------------------------------------------
+
+
+def is_view(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor is a view of another."""
+    return tensor._base is not None
+
 
 NormBase = _NormBase
 """Base class of batch and instance normalization."""

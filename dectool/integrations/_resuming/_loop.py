@@ -11,13 +11,15 @@ import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from dectool._utils._script_patches import LOOP_METHODS
 from dectool.communicator import Communicator
-from dectool.optim._recovery._recovery import Recovery, find_recovery
+
+if TYPE_CHECKING:
+    from dectool.optim._recovery._recovery import Recovery
 
 Method = Callable[..., Any]
 State = dict[str, Any]
@@ -78,6 +80,8 @@ class FrameworkLoop(ABC):
         means that the loop starts as usual. Call it after the model has been wrapped, which sets up
         recovery.
         """
+        from dectool.optim._recovery._recovery import find_recovery
+
         if (recovery := find_recovery(self._comm)) is None:
             return None
         self._recovery = recovery

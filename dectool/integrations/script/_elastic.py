@@ -20,7 +20,6 @@ from dectool.integrations.script import _training
 from dectool.integrations.script._state import RankContext
 from dectool.integrations.script.findings import _replicas
 from dectool.integrations.script.findings._findings import ModelDigests, Observed
-from dectool.optim._params._collectives import run_among_survivors
 
 
 def conclude(rank: RankContext, observed: Observed) -> Observed:
@@ -69,6 +68,8 @@ def _allgather(rank: RankContext, value: object) -> list[Any]:
 
     A launcher sees only the results of the ranks that it has started, so they exchange them first.
     """
+    from dectool.optim._params._collectives import run_among_survivors
+
     text = json.dumps(value).encode()
 
     def gather(group: Communicator) -> Any:

@@ -2,7 +2,9 @@
 
 Every process that runs the script's code is patched exactly once, before the script's first line:
 a rank itself, the process that forks it, or a new interpreter that the script starts. PyTorch is
-patched when it is imported, so a script that does not use it never loads it.
+patched when it is imported, so a script that does not use it never loads it. Likewise, the
+modules of these patches import ``dectool.optim``, and with it PyTorch's compiler, only where they
+use it.
 """
 
 from __future__ import annotations
@@ -131,6 +133,10 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     backend.
     """
     global _patched
+    # A simulated rank would import it on its clock, and into memory that it shares with no other.
+    # The virtual GPU and the seeds of a curve replace functions that the compiler's import reads.
+    if options.simulated or options.cuda_is_cpu or options.curve:
+        importlib.import_module("dectool.optim")
     from dectool.integrations import _resuming
     from dectool.integrations.script import _spawn, _stopping, _training, distributed, gpu
     from dectool.integrations.script.clock import _loaders
@@ -421,13 +427,16 @@ def _observe(rank: RankContext) -> Observed:
         return Observed(report, Replicas({}, {}))
     from dectool.integrations.script import _elastic, _training
     from dectool.integrations.script.findings import _replicas, _saving, _step_counts
-    from dectool.optim._strategy import averages_gradients
 
     _training.check_strategy(rank, "ended without")
     # Weights are checksummed at the next backward pass, and none follows the last step.
     _saving.note_replica(rank)
     # Whether the strategy makes all ranks wait in every step anyway; true without one.
-    waits = all(averages_gradients(optimizer._strategy) for optimizer in rank.optimizers)
+    waits = True
+    if rank.optimizers:
+        from dectool.optim._strategy import averages_gradients
+
+        waits = all(averages_gradients(optimizer._strategy) for optimizer in rank.optimizers)
     observed = Observed(_training.with_steps(report, rank), _saving.replicas, waits)
     observed = observed._replace(doubts=tuple(rank.doubts))
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))

@@ -37,9 +37,6 @@ from dectool.integrations.script._lines import is_in_source, package
 from dectool.integrations.script._report import RankReport
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings import _saving
-from dectool.optim import DistributedDataParallel, Strategy
-from dectool.optim._strategy import averages_gradients
-from dectool.optim.flops import FORWARD
 
 _TRIAL_STEPS = 5
 """Steps of one optimizer after which the ranks must be training together."""
@@ -57,6 +54,7 @@ def replace_ddp() -> None:
 
     PyTorch's class is replaced by a subclass of dectool's wrapper that takes PyTorch's arguments.
     """
+    from dectool.optim import DistributedDataParallel
 
     class AcceptsWrapper(abc.ABCMeta):
         def __instancecheck__(cls, instance: object) -> bool:
@@ -106,6 +104,8 @@ def warn_of_hook(hook: object) -> None:
 
 def _keep_token_counts_local(module: ModuleType) -> None:
     """Stop ``Trainer`` from gathering token counts, which only a mean of gradients needs."""
+    from dectool.optim._strategy import Strategy, averages_gradients
+
     construct = module.Trainer.__init__
 
     @TOKEN_COUNTS.replace(module.Trainer, "__init__")
@@ -175,6 +175,8 @@ class _StepTracker:
         the backward pass that the bytes so far represent, so communication overlaps as it would on
         a GPU. The total of the bytes is taken from the previous pass.
         """
+        from dectool.optim.flops import FORWARD
+
         seconds = clock.clock.modeled()
         elapsed_share = 0.0
         sent = 0

@@ -23,7 +23,6 @@ from dectool.communicator.operations._membership import Reliable
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import THROUGH, calling_line, innermost_line, read_marker
-from dectool.optim._engine._registry import get_registry
 
 _T = TypeVar("_T")
 
@@ -147,5 +146,7 @@ def check_not_alone(comm: Communicator, operation: str, line: str) -> None:
     # script calls a library that makes the collective.
     is_framework_call = THROUGH in line and f"{THROUGH}accelerate" not in line
     if not is_framework_call and read_marker() is None:
+        from dectool.optim._engine._registry import get_registry
+
         advice = get_registry(rank.comm).explain_registering()
         warn_of_missing_values(rank.comm.rank, operation, line, advice)

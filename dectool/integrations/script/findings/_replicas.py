@@ -13,25 +13,24 @@ import os
 import weakref
 from collections.abc import Iterable, Iterator, MutableMapping
 from dataclasses import dataclass, field
-from typing import Any, cast
+from types import ModuleType
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 from dectool._utils import _torch_compat
-from dectool.communicator import Communicator
+from dectool.communicator import Communicator, when_imported
 from dectool.communicator.operations._group import GroupMember
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings._findings import Digest, ModelDigests
-from dectool.optim import DistributedOptimizer
-from dectool.optim._ddp import _module
-from dectool.optim._ddp._handle import OptimizerHandle
-from dectool.optim._engine._fsdp import is_sharded, local, unwrap
-from dectool.optim._params._collectives import digest_tensor
-from dectool.optim._params._parameters import parameters_of
+
+if TYPE_CHECKING:
+    from dectool.optim import DistributedOptimizer
+    from dectool.optim._ddp._module import WrappedModule
 
 _SAMPLE = 32
 """A shard looks random if this many of its first elements are nearly all different."""
@@ -73,8 +72,12 @@ _by_module: MutableMapping[torch.nn.Module, _Model] = WeakIdKeyDictionary()
 
 def install() -> None:
     """Follow the modules that get a wrapper."""
-    _module.on_wrapped.append(_watch_wrapped)
-    _module.on_first_forward.append(_before_training)
+    when_imported("dectool.optim._ddp._module", _subscribe)
+
+
+def _subscribe(wrappers: ModuleType) -> None:
+    wrappers.on_wrapped.append(_watch_wrapped)
+    wrappers.on_first_forward.append(_before_training)
 
 
 def _list_ranks(comm: Communicator) -> tuple[int, ...]:
@@ -92,7 +95,7 @@ def _watch(module: torch.nn.Module, peers: Communicator) -> _Model:
     return model
 
 
-def _watch_wrapped(wrapped: _module.WrappedModule) -> None:
+def _watch_wrapped(wrapped: WrappedModule) -> None:
     """Register a module that dectool's DDP has wrapped, so that its replicas are compared later."""
     if _state.rank is not None:
         model = _watch(wrapped.module, wrapped.comm)
@@ -131,7 +134,7 @@ def _before_sharded_forward(module: torch.nn.Module, inputs: object) -> None:
         model.is_late = any(optimizer._replica.timing.steps for optimizer in _state.rank.optimizers)
 
 
-def _before_training(wrapped: _module.WrappedModule) -> None:
+def _before_training(wrapped: WrappedModule) -> None:
     """Hash a wrapped module's initial tensors before its first forward pass in training.
 
     They are compared between the ranks after the run, so those that may rightly differ are left
@@ -186,6 +189,9 @@ def _digest_module(module: torch.nn.Module, *, buffers: bool) -> dict[str, Diges
 
 
 def _digest(tensor: torch.Tensor) -> Digest:
+    from dectool.optim._engine._fsdp import local
+    from dectool.optim._params._collectives import digest_tensor
+
     value = b"".join(map(digest_tensor, _find_plain_parts(local(tensor).detach()))).hex()
     is_frozen = isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
     return Digest(value, is_frozen, _locate_random_shard(tensor))
@@ -212,6 +218,8 @@ def _locate_random_shard(tensor: Any) -> str | None:
     zeros rightly repeat. The result is the mesh coordinates along the dimensions that are not
     replicated.
     """
+    from dectool.optim._engine._fsdp import is_sharded, local
+
     if not is_sharded(tensor) or tensor.is_meta or type(shard := local(tensor)) is not torch.Tensor:
         return None
     sample = shard.detach().flatten()[:_SAMPLE].tolist()
@@ -234,12 +242,22 @@ def _suggest_fix(rank: _state.RankContext) -> str | None:
         return None
     if rank.workers is not None:
         return "for a common model, use a strategy whose rounds end with one, such as local_sgd"
-    owner = "model" if isinstance(rank.optimizers[-1], OptimizerHandle) else "optimizer"
+    owner = "model" if _is_handle(rank.optimizers[-1]) else "optimizer"
     return f"to save or evaluate the mean, enter `with {owner}.averaged():` on all ranks"
+
+
+def _is_handle(optimizer: DistributedOptimizer) -> bool:
+    """Return whether an optimizer is the handle of a wrapped module."""
+    from dectool.optim._ddp._handle import OptimizerHandle
+
+    return isinstance(optimizer, OptimizerHandle)
 
 
 def _digest_optimizer(optimizer: DistributedOptimizer) -> dict[str, Digest]:
     """Return the digests of the model of an optimizer that the script has wrapped itself."""
+    from dectool.optim._engine._fsdp import unwrap
+    from dectool.optim._params._parameters import parameters_of
+
     tensors = optimizer._tensors
     if tensors.module is not None and tensors.shards is None:
         # With buffers="own", each rank keeps its buffers, so they may differ.
@@ -282,7 +300,7 @@ def collect(rank: _state.RankContext) -> list[ModelDigests]:
                 results.append(ModelDigests(model.line, model.peers, start, end, fix))
         # A handle belongs to one of the modules above; the script has wrapped any other itself.
         for optimizer in rank.optimizers:
-            if not isinstance(optimizer, OptimizerHandle):
+            if not _is_handle(optimizer):
                 peers = _list_ranks(optimizer._replica.comm)
                 results.append(ModelDigests("", peers, {}, _digest_optimizer(optimizer), fix))
         if rank.plain_ddp is not None and rank.plain_ddp.ranks == rank.comm.size:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import torch
 
@@ -17,10 +18,9 @@ from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings import _replicas
 from dectool.integrations.script.findings._findings import SAVED_COPY, Replicas
-from dectool.optim import DistributedOptimizer
-from dectool.optim._engine._fsdp import local
-from dectool.optim._params._parameters import parameters_of
-from dectool.optim._strategy import averages_gradients
+
+if TYPE_CHECKING:
+    from dectool.optim import DistributedOptimizer
 
 _ELEMENTS = 32
 """Size of the sample of a tensor."""
@@ -36,14 +36,18 @@ def _find_watched(rank: _state.RankContext) -> DistributedOptimizer | None:
 
     They cannot with one rank, with averaged gradients, or within ``averaged()``.
     """
-    optimizer = rank.optimizers[-1] if rank.optimizers and rank.comm.size > 1 else None
-    if optimizer is None or averages_gradients(optimizer._strategy):
+    if not rank.optimizers or rank.comm.size == 1:
         return None
-    return None if optimizer._is_averaged else optimizer
+    from dectool.optim._strategy import averages_gradients
+
+    optimizer = rank.optimizers[-1]
+    return None if averages_gradients(optimizer._strategy) or optimizer._is_averaged else optimizer
 
 
 def _trained(optimizer: DistributedOptimizer) -> Sequence[torch.Tensor]:
     if (shards := optimizer._tensors.shards) is not None:  # its copies lag behind
+        from dectool.optim._params._parameters import parameters_of
+
         return [p for p in parameters_of(shards.inner) if p.requires_grad]
     return optimizer._replica.trained
 
@@ -58,6 +62,8 @@ def _checksum(optimizer: DistributedOptimizer) -> int | None:
     for parameter in (*trained[:1], *trained[-1:]):
         x = parameter.data
         if type(x) is not torch.Tensor:
+            from dectool.optim._engine._fsdp import local
+
             x = local(x)
         if type(x) is torch.Tensor and not x.is_meta:
             values += x.ravel()[:: 1 + x.numel() // _ELEMENTS].tolist()
@@ -160,6 +166,8 @@ def _has_other_weights(saved: list[torch.Tensor], models: list[list[torch.Tensor
 
 def _select_dense(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
     """Return the dense tensors, or shards of them, that have data."""
+    from dectool.optim._engine._fsdp import local
+
     plain = (x for x in map(local, tensors) if type(x.data) is torch.Tensor)
     return [x for x in plain if x.layout is torch.strided and x.data_ptr()]
 

@@ -12,7 +12,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any, final
+from typing import TYPE_CHECKING, Any, final
 
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
@@ -28,11 +28,9 @@ from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings._findings import StepFindings
-from dectool.optim._ddp._engine import DDPEngine
-from dectool.optim._ddp._handle import OptimizerHandle
-from dectool.optim._engine._fsdp import local
-from dectool.optim._engine._module_optimizer import stepping
-from dectool.optim._engine._wrapping import find_innermost
+
+if TYPE_CHECKING:
+    from dectool.optim._ddp._engine import DDPEngine
 
 
 @dataclass
@@ -225,6 +223,8 @@ class StepCounter:
         if _torch_compat.is_initializing_state():
             self._initialized[optimizer] = True
             return
+        from dectool.optim._engine._wrapping import find_innermost
+
         with _clock.pause_timing():
             count = _read_step_count(optimizer)
         # torch.distributed.checkpoint creates the state with a step, also if it loads nothing.
@@ -241,6 +241,8 @@ class StepCounter:
         Steps of wrapping optimizers, nested calls, calls by the strategy, and those that only
         create the state for a checkpoint do not count.
         """
+        from dectool.optim._engine._module_optimizer import stepping
+
         rank = _state.rank
         info = self._optimizers.get(id(optimizer))
         # `stepping` has the ids of the optimizers that the strategy itself is stepping.
@@ -308,6 +310,8 @@ class StepCounter:
         An engine is an instance of the strategy that infers its steps from the script's optimizers.
         """
         for index in range(self._known_engines, len(rank.optimizers)):
+            from dectool.optim._ddp._handle import OptimizerHandle
+
             handle = rank.optimizers[index]
             # Nothing is inferred if the script calls a DistributedOptimizer, or if the strategy
             # has finished before the optimizer's step.
@@ -332,6 +336,8 @@ class StepCounter:
 
 def _read_step_count(optimizer: torch.optim.Optimizer) -> int:
     """Return the largest ``step`` in an optimizer's state; 0 if it keeps none, as SGD does."""
+    from dectool.optim._engine._fsdp import local
+
     states = getattr(optimizer, "state", {}).values()
     counts = [local(state.get("step")) for state in states if isinstance(state, dict)]
     tensors = [x for x in counts if isinstance(x, torch.Tensor) and x.numel() == 1]

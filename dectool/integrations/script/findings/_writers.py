@@ -11,11 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from dectool._utils._script_patches import MODEL_WRITERS
+from dectool._utils._script_patches import MODEL_WRITERS, PLANNERS
 from dectool.communicator import when_imported
 from dectool.integrations.script import _state, _workspace
 from dectool.integrations.script.findings import _saving
-from dectool.optim._engine._dcp import PLANNERS
 
 if TYPE_CHECKING:
     from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
