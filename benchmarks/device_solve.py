@@ -38,7 +38,7 @@ LOOP = "loop"
 
 
 @contextmanager
-def start_ranks(transport: str) -> Iterator[dectool.Cluster]:
+def start_ranks(transport: str, ranks: int = RANKS) -> Iterator[dectool.Cluster]:
     """Start ranks with one stub GPU each, which use CuPy's "nccl" or PyTorch's "torch"."""
     with tempfile.TemporaryDirectory() as folder:
         env = stub.build(Path(folder)) | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
@@ -46,7 +46,7 @@ def start_ranks(transport: str) -> Iterator[dectool.Cluster]:
         if transport == "nccl":
             env["PYTHONPATH"] = os.path.join(sys.prefix, "cupy-wheel")
             modules.append("cupy_runtime")
-        with dectool.Cluster(RANKS, env=env) as cluster:
+        with dectool.Cluster(ranks, env=env) as cluster:
             for name in modules:
                 cluster.run(import_module, args=[f"tests.cuda.stub.{name}"])
             yield cluster

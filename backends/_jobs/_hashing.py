@@ -16,7 +16,7 @@ from contextlib import suppress
 from enum import Enum
 from pathlib import Path, PurePath
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
@@ -89,6 +89,12 @@ class Hasher:
         return hashlib.sha256(b"".join([*header, content.digest()])).digest()
 
 
+class Unkeyed(NamedTuple):
+    """An option that changes no result; a dict has the same hash with and without such an item."""
+
+    value: Any
+
+
 def list_parts(value: Any) -> Iterator[Any]:
     """Yield what determines a value; stored keys depend on each part and on their order."""
     kind = type(value)
@@ -132,7 +138,7 @@ def list_contents(value: Any) -> list[Any] | None:
     if kind in (list, tuple, set, frozenset):
         return list(value)
     if kind is dict:
-        return list(value.items())
+        return [item for item in value.items() if type(item[1]) is not Unkeyed]
     if isinstance(value, ModuleType):
         if is_user_module(value.__name__) and (file := getattr(value, "__file__", None)):
             members = filter(is_users, vars(value).values())

@@ -123,11 +123,11 @@ class _VectorPlan:
         self.width = widths[spec.rank]
         self.counts = [*widths, self.width]  # of the random numbers from each generator
         self.payload_bytes = [spec.compressor.wire_bytes(width, spec.dtype) for width in widths]
-        self._room = _align(room_to_encode(spec.compressor, max(widths), spec.dtype))
+        self._room = align(room_to_encode(spec.compressor, max(widths), spec.dtype))
         z, y = spec.size * self._itemsize, self.width * self._itemsize
-        slot = _align(max(self.payload_bytes))
+        slot = align(max(self.payload_bytes))
         self.nbytes = MeanOperands(z, z, slot, slot, y, y, (n + 1) * STATE_BYTES, n * self._room)
-        self.values_bytes = _align(n * y)
+        self.values_bytes = align(n * y)
 
     def place(self, at: MeanOperands[MemoryRegion], values: MemoryRegion, stride: int) -> None:
         """Set the start of its operands and of n blocks of values, and the distance of slots."""
@@ -223,6 +223,6 @@ class _VectorPlan:
         return calls
 
 
-def _align(nbytes: int) -> int:
+def align(nbytes: int) -> int:
     """Round up to the alignment that vectorized kernels and NCCL's fast copies need."""
     return -(-nbytes // 16) * 16

@@ -16,8 +16,9 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 from dectool._device_arrays import _indexing, _mirrors
 from dectool._device_arrays._dtypes import NUMPY_DTYPES, TORCH_DTYPES
 from dectool._device_arrays._functions import FUNCTIONS, UFUNC_METHODS, VIEWS
-from dectool._device_arrays._placement import DeviceArrayBase
 from dectool._device_arrays._ufuncs import UFUNCS, call_ufunc
+from dectool._utils._device_base import DeviceArrayBase
+from dectool._utils._torch_compat import is_view
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
@@ -109,6 +110,16 @@ class DeviceArray(DeviceArrayBase, NDArrayOperatorsMixin):
         """Return the values as a new NumPy array or scalar."""
         values = _mirrors.copy_to_host(self.read())
         return values[()] if self.is_scalar else values
+
+    @property
+    def is_dense(self) -> bool:
+        """NumPy's ``flags.c_contiguous``, without a copy to the host."""
+        return self._tensor.is_contiguous() and not self._flipped
+
+    @property
+    def is_view(self) -> bool:
+        """Whether NumPy's ``base`` would be another array."""
+        return is_view(self._tensor)
 
     def _view_on_host(self) -> Any:
         if self.is_scalar:

@@ -37,19 +37,30 @@ class ArrayDevice:
         place: PyTorch's device; the CPU serves as a mock.
         warn: Called with a message, once for each line of code that needs the host.
         batch_size: That of the run, by which an evaluation knows how many samples fit.
+        row_codec: Given if the device has the arrays of all ranks of "stacked"; it compresses them.
     """
 
     def __init__(
-        self, place: torch.device, warn: Callable[[str], None], batch_size: int | None = None
+        self,
+        place: torch.device,
+        warn: Callable[[str], None],
+        batch_size: int | None = None,
+        row_codec: Any = None,
     ) -> None:
         self.place = place
         self.batch_size = batch_size
+        self.row_codec = row_codec
         self._warn = warn
         self._noted: set[str] = set()
         self._cache: dict[Hashable, tuple[Any, Any]] = {}
         self._upload_constant = lru_cache(_CONSTANTS)(partial(_upload_bytes, place))
         # A generator other than comm.rng would swap views of rows, and so lose some.
         warnings.filterwarnings("error", "you are shuffling a 'DeviceArray'")
+
+    @property
+    def stacks_ranks(self) -> bool:
+        """Whether its arrays have a row for each rank."""
+        return self.row_codec is not None
 
     @contextmanager
     def as_current(self) -> Iterator[None]:
@@ -146,6 +157,8 @@ class ArrayDevice:
         return value if hasattr(value, "dtype") else self.wrap(self.tensor(value))
 
     def _upload_operand(self, array: np.ndarray[Any, Any]) -> torch.Tensor:
+        if array.ndim and len(array) > 1 and not array.strides[0]:  # the same for all ranks
+            return self._upload_operand(array[0, ...]).expand(array.shape)
         if array.nbytes <= _SMALL:
             return self._upload_constant(array.tobytes(), array.dtype, array.shape)
         self._note(

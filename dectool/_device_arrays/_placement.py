@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from dectool._io._containers import map_items
+from dectool._utils._device_base import is_device_array as is_device_array
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
@@ -20,15 +22,14 @@ metric_device: ContextVar[Callable[[], ArrayDevice] | None] = ContextVar("metric
 """Returns the device of the run whose metrics are being computed; those get NumPy arrays."""
 
 
-class DeviceArrayBase:
-    """Identifies a ``DeviceArray`` without an import of PyTorch."""
-
-    __slots__ = ()
-
-
-def is_device_array(x: object) -> bool:
-    """Return whether ``x`` is an array or a scalar on a device."""
-    return issubclass(type(x), DeviceArrayBase)
+@contextmanager
+def leave_device() -> Iterator[None]:
+    """Return a context in which the communicator and the problem give NumPy arrays."""
+    token = current_device.set(None)
+    try:
+        yield
+    finally:
+        current_device.reset(token)
 
 
 def to_host(x: Any) -> Any:

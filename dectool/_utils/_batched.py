@@ -6,6 +6,8 @@ operation for each rank. Elementwise operations and those in ``_batched_rules.py
 call instead.
 
 A value can reach plain Python, as in ``if`` or ``float``, only if all ranks agree on it.
+
+The rows may be on a GPU. They then round as the device does, which depends on the shape of a call.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._utils import _batched_rules as rules
+from dectool._utils._device_base import is_device_array
 
 RANKS: ContextVar[int] = ContextVar("ranks", default=0)
 """Number of ranks of the running algorithm; 0 outside, where a value is an array (n, ...)."""
@@ -36,6 +39,8 @@ _USUAL_NUMBERS = frozenset({int, float, np.float64, np.float32})
 _SHAREABLE = (type(None), bool, int, str, np.dtype, np.random.Generator)
 _ELEMENTWISE = {np.where: 3, np.clip: 3, np.nan_to_num: 1}
 """Elementwise functions that are not ufuncs, and their number of arguments."""
+_CREATING = (np.array, np.asarray, np.empty, np.full, np.ones, np.zeros)
+"""Functions that reach a value through their argument ``like``."""
 
 
 class NotVectorized(BaseException):
@@ -67,7 +72,8 @@ class Batched:
     @property  # type: ignore[misc]
     def __class__(self) -> type:
         """The type of a rank's value, so that ``isinstance`` answers as it would on a rank."""
-        return type(self._rows[0] if RANKS.get() else self._rows)
+        kind: type = (self._rows[0] if RANKS.get() else self._rows).__class__
+        return kind
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # NumPy looks for buffer interfaces
@@ -76,7 +82,7 @@ class Batched:
         if not RANKS.get():
             return getattr(np.asarray(rows), name)
         first = getattr(rows[0], name)
-        if type(rows) is np.ndarray:
+        if isinstance(rows, np.ndarray):
             if name in ("shape", "dtype", "ndim", "size"):
                 return first
             if name == "T" and rows.ndim == 3:
@@ -85,7 +91,7 @@ class Batched:
                 return partial(_call_view_method, name, self)
             if name in ("sum", "mean", "max", "min", "dot"):
                 return partial(call_function, getattr(np, name), self)
-            if name == "copy" and rows.flags.c_contiguous:
+            if name == "copy" and rules.is_dense(rows):
                 return lambda order="C": (
                     _call_method("copy", self, order) if order != "C" else (Batched(rows.copy()))
                 )
@@ -105,6 +111,8 @@ class Batched:
         return for_each_rank(getattr(ufunc, method), *inputs, **options)
 
     def __array_function__(self, function: Any, types: Any, args: Any, options: Any) -> Any:
+        if function in _CREATING and RANKS.get() and is_device_array(self._rows[0]):
+            return for_each_rank(function, *args, **options, like=self)
         if _ELEMENTWISE.get(function) == len(args) and not options:
             if any(map(_count_axes, args)):
                 return _elementwise(function, args)
@@ -115,7 +123,7 @@ class Batched:
             if result is not None:
                 return result
         rows = args[0]._rows if len(args) == 1 and args[0] is self and RANKS.get() else None
-        if function in rules.PER_MATRIX and type(rows) is np.ndarray and rows.ndim == 3:
+        if function in rules.PER_MATRIX and isinstance(rows, np.ndarray) and rows.ndim == 3:
             is_plain = all(type(option) in (bool, str) for option in options.values())
             result = _apply_rule(partial(function, **options), args) if is_plain else None
             if result is not None:
@@ -124,13 +132,13 @@ class Batched:
 
     def __getitem__(self, index: Any) -> Any:
         rows, parts = self._rows, index if type(index) is tuple else (index,)
-        if type(rows) is np.ndarray and RANKS.get() and all(map(_is_basic, parts)):
+        if isinstance(rows, np.ndarray) and RANKS.get() and all(map(_is_basic, parts)):
             # The result is a view, as on a rank, unless it is a scalar.
             first = rows[0][index]
             if first.ndim or isinstance(first, np.generic):
                 result = rows[(slice(None), *parts)]
                 return Batched(result if first.ndim and rows.ndim > 1 else result.copy())
-        if type(rows) is np.ndarray and type(index) is Batched:
+        if isinstance(rows, np.ndarray) and type(index) is Batched:
             is_python = type(index._rows) is list and {*map(type, index._rows)} == {int}
             numbers = Batched(np.array(index._rows)) if is_python else index
             if (item := _apply_rule(rules.take_item, (self, numbers))) is not None:
@@ -144,7 +152,7 @@ class Batched:
             for_each_rank(operator.setitem, self, index, value)
 
     def __iter__(self) -> Iterator[Any]:
-        if type(self._rows) is np.ndarray:
+        if isinstance(self._rows, np.ndarray):
             return (self[i] for i in range(len(self)))
         items = for_each_rank(list, self)
         if type(items) is Batched:
@@ -155,7 +163,7 @@ class Batched:
         return bool(for_each_rank(operator.contains, self, item))
 
     def __len__(self) -> int:
-        if type(self._rows) is np.ndarray and RANKS.get():
+        if isinstance(self._rows, np.ndarray) and RANKS.get():
             return len(self._rows[0])
         return int(self._common(len, "takes a length that differs between ranks", "use x.shape[0]"))
 
@@ -202,6 +210,7 @@ class Batched:
 
 
 _USE_AXES = "use NumPy functions with axis=0"
+_DIFFERENT_TYPES = "computes values of different types on different ranks"
 
 
 def for_each_rank(function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
@@ -248,7 +257,9 @@ def combine(results: Sequence[Any]) -> Any:
     first = results[0]
     kind = type(first)
     if kind is Batched or len({*map(type, results)}) > 1:
-        raise NotVectorized("computes values of different types on different ranks", "")
+        raise NotVectorized(_DIFFERENT_TYPES, "")
+    if is_device_array(first):
+        return _combine_on_device(results)
     if isinstance(first, _SHAREABLE) and all(result == first for result in results):
         return first
     if isinstance(first, (tuple, list)) and all(len(result) == len(first) for result in results):
@@ -264,6 +275,16 @@ def combine(results: Sequence[Any]) -> Any:
     return Batched(list(results))
 
 
+def _combine_on_device(results: Sequence[Any]) -> Batched:
+    """Do :func:`combine` for arrays and scalars on a device."""
+    if len({a.__class__ for a in results}) > 1:
+        raise NotVectorized(_DIFFERENT_TYPES, "")
+    first = results[0]
+    same = all(a.shape == first.shape and a.dtype == first.dtype for a in results)
+    are_new = first.ndim and all(a.is_dense and not a.is_view for a in results)
+    return Batched(np.stack(results) if first.is_scalar or (same and are_new) else list(results))
+
+
 def stacked(value: Any) -> Any:
     """Return an array (n, ...) of a value that has the same shape on all ranks.
 
@@ -275,9 +296,11 @@ def stacked(value: Any) -> Any:
             return stacked(for_each_rank(np.array, value))
         return np.repeat(np.asarray(value)[None], RANKS.get(), axis=0)
     rows = value._rows
-    if type(rows) is not np.ndarray and len({(np.shape(a), np.result_type(a)) for a in rows}) > 1:
+    if type(rows) is np.ndarray or is_device_array(rows):
+        return rows
+    if len({(np.shape(a), np.result_type(a)) for a in rows}) > 1:
         raise NotVectorized("passes on arrays whose shapes differ between ranks", "")
-    return np.asarray(rows)
+    return np.stack(rows) if is_device_array(rows[0]) else np.asarray(rows)
 
 
 def _of_all_ranks(value: Any) -> Any:
@@ -298,10 +321,10 @@ def _split(value: Any, n: int) -> list[Any]:
     """Return an argument as each rank has it."""
     kind = type(value)
     if kind is Batched:
-        if type(value._rows) is np.ndarray:
+        if isinstance(value._rows, np.ndarray):
             return list(value._rows)
         # A function that returns its argument thereby returns a view, which `combine` keeps.
-        return [a.view() if type(a) is np.ndarray and a.base is None else a for a in value._rows]
+        return [a[...] if _owns_memory(a) else a for a in value._rows]
     if kind is tuple or kind is list:
         items = zip(*(_split(item, n) for item in value), strict=True) if value else [()] * n
         return [*map(kind, items)]
@@ -316,6 +339,12 @@ def _split(value: Any, n: int) -> list[Any]:
     return [value] * n
 
 
+def _owns_memory(value: Any) -> bool:
+    if is_device_array(value):
+        return not (value.is_scalar or value.is_view)
+    return type(value) is np.ndarray and value.base is None
+
+
 def _apply_rule(rule: Callable[..., Any], operands: Sequence[Any]) -> Any:
     """Return the result of a rule on the operands' rows; ``None`` if they must go rank by rank."""
     if not (n := RANKS.get()):
@@ -324,7 +353,7 @@ def _apply_rule(rule: Callable[..., Any], operands: Sequence[Any]) -> Any:
     for operand in operands:
         if type(operand) is np.ndarray:
             arrays.append(np.broadcast_to(operand, (n, *operand.shape)))
-        elif type(operand) is Batched and type(operand._rows) is np.ndarray:
+        elif type(operand) is Batched and isinstance(operand._rows, np.ndarray):
             arrays.append(operand._rows)
         else:
             return None
@@ -389,7 +418,7 @@ def _is_basic(index: Any) -> bool:
 
 def _count_axes(value: Any) -> int:
     """Return ``np.ndim`` of a rank's value."""
-    if type(value) is Batched and type(value._rows) is np.ndarray and RANKS.get():
+    if type(value) is Batched and isinstance(value._rows, np.ndarray) and RANKS.get():
         return value._rows.ndim - 1
     return 0 if type(value) in _USUAL_NUMBERS else np.ndim(value)
 
@@ -401,7 +430,7 @@ def _elementwise(function: Any, args: Sequence[Any]) -> Any:
     ndim = 1
     for operand in args:
         kind = type(operand)
-        if kind is Batched and type(operand._rows) is np.ndarray:
+        if kind is Batched and isinstance(operand._rows, np.ndarray):
             ndim = max(ndim, operand._rows.ndim)
         elif kind is np.ndarray:
             ndim = max(ndim, operand.ndim + 1)

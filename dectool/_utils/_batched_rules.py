@@ -11,10 +11,21 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._device_base import is_device_array
+
 _Array = np.ndarray[Any, Any]
 
 PER_MATRIX = (np.linalg.svd, np.linalg.qr, np.linalg.eigh, np.linalg.inv, np.linalg.cholesky)
 """Functions of one matrix, which call LAPACK once for each matrix of a stack."""
+
+
+def is_dense(array: Any) -> bool:
+    """Return whether an array on the host or on a device is C-contiguous."""
+    return bool(array.is_dense if is_device_array(array) else array.flags.c_contiguous)
+
+
+def _make_dense(array: _Array) -> _Array:
+    return array if is_dense(array) else array.copy()
 
 
 def multiply_matrices(a: _Array, b: _Array) -> _Array | None:
@@ -30,7 +41,7 @@ def concatenate(*arrays: _Array) -> _Array | None:
     """Return ``np.concatenate`` of vectors."""
     if any(one.ndim != 2 for one in arrays):
         return None
-    return np.ascontiguousarray(np.concatenate(arrays, axis=1))
+    return _make_dense(np.concatenate(arrays, axis=1))
 
 
 def take_item(rows: _Array, index: _Array) -> _Array | None:
@@ -39,7 +50,9 @@ def take_item(rows: _Array, index: _Array) -> _Array | None:
         return None
     ranks = np.arange(len(rows))
     if rows.ndim == 2:
-        return np.asarray(rows[ranks, index])
+        return np.asarray(rows[ranks, index], like=rows)
+    if is_device_array(rows):
+        return None
     is_shared = not rows.strides[0] and rows.shape[1] == len(rows)
     return rows[0] if is_shared and (index == ranks).all() else None
 
@@ -47,15 +60,18 @@ def take_item(rows: _Array, index: _Array) -> _Array | None:
 def take_entries(rows: _Array, *indices: _Array) -> _Array | None:
     """Return ``a[i, j]`` for one integer vector per axis, such as the scores of the labels."""
     places = _locate_entries(rows, indices)
-    return None if places is None else np.ascontiguousarray(rows[places])
+    return None if places is None else _make_dense(rows[places])
 
 
 def put_entries(rows: _Array, values: _Array, *indices: _Array) -> _Array | None:
     """Assign a vector to the entries of :func:`take_entries`, and return the array."""
     places = _locate_entries(rows, indices)
-    if places is None or values.ndim != 2 or np.may_share_memory(rows, values):
+    if places is None or values.ndim != 2:
         return None
-    rows[places] = np.ascontiguousarray(values)
+    # A device array copies overlapping values itself.
+    if type(rows) is type(values) is np.ndarray and np.may_share_memory(rows, values):
+        return None
+    rows[places] = _make_dense(values)
     return rows
 
 
@@ -64,12 +80,12 @@ def _locate_entries(rows: _Array, indices: tuple[_Array, ...]) -> tuple[_Array, 
     if not (are_vectors and 0 < len(indices) == rows.ndim - 1):
         return None
     # In C order, the last of repeated indices is assigned last.
-    return np.arange(len(rows))[:, None], *map(np.ascontiguousarray, indices)
+    return np.arange(len(rows))[:, None], *map(_make_dense, indices)
 
 
 def _reshape(rows: _Array, *shape: Any) -> _Array | None:
     sizes = shape[0] if len(shape) == 1 and type(shape[0]) in (tuple, list) else shape
-    if not (rows.flags.c_contiguous and sizes and all(type(size) is int for size in sizes)):
+    if not (is_dense(rows) and sizes and all(type(size) is int for size in sizes)):
         return None
     return rows.reshape(len(rows), *sizes)
 
@@ -82,20 +98,20 @@ METHODS: dict[str, Callable[..., _Array | None]] = {"reshape": _reshape, "ravel"
 """Methods that return a view."""
 
 
-def _is_dense(rows: _Array) -> bool:
-    return rows.ndim > 1 and rows.flags.c_contiguous
+def _has_dense_rows(rows: _Array) -> bool:
+    return rows.ndim > 1 and is_dense(rows)
 
 
 def _create_like(function: Any, rows: _Array) -> Any:
-    return function(rows) if _is_dense(rows) else None
+    return function(rows) if _has_dense_rows(rows) else None
 
 
 def _convert(function: Any, rows: _Array, dtype: Any = None) -> Any:
-    return function(rows, dtype) if _is_dense(rows) else None
+    return function(rows, dtype) if _has_dense_rows(rows) else None
 
 
 def _reduce(function: Any, rows: _Array, axis: Any = None, *, keepdims: bool = False) -> Any:
-    if not _is_dense(rows):
+    if not _has_dense_rows(rows):
         return None
     axes = tuple(range(1, rows.ndim))
     if axis is not None:
@@ -109,7 +125,7 @@ def _reduce(function: Any, rows: _Array, axis: Any = None, *, keepdims: bool = F
 
 def _apply_to_last_axis(function: Any, rows: _Array, axis: Any = None, **options: Any) -> Any:
     is_last = rows.ndim == 2 if axis is None else type(axis) is int and axis in (-1, rows.ndim - 2)
-    if is_last and _is_dense(rows) and options.keys() <= {"keepdims", "ord"}:
+    if is_last and _has_dense_rows(rows) and options.keys() <= {"keepdims", "ord"}:
         return function(rows, axis=-1, **options)
     return None
 
@@ -117,8 +133,10 @@ def _apply_to_last_axis(function: Any, rows: _Array, axis: Any = None, **options
 def _norm(function: Any, rows: _Array, ord: Any = None, axis: Any = None, **options: Any) -> Any:
     is_euclidean = ord is None or (ord, rows.ndim) in ((2, 2), ("fro", 3))
     if axis is None and is_euclidean:  # a dot product, which rounds differently from a sum
-        if options or rows.dtype.kind != "f" or not _is_dense(rows):
+        if options or rows.dtype.kind != "f" or not _has_dense_rows(rows):
             return None
+        if is_device_array(rows):
+            return function(rows.reshape(len(rows), -1), axis=1)
         flat = rows.reshape(len(rows), 1, -1)
         return np.sqrt(flat @ flat.swapaxes(1, 2))[:, 0, 0]
     if ord not in (None, 1, 2, np.inf):
@@ -129,14 +147,16 @@ def _norm(function: Any, rows: _Array, ord: Any = None, axis: Any = None, **opti
 def _dot(_: Any, a: _Array, b: _Array) -> Any:
     """Return ``np.dot`` where it calls the same BLAS routine as ``@``."""
     for rows in (a, b):
-        if rows.dtype.char not in "fd" or 1 in rows.shape[1:] or not rows[0].flags.forc:
+        if rows.dtype.char not in "fd" or 1 in rows.shape[1:]:
+            return None
+        if not (is_device_array(rows) or rows[0].flags.forc):
             return None
     return multiply_matrices(a, b)
 
 
 def _outer(_: Any, a: _Array, b: _Array) -> Any:
     if a.ndim == b.ndim == 2 and a.dtype.kind == b.dtype.kind == "f":
-        return np.multiply(a[:, :, None], b[:, None], order="C")
+        return _make_dense(a[:, :, None] * b[:, None])
     return None
 
 

@@ -787,7 +787,7 @@ class Communicator:
         plan = self._plan(topology, sends=False)
         ops = self._operations
         # In a step on a device, the edges and the own value are certain to be in the same memory.
-        resident = () if current_device.get() is None else SUMMED
+        resident = () if current_device.get() is None or ops.lead else SUMMED
         buffers, layout = ops.pack_resident(edges, resident, 1) if resident else pack(edges, 1)
         layout.require_averageable("mix")
         mine: Sequence[Buffer] | None = None
@@ -1518,7 +1518,7 @@ class Communicator:
         """
         rng = (self._clock.shared_rng if shared else self._clock.rng)(purpose, number)
         device = current_device.get()
-        return rng if device is None else device.wrap_generator(rng)
+        return rng if device is None or device.stacks_ranks else device.wrap_generator(rng)
 
     # -- what fails in a simulation --------------------------------------------------------------
 

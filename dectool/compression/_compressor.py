@@ -15,6 +15,7 @@ from typing import Any, ClassVar, cast, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import is_device_array
 from dectool._utils._origin import is_builtin
 from dectool.communicator.arrays._arrays import (
     Leaf,
@@ -376,19 +377,31 @@ class Compressor(abc.ABC):
             return Payload(self, codes[None], leaf, shape)
         if not count:
             return Payload(self, np.empty((rows, 0), np.uint8), leaf, shape)
-        wide = np.ascontiguousarray(widen(of_host(buffer), leaf.dtype))
         draw = RandomSource(rng, rows, type(self).__name__)
+        if is_device_array(buffer) and (codes := self._encode_on_device(buffer, draw)) is not None:
+            return Payload(self, codes, leaf, shape)
+        wide = np.ascontiguousarray(widen(of_host(buffer), leaf.dtype))
         with np.errstate(all="ignore"):
             encoded = self._encode(wide, leaf.dtype, draw)
         if isinstance(encoded, list):
             return Payload(self, *_pad_rows(encoded, leaf, shape))
         return Payload(self, encoded, leaf, shape)
 
+    def _encode_on_device(self, rows: Any, draw: RandomSource) -> Any:
+        """Return the bytes of all ranks' rows from the kernels; ``None`` if there are none."""
+        codec = rows.owner.row_codec
+        if not codec.can_compress(self, rows):
+            return None
+        generators = draw.generators() if self.uses_rng else []
+        if any(type(rng.bit_generator) is not np.random.PCG64 for rng in generators):
+            return None
+        return codec.encode(self, rows, generators)
+
     def _compress_with_values(self, rows: Array, leaf: Leaf, rng: Any) -> Payload:
         """Do :meth:`compress_buffer` for all ranks, whose receivers share one decompression."""
         lead = rows.shape[:1]
         is_plain = rows.size and leaf.dtype in ("float32", "float64") and is_builtin(type(self))
-        values = self._project(rows) if is_plain else None
+        values = self._project(rows) if is_plain and not is_device_array(rows) else None
         if values is not None:
             size = self._size(rows.shape[1], leaf.dtype)
             payload = Payload(self, Phantom((len(rows), size), 1), leaf, lead)
@@ -396,7 +409,7 @@ class Compressor(abc.ABC):
             return payload
         payload = self.compress_buffer(rows, leaf, lead, rng)
         if not self.needs_reference:
-            payload._values = np.asarray(self.decompress_buffer(payload, None))
+            payload._values = np.asarray(self.decompress_buffer(payload, None), like=rows)
         return payload
 
     def _project(self, rows: Array) -> Array | None:
@@ -445,6 +458,8 @@ class Compressor(abc.ABC):
         if is_on_device(data):
             out = data.empty((1, payload.count), dtype)
             return cast("Array", device_arrays().decode(self, data, out))
+        if is_device_array(data):
+            return cast("Array", data.owner.row_codec.decode(self, data, payload.count, dtype))
         with np.errstate(all="ignore"):
             values = self._decode_rows(payload, data, reference)
             return narrow(saturate(values, dtype), dtype)

@@ -25,6 +25,7 @@ from dectool.sim.stacked import _coded_collectives, _coded_neighbors, _hierarchy
 from dectool.sim.stacked._clock import RowsClock
 from dectool.sim.stacked._clocks import MessageEdges
 from dectool.sim.stacked._done import Background, Done, take
+from dectool.sim.stacked._on_device import has_device_array, list_sizes, reduce_ranks, repeat
 from dectool.sim.stacked._plan import StackedPlan, given_plan, one_per_rank, pair_plan
 from dectool.sim.stacked._ranks import all_ranks
 from dectool.sim.stacked._rounds import RoundTraffic, all_traffic, move
@@ -299,10 +300,30 @@ class ByRows(Operations):
     ) -> Iterable[RoundTraffic]:
         return all_traffic(rounds, self.size, buffers, cuts)
 
+    def allreduce(
+        self, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
+    ) -> Sequence[Buffer]:
+        """Return the reduction over all ranks."""
+        if not has_device_array(buffers):
+            return super().allreduce(buffers, layout, op, algorithm)
+        super().allreduce(list_sizes(buffers), layout, op, algorithm)
+        return [reduce_ranks(buffer, op) for buffer in buffers]
+
+    def broadcast(self, buffers: Sequence[Buffer], layout: Layout, root: int) -> Sequence[Buffer]:
+        """Return the value of rank ``root``."""
+        if not has_device_array(buffers):
+            return super().broadcast(buffers, layout, root)
+        super().broadcast(list_sizes(buffers), layout, root)
+        return [repeat(row(buffer, root), self.size) for buffer in buffers]
+
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Return for every rank one row per rank."""
         self.check_rows(buffers, self.size, "ranks")
-        return _collectives.allgather(self, buffers, layout, np.arange(self.size))
+        ranks = np.arange(self.size)
+        if not has_device_array(buffers):
+            return _collectives.allgather(self, buffers, layout, ranks)
+        _collectives.allgather(self, list_sizes(buffers), layout, ranks)
+        return [repeat(buffer, self.size) for buffer in buffers]
 
     def alltoall(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Swap the axes of senders and receivers."""

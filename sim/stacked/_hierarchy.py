@@ -21,10 +21,10 @@ from dectool.communicator.compressed._encode import encode
 from dectool.communicator.operations._coded_collectives import block_bytes
 from dectool.communicator.operations._hierarchical import HIERARCHICAL, Coding
 from dectool.communicator.operations._rounds import blocks
-from dectool.kernels import sparse_product
 from dectool.sim._random import StackedGenerator
 from dectool.sim.stacked._clocks import MessageEdges, connect_all_pairs
 from dectool.sim.stacked._done import take
+from dectool.sim.stacked._on_device import multiply
 from dectool.sim.stacked._plan import StackedPlan
 from dectool.topology import Topology
 
@@ -78,7 +78,7 @@ def _means(buffer: Buffer, dtype: str, group: int) -> Buffer:
         return Phantom((nodes, buffer.shape[-1]), buffer.itemsize)
     weights, starts = np.full(size, 1.0 / group), np.arange(nodes + 1) * group
     matrix = sp.csr_array((weights, np.arange(size), starts), (nodes, size))
-    return sparse_product(matrix, buffer, dtype)
+    return multiply(matrix, buffer, dtype)
 
 
 def _mix_compressed(

@@ -16,9 +16,10 @@ from dectool.communicator.operations._plans import (
     check_weights,
 )
 from dectool.errors import ArgumentTypeError, ContractError
-from dectool.kernels import scale, sparse_product
+from dectool.kernels import scale
 from dectool.kernels._casts import is_half
 from dectool.sim.stacked._clocks import MessageEdges
+from dectool.sim.stacked._on_device import multiply
 from dectool.topology import Topology
 
 _Array = np.ndarray[Any, Any]
@@ -95,7 +96,7 @@ class StackedPlan:
             arithmetic = np.dtype(np.float32) if is_half(dtype) else stacked.real.dtype
             matrix = _csr_of(getattr(self, name), arithmetic)
             self._converted[name, dtype] = matrix
-        return sparse_product(matrix, stacked, dtype)
+        return multiply(matrix, stacked, dtype)
 
 
 def _csr_of(matrix: sp.csr_array, dtype: np.dtype[Any]) -> sp.csr_array:

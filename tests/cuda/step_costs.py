@@ -1,6 +1,7 @@
 """What a step of ``solve`` costs on the stub, between two records."""
 
 import time
+from contextlib import contextmanager
 
 import numpy as np
 
@@ -12,7 +13,8 @@ WARMUP = 4
 _steps = []
 
 
-def _read():
+def read_costs():
+    """Return the :data:`COSTS` of this process so far."""
     from tests.cuda.stub import kernels
 
     counters = kernels.read_counters()
@@ -24,9 +26,9 @@ def metered(step):
     """Return a function that takes a step, and keeps its costs."""
 
     def call(*args):
-        before = _read()
+        before = read_costs()
         result = step(*args)
-        _steps.append(_read() - before)
+        _steps.append(read_costs() - before)
         return result
 
     return call
@@ -52,6 +54,17 @@ def _start(comm):
 def _stop(comm):
     _program.by_steps = _pace.by_steps
     return _count_faults(), np.mean(_steps[WARMUP:] or np.zeros((1, len(COSTS))), axis=0)
+
+
+@contextmanager
+def meter_steps():
+    """Yield a dict that gets the costs of a step in this process at the end of the block."""
+    costs = {}
+    _start(None)
+    try:
+        yield costs
+    finally:
+        costs.update(zip(COSTS, _stop(None)[1].tolist(), strict=True))
 
 
 def measure(cluster, run):

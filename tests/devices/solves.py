@@ -77,11 +77,11 @@ def check_histories(found, expected):
         np.testing.assert_allclose(found.state[name], value, 1e-9, 1e-12, strict=True)
 
 
-def check_case(name, backend):
+def check_case(name, backend, **placement):
     problem, options = CASES[name]()
     options = {"algorithm": Tracking(0.05), "problem": problem, **options}
     options |= {"topology": dectool.topology.path(RANKS), "steps": 4, "record_every": 2}
-    found = dectool.solve(backend=backend, device="cuda", **options)
+    found = dectool.solve(backend=backend, device="cuda", **placement, **options)
     expected = dectool.solve(backend="sim", **options)
     assert (found.about["device"], expected.about["device"]) == ("cuda", "cpu")
     check_histories(found, expected)

@@ -10,7 +10,7 @@ import torch
 
 import dectool
 from examples import solve_on_gpus
-from tests.devices import programs, solves
+from tests.devices import offloading, programs, solves
 from tests.problems import models
 
 EXAMPLE = [sys.executable, "-m", solve_on_gpus.__name__]
@@ -33,6 +33,20 @@ def test_every_kind_of_problem(name):
 @pytest.mark.parametrize("layer", ["batch norm", "convolution", "gru", "control flow"])
 def test_models_in_training_mode(layer):
     models.check_device("stacked", [layer], models.Jittered())
+
+
+@pytest.mark.parametrize("name", solves.CASES)
+def test_every_kind_of_problem_without_offload(name):
+    solves.check_case(name, "stacked", offload=False)
+
+
+@pytest.mark.parametrize("spec", offloading.KERNELS)
+def test_the_kernels_compress_all_ranks_at_once(spec):
+    offloading.check_compressor(spec)
+
+
+def test_generated_steps_without_offload():
+    offloading.check_generated(range(100))
 
 
 def test_the_same_class_as_a_strategy():

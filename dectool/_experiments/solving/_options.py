@@ -28,6 +28,7 @@ class Options:
     duration: float | None
     backend: str | BaseCluster | None
     device: Any
+    offload: bool | None
     network: NetworkModel | None
     compute: ComputeModel | None
     faults: Sequence[Fault] | FaultReport

@@ -21,6 +21,7 @@ from dectool._experiments.solving.arguments._checkpoint import (
 from dectool._experiments.solving.arguments._device import check_device
 from dectool._experiments.solving.arguments._duration import check_duration, check_pace
 from dectool._experiments.solving.arguments._no_problem import stand_in
+from dectool._experiments.solving.arguments._offload import advise_offload
 from dectool._experiments.solving.arguments._optimum import find_optimum
 from dectool._experiments.solving.arguments._oracle import check_oracle
 from dectool._experiments.solving.arguments._record_interval import (
@@ -186,8 +187,19 @@ class Request:
             load_shards(problem)
         if self.resume is not None:
             self.resume = infer_evaluations(self.resume, problem)
-        self.device = check_device(options.device, problem, self.place.backend, options.batch_size)
+        has_channel = self.channel is not None
+        self.device = check_device(
+            options.device,
+            problem,
+            self.place.backend,
+            options.batch_size,
+            offload=options.offload,
+            has_channel=has_channel,
+        )
         self.start = self.place.find_start(problem, self._given.x0, self.resume)
+        could_stay = self.device is not None and self.backend == "stacked" and not has_channel
+        if could_stay and options.offload is None and self.first < self.steps:
+            advise_offload(problem, self.start.itemsize, options.batch_size)
         needed = [name for name in self.limits if name not in self.metrics]
         self.optimum = find_optimum(self.judged.problem, options.optimum, needed, on_ranks=on_ranks)
         self.is_spread = on_ranks and is_local(problem, optimum=self.optimum)

@@ -42,6 +42,7 @@ def solve(
     duration: float | None = None,
     backend: str | BaseCluster | None = None,
     device: str | torch.device | None = None,
+    offload: bool | None = None,
     network: NetworkModel | None = None,
     compute: ComputeModel | None = None,
     faults: Sequence[Fault] | FaultReport = (),
@@ -94,8 +95,12 @@ def solve(
             the line; see :doc:`/custom_algorithms`.
         device: "cpu" (default) or "cuda", which needs PyTorch. On "mpi", each rank keeps its shard,
             state and messages on its own GPU. The other backends compute the gradients and the
-            objective there, and the steps on the CPU. Results agree with the CPU's up to rounding;
-            see :doc:`/gpus`.
+            objective there. Results agree with the CPU's up to rounding; see :doc:`/gpus`.
+        offload: Whether a simulation with a ``device`` keeps its state and runs its steps on the
+            CPU, which needs less GPU memory. With ``False``, "stacked" keeps the states of all
+            ranks on the GPU, and raises for a step that cannot run for all ranks at once. Default:
+            as ``True``, with a warning if the copies cost much more than the gradients. It may
+            change at a resume, and is not part of the key of a stored run.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by
             "mpi", which uses the real network.
         compute: Model of the time per call of ``grad`` and per block of ``comm.computing()``;
@@ -188,6 +193,7 @@ def solve(
     Raises:
         ArgumentError: An argument is invalid or conflicts with another, the problem lacks an
             oracle that the algorithm requires, or the device is missing or cannot evaluate it.
+            With ``offload=False``, also if the GPU runs out of memory.
         TopologyError: The topology violates an assumption of the algorithm.
         UnsupportedOperation: The algorithm is asynchronous and ``backend`` is "stacked", or it
             cannot be resumed.

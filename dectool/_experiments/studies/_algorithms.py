@@ -19,7 +19,7 @@ from dectool._experiments.solving._solve import solve
 from dectool._experiments.solving.arguments._among import check_among, judged_by
 from dectool._experiments.solving.arguments._channel import UsersChannel
 from dectool._experiments.solving.arguments._checkpoint import check_checkpoint
-from dectool._experiments.solving.arguments._device import MissingDeviceError, check_device
+from dectool._experiments.solving.arguments._device import DeviceError, check_device
 from dectool._experiments.solving.arguments._no_problem import stand_in
 from dectool._experiments.solving.arguments._optimum import find_optimum
 from dectool._experiments.solving.arguments._record_interval import (
@@ -57,6 +57,7 @@ from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
 from dectool._utils._warnings import warn
 from dectool.backends import backend_of
+from dectool.backends._jobs._hashing import Unkeyed
 from dectool.backends._table import check_system
 from dectool.comparison import Comparison, Run
 from dectool.comparison._tuning import OWN_TOLERANCE, TOLERANCE
@@ -130,7 +131,10 @@ def _solve_all(
     first = problems[sizes[0], seeds[0]]
     derived = ["record_every"] if options["record_every"] is None else []
     limits = _check_options(first, tolerance, sweep, options)
-    check_device(options.get("device"), first, backend)
+    offload = options.pop("offload", None)
+    check_device(
+        options.get("device"), first, backend, offload=offload, has_channel="channel" in options
+    )
     algorithms = named("algorithms", algorithms, lambda a: a.name)
     if not has_backend and all(getattr(a, "asynchronous", False) for a in algorithms.values()):
         backend = "sim"
@@ -174,6 +178,8 @@ def _solve_all(
     trials = []
     for (run, solved, own), paths in zip(planned, files, strict=True):
         final = with_files(_with_sampler(solved, own, sampler), paths)
+        if offload is not None and "device" in final:
+            final["offload"] = Unkeyed(offload)
         job = partial(_solve, run, *solved, limits, final, **revision)
         key = name_group(*solved, final)
         group = None if key is None else Group(key, solve_group)
@@ -353,13 +359,15 @@ def _solve(
 
     ``revision`` only changes the key: in timed runs of version 0.5, "step" is a record's index.
     """
+    if "offload" in options:
+        options = {**options, "offload": options["offload"].value}
     try:
         with (
             record_warnings() as warned,
             collect_sources(is_keyed=True, is_stored=place is not None) as sources,
         ):
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
-    except (MissingDeviceError, UnreadableError):  # facts of the machine must not be stored
+    except (DeviceError, UnreadableError):  # facts of the machine must not be stored
         raise
     except DectoolError as error:
         sources.inputs.add(find_inputs(problem))  # a shard may be the cause

@@ -17,7 +17,7 @@ import numpy as np
 
 from dectool._display._progress import hide_progress
 from dectool._experiments.solving._inputs import collect_sources
-from dectool._experiments.solving.arguments._device import MissingDeviceError
+from dectool._experiments.solving.arguments._device import DeviceError
 from dectool._experiments.studies._dispatch import DOUBT
 from dectool._experiments.studies._execution import Execution, Outcome, Trial
 from dectool._experiments.studies._grids import Method, Setting
@@ -74,9 +74,7 @@ def run_experiment(
 
     def refuse(run: Run, error: Exception) -> Run:
         error.add_note(f"in the run ({_run.label(run)})")
-        if not isinstance(error, DectoolError) or isinstance(
-            error, BackendError | MissingDeviceError
-        ):
+        if not isinstance(error, DectoolError) or isinstance(error, BackendError | DeviceError):
             raise error
         errors.append(error)
         return replace(run, status="refused", error=str(error))

@@ -163,6 +163,9 @@ def open_in_step(resident: Collection[str], x: Any, lead: int) -> tuple[Any, Lea
 
 
 def _open_device_array(x: Any, kind: str, lead: int) -> tuple[Any, Leaf]:
+    if x.owner.stacks_ranks:  # the operations of "stacked" use it as they use a NumPy array
+        leaf = Leaf(kind + ON_DEVICE, x.dtype.name, x.shape[lead:])
+        return x.reshape(*x.shape[:lead], math.prod(leaf.shape)), leaf
     tensor = x.read()
     buffer, leaf = (_open_on_device if lives_on_device(tensor) else open_resident)(tensor, lead)
     return buffer, Leaf(kind + ON_DEVICE, leaf.dtype, leaf.shape)

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, Protocol, TypeGuard, final
 
 import numpy as np
 
-from dectool._device_arrays._placement import note_fallback
+from dectool._device_arrays._placement import is_device_array, note_fallback
 from dectool.errors import UnsupportedOperation
 
 ON_DEVICE = " on a device"
@@ -33,6 +33,7 @@ MOVED = SUMMED | {"bool", *(np.dtype(code).name for code in "bhiqBHIQ")}
 """Dtypes that devices can send."""
 
 _Array = np.ndarray[Any, Any]
+_STAGED = "this communication or compression"
 
 
 def stored_as(dtype: str) -> np.dtype[Any]:
@@ -313,7 +314,7 @@ class OnDevice:
 
     def host(self) -> _Array:
         """Return the values as a buffer of the host."""
-        note_fallback("this communication or compression")
+        note_fallback(_STAGED)
         arrays = device_arrays()
         return arrays.fetch(self if math.prod(self.shape[:-1]) == 1 else self.copy())
 
@@ -357,6 +358,9 @@ def on_device(values: _Array, dtype: str, origin: str) -> Any:
 
 def of_host(buffer: Any) -> Any:
     """Return a buffer as one of the host."""
+    if is_device_array(buffer):
+        note_fallback(_STAGED)
+        return buffer.download()
     return buffer.host() if type(buffer) is OnDevice else buffer
 
 

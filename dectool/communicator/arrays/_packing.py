@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from dectool import kernels
-from dectool._device_arrays._placement import current_device
+from dectool._device_arrays._placement import current_device, is_device_array
 from dectool.communicator.arrays import _tree
 from dectool.communicator.arrays._arrays import (
     Buffer as Buffer,
@@ -128,6 +128,8 @@ def dense(buffers: Sequence[Buffer], layout: Layout) -> tuple[tuple[Buffer, ...]
 
 def _colocate(parts: Sequence[Any], layout: Layout, resident: Collection[str]) -> list[Any]:
     """Return the arrays of a mixed container in one place: a model's weight joins it on its GPU."""
+    if any(map(is_device_array, parts)):  # on "stacked", where joining them uploads the others
+        return list(parts)
     there = [part for part in parts if is_on_device(part)]
     on_host = [part for part in parts if type(part) is np.ndarray]
     if (

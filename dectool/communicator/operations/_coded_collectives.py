@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import numpy as np
 
-from dectool._device_arrays._placement import current_device
+from dectool._device_arrays._placement import current_device, is_device_array
 from dectool.communicator.arrays._arrays import Phantom
 from dectool.communicator.arrays._devices import (
     MeanSpec,
@@ -344,7 +344,11 @@ def reduce_block(
     wide = [widen_buffers(term, layout.dtypes) for term in terms]
     reduced: list[Buffer] = []
     for index, dtype in enumerate(sum_dtypes(layout.dtypes)):
-        total = average([1.0] * size, [term[index] for term in wide], dtype)
+        rows: list[Any] = [term[index] for term in wide]
+        if is_device_array(rows[0]):
+            total = np.stack(rows).sum(axis=0)
+        else:
+            total = average([1.0] * size, rows, dtype)
         if op == "mean" and not isinstance(total, Phantom):
             total = divide(total, size, dtype, out=total)
         reduced.append(total)
@@ -355,4 +359,4 @@ def _columns(buffer: Buffer, start: int, stop: int) -> Buffer:
     if isinstance(buffer, Phantom):
         return Phantom((*buffer.shape[:-1], stop - start), buffer.itemsize)
     part = buffer[..., start:stop]
-    return np.ascontiguousarray(part) if len(part.shape) > 1 else part
+    return part if len(part.shape) == 1 or is_device_array(part) else np.ascontiguousarray(part)

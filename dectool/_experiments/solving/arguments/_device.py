@@ -8,6 +8,7 @@ import re
 from functools import cache
 from typing import TYPE_CHECKING, Any, final
 
+from dectool._experiments.solving.arguments._offload import check_offload
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -18,8 +19,8 @@ if TYPE_CHECKING:
 
 
 @final
-class MissingDeviceError(ArgumentError):
-    """A process does not have the GPU that a run asks for."""
+class DeviceError(ArgumentError):
+    """A run cannot use the GPU as it asks. A study stores no such refusal, since no key has it."""
 
 
 @final
@@ -28,33 +29,42 @@ class SolveDevice:
 
     Attributes:
         name: Such as "cuda".
-        runs_steps: Whether the steps run there too, and not only the problem.
+        runs_steps: Whether the steps of a real process run there too, and not only the problem.
         batch_size: That of the run.
+        stacks_ranks: Whether it has the state of all ranks of "stacked", as with ``offload=False``.
         fallbacks: A warning for each line of code that has needed the host in this process.
     """
 
-    def __init__(self, name: str, runs_steps: bool, batch_size: int | None) -> None:
+    def __init__(
+        self, name: str, runs_steps: bool, batch_size: int | None, stacks_ranks: bool = False
+    ) -> None:
         self.name = name
         self.runs_steps = runs_steps
         self.batch_size = batch_size
+        self.stacks_ranks = stacks_ranks
         self.fallbacks: list[str] = []
         self._opened: ArrayDevice | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return SolveDevice, (self.name, self.runs_steps, self.batch_size)
+        return SolveDevice, (self.name, self.runs_steps, self.batch_size, self.stacks_ranks)
 
     def open(self) -> ArrayDevice:
         """Return the device of this process.
 
         Raises:
-            MissingDeviceError: There is none.
+            DeviceError: There is none.
             MissingDependencyError: PyTorch is not installed.
         """
         if self._opened is None:
             place = _find_gpu(self.name)
             from dectool._device_arrays._device import ArrayDevice
 
-            self._opened = ArrayDevice(place, self.fallbacks.append, self.batch_size)
+            codec = None
+            if self.stacks_ranks:
+                from dectool.backends.devices._row_codec import RowCodec
+
+                codec = RowCodec()
+            self._opened = ArrayDevice(place, self.fallbacks.append, self.batch_size, codec)
         return self._opened
 
     def close(self) -> None:
@@ -64,12 +74,18 @@ class SolveDevice:
 
 
 def check_device(
-    device: Any, problem: Problem, backend: str, batch_size: int | None = None
+    device: Any,
+    problem: Problem,
+    backend: str,
+    batch_size: int | None = None,
+    *,
+    offload: Any = None,
+    has_channel: bool = False,
 ) -> SolveDevice | None:
     """Return the device of a run, or ``None`` for the CPU; the ranks check that it exists.
 
     Raises:
-        ArgumentError: It is not the name of a device, or the problem cannot use one.
+        ArgumentError: It names no device, or the problem or ``offload`` does not suit it.
     """
     name = "cpu" if device is None else str(device)
     if not re.fullmatch(r"(cpu|cuda)(:\d+)?", name):
@@ -77,15 +93,25 @@ def check_device(
             f"device={device!r} is not supported; expected 'cpu', 'cuda' (also for AMD GPUs), or a "
             "GPU such as 'cuda:1'"
         )
-    if name.startswith("cpu"):
+    has_device = name.startswith("cuda")
+    stacks_ranks = check_offload(offload, backend, has_device=has_device, has_channel=has_channel)
+    if not has_device:
         return None
     check_problem(name, problem)
-    if isinstance(problem, NoProblem) and backend != "mpi":
+    if isinstance(problem, NoProblem) and backend != "mpi" and not stacks_ranks:
         raise ArgumentError(
             f"device={name!r}, but there is no problem, which is all that backend={backend!r} "
             "evaluates on a device; use backend='mpi' to run the steps there, or omit device"
         )
-    return SolveDevice(name, runs_steps=backend == "mpi", batch_size=batch_size)
+    return SolveDevice(name, backend == "mpi", batch_size, stacks_ranks)
+
+
+def is_out_of_memory(error: BaseException | None) -> bool:
+    """Return whether an error, or one that has caused it, is that of a full GPU."""
+    torch = require("torch", extra="torch", purpose="a device")
+    while error is not None and not isinstance(error, torch.OutOfMemoryError):
+        error = error.__cause__
+    return error is not None
 
 
 def check_problem(name: str, problem: Problem) -> None:
@@ -105,16 +131,14 @@ def _find_gpu(name: str) -> Any:
         why = "finds no GPU; run on a machine with one, and check it with `dectool doctor`"
         if not torch.backends.cuda.is_built():
             why = "is built without CUDA; install a CUDA build of PyTorch"
-        raise MissingDeviceError(
-            f"device={name!r}, but PyTorch {torch.__version__} {why}, or omit device"
-        )
+        raise DeviceError(f"device={name!r}, but PyTorch {torch.__version__} {why}, or omit device")
     count = torch.cuda.device_count()
     index = torch.device(name).index
     if index is None:
         # A rank that still sees all GPUs of its node may not have selected its own.
         index = torch.cuda.current_device() or (read_local_rank() or 0) % count
     if index >= count:
-        raise MissingDeviceError(
+        raise DeviceError(
             f"device={name!r}, but the last GPU of this process is 'cuda:{count - 1}'; pass "
             "device='cuda', which gives each process its own"
         )

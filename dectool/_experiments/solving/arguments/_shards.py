@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool._device_arrays._placement import current_device
+from dectool._device_arrays._placement import leave_device
 from dectool._experiments.solving._streams import SideStreams
 from dectool._user_code._caches import check_caches, holds_caches
 from dectool._user_code._generators import OwnGenerators
@@ -111,10 +111,7 @@ def share_summaries(comm: Communicator, problem: Problem) -> None:
 def _concatenate_lists(comm: Communicator, own: list[Any]) -> list[Any]:
     """Return the items of all ranks; collective."""
     data = np.frombuffer(dumps(own), np.uint8)
-    token = current_device.set(None)  # the communicator would return arrays of the run's device
-    try:
+    with leave_device():
         longest = int(comm.allreduce(np.array([data.size]), "max")[0])
         rows = comm.allgather(np.pad(data, (0, longest - data.size)))  # pickle ignores the padding
-    finally:
-        current_device.reset(token)
     return [item for row in rows for item in unpickle_result(row.tobytes(), "communicator")]

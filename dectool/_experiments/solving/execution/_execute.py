@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 from weakref import WeakKeyDictionary
 
 from dectool._experiments.solving._streams import name_saved
+from dectool._experiments.solving.arguments._device import DeviceError, is_out_of_memory
+from dectool._experiments.solving.arguments._offload import describe_full_gpu
 from dectool._experiments.solving.execution._attributes import SharedVariables, watch_attributes
 from dectool._experiments.solving.execution._by_rank import ArraysByRank
 from dectool._experiments.solving.execution._rank_axis import (
@@ -61,6 +63,9 @@ PATHS = {
 }
 """The ways to run a step, by their names in ``about["execution"]``."""
 
+_SLOWER = "it runs on 'sim' instead, rank by rank, which is slower"
+_NOT_ON_DEVICE = "offload=False needs that, so omit it, or use backend='mpi'"
+
 _EXPLAINED: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
 
 
@@ -87,6 +92,8 @@ def execute(
             outcome = run.run_like_sim()
         elif backend != "stacked":
             outcome = run.attempt("per rank")
+        elif program.device is not None and program.device.stacks_ranks:
+            outcome = run.run_on_device()
         elif program.channel is not None:
             outcome = run.run_like_sim(program.channel.function)
         else:
@@ -145,6 +152,20 @@ class _Run:
             except NotVectorized as second:  # it has passed the index, unless that was no cause
                 raise (second if second.args[1] not in ("", first.args[1]) else first) from None
 
+    def run_on_device(self) -> Conclusion:
+        """Run all ranks at once with their state on a GPU, for which there is no slower path."""
+        program = self._program
+        try:
+            return self.run_at_once()
+        except (NotVectorized, Exception) as error:
+            if is_out_of_memory(error):
+                message = describe_full_gpu(program.problem, program.start.itemsize)
+            elif isinstance(error, NotVectorized):
+                raise DeviceError(explain(self.who, error, _NOT_ON_DEVICE)) from error.__cause__
+            else:
+                raise
+        raise DeviceError(message)  # without the traceback, whose frames keep the GPU full
+
     def run_like_sim(self, channel: Any = None) -> Conclusion:
         """Run all ranks at once if no code can tell that from "sim", which also raises errors."""
         program, records = self._program, self._recorder.records
@@ -163,7 +184,7 @@ class _Run:
     def fall_back(self, stop: NotVectorized) -> Conclusion:
         """Call each step for each rank, and warn of the reason."""
         program, algorithm = self._program, self._program.algorithm
-        reason, fix = explain(self.who, stop), stop.args[1]
+        reason, fix = explain(self.who, stop, _SLOWER), stop.args[1]
         is_product = is_mixing_product(stop, program.problem.size)
         if not is_product:  # otherwise the step may mix coordinates instead of ranks
             reason = Advice(reason)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
 
 import numpy as np
 
-from dectool._device_arrays._placement import current_device
+from dectool._device_arrays._placement import leave_device
 from dectool.algorithms._states import is_plain, map_leaves
 from dectool.communicator import Window
 from dectool.communicator._request import BaseRequest
@@ -114,11 +114,8 @@ def _has_value(window: Window, x: Any) -> bool:
 def read_value(window: Window) -> tuple[Any, float]:
     """Return a host copy of a window's first array, and when another rank last added to it [s]."""
     content = look(window._store.own)
-    token = current_device.set(None)  # or the copy would count as a fallback of the step
-    try:
+    with leave_device():  # or the copy would count as a fallback of the step
         return all_of_host(content.buffers)[0], content.time
-    finally:
-        current_device.reset(token)
 
 
 class _MissingWindowError(UnsupportedOperation, KeyError):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import leave_device
 from dectool._experiments.solving._streams import Draws, name_saved, restore_streams, save_streams
 from dectool._experiments.solving.arguments._device import (
     SolveDevice,
@@ -155,12 +156,15 @@ class Program:
     def _open_device_and_run(self, comm: Communicator) -> None:
         if self.mentions_gpus and comm.rank == 0:
             mention_idle_gpus()
-        device = None if self.device is None else self.device.open()
-        if self.device is None or device is None or not self.device.runs_steps:
+        if self.device is None:
             self._run(comm, None)
             return
-        with device.as_current():
-            self._run(comm, device)
+        device = self.device.open()
+        if self.device.runs_steps or self.device.stacks_ranks:
+            with device.as_current():
+                self._run(comm, device)
+        else:
+            self._run(comm, None)
 
     def _run(self, comm: Communicator, device: ArrayDevice | None) -> None:
         """Run the steps on a device, or on the host."""
@@ -224,9 +228,10 @@ class Program:
         on_host = Reporter(self, comm, grad, batched, save, draws=guarded, windows=windows)
         process = ProcessReporter(on_host, device, start) if is_process else None
         poll = None if process is None else process.poll
-        wrap: Callable[[Any], Any] = batch_state if batched else _unchanged
-        if device is not None:
-            wrap = device.upload_state
+
+        def wrap(values: Any) -> Any:
+            placed = values if device is None else device.upload_state(values)
+            return batch_state(placed) if batched else placed
 
         comm.topology = self.schedule.at(self.first)
         if process is not None and self.duration is not None:
@@ -244,7 +249,9 @@ class Program:
             state = self.restore(comm, start, wrap)
         take_state = [state].pop  # a variable would keep the first state for the whole run
         del start, state
-        report = (process or on_host).report
+        report: Callable[..., None] = (process or on_host).report
+        if stacked and device is not None:
+            report = leave_device()(report)
         with on_host.confirm_records() if process is None else process.record():
             if self.duration is not None and self.is_sampled:
                 until_ended(comm, step, on_host.publish, take_state(), self.duration)

@@ -146,7 +146,9 @@ class Reporter:
         requests: list[str] = []
         if keep or program.reports_state:
             values, windows, requests = name_handles(self._gathered(state) | {"x": x})
-            values = values if program.device is None else map_arrays(to_host, values)
+            # A timed run reports every step, and the recorder reads only the last.
+            if program.device is not None and not (self._stacked and program.common_duration):
+                values = map_arrays(to_host, values)
             # On "stacked" the recorder has read the state before the next step changes it.
             values = snapshot(values) if keep or not self._stacked else values
         grad = self.grad
@@ -256,7 +258,11 @@ def _select_small(values: dict[str, Any], most: int) -> dict[str, Any]:
     return {
         name: value
         for name, value in values.items()
-        if (value.size <= most if type(value) is np.ndarray else np.isscalar(value))
+        if (
+            value.size <= most
+            if type(value) is np.ndarray or is_device_array(value)
+            else np.isscalar(value)
+        )
     }
 
 

@@ -18,6 +18,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import current_device, is_device_array, to_host
 from dectool._user_code._generators import USE_RNG, find_creators
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._batched import (
@@ -28,6 +29,7 @@ from dectool._utils._batched import (
     combine,
     stacked,
 )
+from dectool._utils._batched_rules import is_dense
 from dectool._utils._code import globals_in, is_user_module
 from dectool._utils._fallbacks import note_hidden
 from dectool.algorithms._states import ByRank, gather, map_leaves
@@ -99,8 +101,9 @@ def gather_state(state: Any, size: int) -> Any:
             return ByRank(copy.deepcopy(leaf) for _ in range(size))
         if type(leaf) is not Batched:
             return gather([leaf] * size)
-        is_array = type(leaf._rows) is np.ndarray and leaf._rows.ndim > 1
-        return leaf._rows if is_array else gather(list(leaf._rows))
+        if isinstance(leaf._rows, np.ndarray) and leaf._rows.ndim > 1:
+            return leaf._rows
+        return gather([*map(to_host, to_host(leaf._rows))])
 
     return map_leaves(rows, state)
 
@@ -133,7 +136,7 @@ class VectorizedCommunicator:
 
     def neighbor_allreduce(self, x: Any, *args: Any, **options: Any) -> Any:
         """See :meth:`dectool.Communicator.neighbor_allreduce`."""
-        if type(x) is Batched and type(x._rows) is np.ndarray and not (args or options):
+        if type(x) is Batched and isinstance(x._rows, np.ndarray) and not (args or options):
             return Batched(self._comm.neighbor_allreduce(x._rows))
         if type(x) is _BatchedPayload and not (args or options):
             return Batched(self._comm.neighbor_allreduce(x.payload))
@@ -160,7 +163,11 @@ class VectorizedCommunicator:
     def rng(self, purpose: str, number: int | None = None, *, shared: bool = False) -> Any:
         """See :meth:`dectool.Communicator.rng`."""
         rng = self._comm.rng(purpose, None if number is None else int(number), shared=shared)
-        return rng if isinstance(rng, np.random.Generator) else Batched(rng._generators)
+        if isinstance(rng, np.random.Generator):
+            return rng
+        if (device := current_device.get()) is not None:
+            return Batched([*map(device.wrap_generator, rng._generators)])
+        return Batched(rng._generators)
 
     def compress(self, x: Any, *args: Any, **options: Any) -> Any:
         """See :meth:`dectool.Communicator.compress`."""
@@ -198,9 +205,9 @@ class VectorizedCommunicator:
                     degrees = np.bincount(graph.edges.receivers, minlength=graph.size)
                     return _split_edges(leaf, np.resize(degrees, self._comm._operations.lead))
                 if next(numbers) and leaf.ndim == 1:
-                    return combine(leaf.tolist())
-                flags = leaf.flags
-                return Batched(leaf if flags.c_contiguous and flags.writeable else leaf.copy())
+                    return combine(to_host(leaf).tolist())
+                is_writable = is_device_array(leaf) or leaf.flags.writeable
+                return Batched(leaf if is_writable and is_dense(leaf) else leaf.copy())
 
             return map_leaves(batch, result)
 
@@ -328,16 +335,16 @@ def is_mixing_product(stop: NotVectorized, size: int) -> bool:
     return False
 
 
-def explain(name: str, stop: NotVectorized) -> str:
-    """Return the warning that an algorithm runs rank by rank, with the line that causes it."""
+def explain(name: str, stop: NotVectorized, consequence: str) -> str:
+    """Return why an algorithm cannot run for all ranks at once, with the line that causes it."""
     what, fix = stop.args
     frames = traceback.walk_tb(stop.__traceback__)
     own = [(f, n) for f, n in frames if is_user_module(f.f_globals.get("__name__"))]
     place = f" ({own[-1][0].f_code.co_filename}, line {own[-1][1]})" if own else ""
     vectorize = f". To vectorize it, {fix}" if fix else ""
     return (
-        f"{name} {what}{place}, which backend 'stacked' cannot do for all ranks at once; it runs "
-        f"on 'sim' instead, rank by rank, which is slower{vectorize}"
+        f"{name} {what}{place}, which backend 'stacked' cannot do for all ranks at once; "
+        f"{consequence}{vectorize}"
     )
 
 

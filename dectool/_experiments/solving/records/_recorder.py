@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._device_arrays._placement import to_host
 from dectool._experiments.solving._identity import Identity
 from dectool._experiments.solving._inputs import InputFiles, find_inputs
 from dectool._experiments.solving.arguments._checkpoint import (
@@ -223,7 +224,7 @@ class HistoryRecorder:
             self._save(history, self.checkpoint.path)
             self._warn_of_unsaved(reports)
         elif step == 0:  # a state that cannot be saved is reported before any work is lost
-            for name, value in reports.gather_state().items():
+            for name, value in records.gather_state(reports).items():
                 encode(value, name, {})
 
     def _warn_of_unsaved(self, reports: Reports) -> None:
@@ -298,7 +299,7 @@ class HistoryRecorder:
         history = self._create_history("interrupted")
         if last.observation.step != records.latest or not last.first.is_whole:
             # Only x was copied, and the next step may have changed the rest in place.
-            x = records.x
+            x = to_host(records.x)
             if x is None:
                 x = np.full((records.problem.size, records.problem.dim), np.nan, history.x0.dtype)
             history.state = {"x": x}
@@ -329,7 +330,7 @@ class HistoryRecorder:
     def _create_history(self, status: str) -> History:
         records = self.records
         if (last := self._last) is not None:
-            state = last.gather_state()
+            state = records.gather_state(last)
             draws, streams = last.gather_streams()
             evaluations = last.gather_evaluations(records.problem.size)
             identity = self._describe_identity(status)

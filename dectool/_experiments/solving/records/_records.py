@@ -15,11 +15,12 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._device_arrays._placement import metric_device
+from dectool._device_arrays._placement import map_arrays, metric_device, to_host
 from dectool._experiments.solving.arguments._among import Judged, judged_by
 from dectool._experiments.solving.arguments._device import SolveDevice
 from dectool._experiments.solving.arguments._start import find_previous, repeat_start
 from dectool._experiments.solving.records._costs import COSTS
+from dectool._experiments.solving.records._device_meter import DeviceMeter
 from dectool._experiments.solving.records._divergence import Scales, find_far_away, find_growth
 from dectool._experiments.solving.records._meter import Columns, Meter, join_columns
 from dectool._experiments.solving.records._report import Reports
@@ -107,10 +108,17 @@ class Records:
         self.x: _Array | None = None
         self._before: _Array | None = None
         self.previous = None if self.resume is None else find_previous(self.resume)
-        wide = None if self.previous is None else np.ascontiguousarray(self.previous, np.float64)
         rank = int(self.among.rows(self.problem.ranks)[0])
         self.effects = SideEffectCheck(self.problem, rank, is_active=self.checks_effects)
         evaluate = partial(self.effects.watch, self.call)
+        self._device_meter = None
+        wide = None
+        if self.device is not None and self.device.stacks_ranks:
+            self._device_meter = DeviceMeter(
+                self.device.open(), self.among, self.optimum, evaluate, self.previous
+            )
+        elif self.previous is not None:
+            wide = np.ascontiguousarray(self.previous, np.float64)
         self._meter = Meter(self.among, self.optimum, evaluate, wide, defers=self.defers)
         self._of_state = {name for name, one in self.metrics.items() if _takes_state(one)}
         self._survivors: dict[tuple[int, ...], Judged] = {}
@@ -129,6 +137,8 @@ class Records:
         """Add a record of the iterates x, (n, dim), or of the summary that the reports have."""
         judged = self.among if reports is None else self._find_survivors(reports.alive)
         summary = None if reports is None else reports.first.summary
+        if self._device_meter is not None:
+            summary = self._device_meter.measure(x)
         norm = 0.0
         nonfinite = None
         if summary is not None:
@@ -145,8 +155,8 @@ class Records:
                 nonfinite = judged.rows(self.problem.ranks)[np.argmin(is_finite)]
         own = {}
         if self.metrics:
-            state = reports.gather_state() if self._of_state and reports else {}
-            own = self._measure_own(x, judged if nonfinite is None else None, state)
+            state = self.gather_state(reports) if self._of_state and reports else {}
+            own = self._measure_own(to_host(x), judged if nonfinite is None else None, state)
         # No call comes between these, at which Python would raise an interrupt.
         self.rows += [Row(number, norm, costs, own)]
         self.latest = number
@@ -156,10 +166,16 @@ class Records:
             self.status = "diverged"
             self.cause = f"x of rank {nonfinite} at step {costs[0]:.0f} is not finite"
 
+    def gather_state(self, reports: Reports) -> dict[str, Any]:
+        """Return the state that some reports have, on the host."""
+        state = reports.gather_state()
+        return state if self._device_meter is None else map_arrays(to_host, state)
+
     def judge_stop(self, *, has_iterates: bool) -> None:
         """Decide whether the run stops at the latest record."""
         if self.stop is not None and self.status == "completed":
-            is_far = has_iterates and self._exceeds_limits(self.x, self._before)
+            is_waiting = has_iterates and self._device_meter is None
+            is_far = is_waiting and self._exceeds_limits(self.x, self._before)
             if not is_far and self.stop(self._complete_last()):
                 self.status = "stopped"
 

@@ -1,0 +1,47 @@
+"""With ``offload=False``, the simulated ranks of a solve stay on one GPU."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+import dectool
+from dectool import problems
+from examples.solve_on_gpus import Tracking
+from tests.cuda import step_costs
+from tests.cuda.checks import checked
+from tests.devices import offloading, solves
+
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
+
+
+def run_on_one_gpu(gpus, program):
+    return gpus.run(checked, n=1, args=(lambda comm, where: program(),), timeout=120).values[0]
+
+
+def test_a_network_has_the_history_of_the_cpu(gpus):
+    run_on_one_gpu(gpus, lambda: solves.check_case("network", "stacked", offload=False))
+
+
+def test_the_kernels_compress_all_ranks_at_once(gpus):
+    run_on_one_gpu(gpus, lambda: [*map(offloading.check_compressor, offloading.KERNELS)])
+
+
+@pytest.mark.nightly
+def test_generated_steps_equal_the_cpus_also_after_a_resume(gpus):
+    run_on_one_gpu(gpus, lambda: offloading.check_generated(range(30)))
+
+
+@pytest.mark.parametrize(
+    "method", [Tracking(0.1), offloading.Choco(0.1), offloading.LocalSGD(0.1)], ids=type
+)
+def test_a_step_neither_copies_nor_waits_and_its_launches_do_not_grow(gpus, method):
+    def measure(n):
+        problem = problems.Averaging(np.random.default_rng(0).normal(size=(n, 300)))
+        with step_costs.meter_steps() as costs:
+            dectool.solve(method, problem, steps=6, record_every=6, **offloading.ON_GPU)
+        return costs
+
+    few, many = run_on_one_gpu(gpus, lambda: [measure(4), measure(32)])
+    assert many["launches"] == few["launches"] > 0
+    assert many["waits"] == many["host bytes"] == 0
