@@ -131,7 +131,7 @@ class MPIEngine(MPIMailbox):
             while not all(receipt.complete for receipt in pending):
                 task.waits = pending
                 self._scheduler.switch()
-        else:
+        elif not all(receipt.complete for receipt in pending):
             # The progress thread does the work, and spinning would compete with it for the GIL.
             awaits_only_thread = self.progress_thread is not None and all(
                 type(receipt) is ThreadFuture for receipt in pending

@@ -93,12 +93,11 @@ def encode(
     a data packet [byte]; see :class:`Header` for ``number`` and ``ticket``.
     """
     inline = message.nbytes <= INLINE
-    specs = tuple(_spec(buffer) for buffer in message.buffers)
+    specs = tuple(map(_spec, message.buffers))
     layout = _layout_bytes(message.layout)
-    header = pickle.dumps(
-        Header(channel, message.sequence, layout, specs, inline, piece, number, ticket),
-        pickle.HIGHEST_PROTOCOL,
-    )
+    # A plain tuple, since pickle looks up the class of a `Header` by an import at both ends.
+    fields = (channel, message.sequence, layout, specs, inline, piece, number, ticket)
+    header = pickle.dumps(fields, pickle.HIGHEST_PROTOCOL)
     # The header follows its length, which takes 8 bytes.
     head = np.frombuffer(len(header).to_bytes(8, "little") + header, np.uint8)
     if not inline:
@@ -109,8 +108,9 @@ def encode(
 
 def decode(message: _Bytes) -> tuple[Header, _Bytes]:
     """Return the header of a first packet, and the data in it."""
-    length = int.from_bytes(message[:8].tobytes(), "little")
-    header: Header = unpickle(message[8 : 8 + length].data, "communicator")
+    packet = message.data
+    length = int.from_bytes(packet[:8], "little")
+    header = Header._make(unpickle(packet[8 : 8 + length], "communicator"))
     return header, message[8 + length :]
 
 
