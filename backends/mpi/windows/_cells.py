@@ -17,8 +17,8 @@ lock one cell at a time.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol, final
 
 import numpy as np
@@ -106,6 +106,25 @@ class LocalLine:
 
 
 @final
+class _LineLock:
+    """Holds a line during a block; ``wait`` blocks until this rank has one that another holds."""
+
+    __slots__ = ("_line", "_wait")
+
+    def __init__(self, line: Line, wait: Callable[[Line], None]) -> None:
+        self._line = line
+        self._wait = wait
+
+    def __enter__(self) -> None:
+        """Lock the line; after a short spin, wait in the engine."""
+        if not self._line.take(PATIENCE):
+            self._wait(self._line)
+
+    def __exit__(self, *error: object) -> None:
+        self._line.give_back()
+
+
+@final
 class SharedCell(Cell):
     """A cell in memory that other processes may map.
 
@@ -126,27 +145,14 @@ class SharedCell(Cell):
         """Wrap one value of a window, the owner's or a neighbor's, which other ranks may map."""
         self._device = device  # the device storage of the buffers; `None` on the host
         self._line = line  # the value's lock and counters
-        self._wait = wait  # blocks until this rank holds a line that another has locked
+        self._lock = _LineLock(line, wait)
         self.buffers = buffers
 
     def exclusive(self) -> AbstractContextManager[None]:
         """Lock the cell during the block."""
         if self._device is None:
-            return self._locked()
-        return self._device.holding(self._line, self._acquire)
-
-    def _acquire(self) -> None:
-        """Lock the cell; after a short spin, wait in the engine."""
-        if not self._line.take(PATIENCE):
-            self._wait(self._line)
-
-    @contextmanager
-    def _locked(self) -> Iterator[None]:
-        self._acquire()
-        try:
-            yield
-        finally:
-            self._line.give_back()
+            return self._lock
+        return self._device.holding(self._line, self._lock.__enter__)
 
     def fill(self, into: np.ndarray[Any, Any], source: np.ndarray[Any, Any]) -> None:
         """Copy an array into a buffer; large arrays use the method that is faster for readers.
@@ -154,11 +160,9 @@ class SharedCell(Cell):
         ``into`` is a buffer of this cell. The C extension copies raw bytes, so it is used only if
         neither broadcasting nor a cast is needed.
         """
-        if self._device is not None:
+        if self._device is not None or into.nbytes < LARGE:
             into[...] = source
-            return
-        has_same_format = into.shape == source.shape and into.dtype == source.dtype
-        if has_same_format and into.nbytes >= LARGE:
+        elif into.shape == source.shape and into.dtype == source.dtype:
             self._line.write(as_bytes(into), as_bytes(source))
         else:
             np.copyto(into, source)

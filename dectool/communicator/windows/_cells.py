@@ -13,9 +13,10 @@ cell at a time, so nothing can deadlock.
 from __future__ import annotations
 
 import abc
+import sys
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
-from typing import Any, Literal, NamedTuple
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Literal, NamedTuple, final
 
 import numpy as np
 
@@ -38,6 +39,9 @@ Kind = Literal["put", "accumulate", "add"]
 
 
 _NOBODY_ELSE = nullcontext()
+
+_TERMS_READ_FIRST = 3
+"""Number of terms that :func:`dectool.kernels.weighted_sum` reads before it writes."""
 
 
 class Cell:
@@ -78,14 +82,38 @@ class Cell:
         np.copyto(into, source)
 
 
-def exclusive(cells: Sequence[Cell]) -> AbstractContextManager[Any]:
+@final
+class _Locks:
+    """Holds several cells during a block; an ``ExitStack`` would take longer than a small sum."""
+
+    __slots__ = ("_cells", "_held")
+
+    def __init__(self, cells: Sequence[Cell]) -> None:
+        self._cells = cells
+        self._held: list[AbstractContextManager[None]] = []
+
+    def __enter__(self) -> None:
+        try:
+            for cell in self._cells:
+                lock = cell.exclusive()
+                lock.__enter__()
+                self._held.append(lock)
+        except BaseException:
+            self.__exit__(*sys.exc_info())
+            raise
+
+    def __exit__(self, *error: Any) -> None:
+        try:
+            while self._held:
+                self._held.pop().__exit__(*error)
+        finally:
+            if self._held:  # one has failed to unlock, and the others still must
+                self.__exit__(*error)
+
+
+def exclusive(cells: Sequence[Cell]) -> AbstractContextManager[None]:
     """Return a lock on several cells, taken in the order given."""
-    if type(cells[0]) is Cell:
-        return _NOBODY_ELSE
-    with ExitStack() as stack:
-        for cell in cells:
-            stack.enter_context(cell.exclusive())
-        return stack.pop_all()
+    return _NOBODY_ELSE if type(cells[0]) is Cell else _Locks(cells)
 
 
 class Remote(NamedTuple):
@@ -146,6 +174,16 @@ def increase(cell: Cell, buffers: Sequence[Buffer], factor: float, dtypes: Seque
         if not isinstance(into, Phantom) and not isinstance(buffer, Phantom):
             for part in parts(into):
                 add_scaled(into[part], buffer[part], factor, dtype)
+
+
+def sum_into(
+    into: Any, weights: Sequence[float], rows: Sequence[Any], dtype: str, place: int | None
+) -> None:
+    """Write a weighted sum to a buffer, which is the term at ``place`` unless that is ``None``."""
+    may_overwrite = place is None or place < _TERMS_READ_FIRST
+    total = average(weights, rows, dtype, into if may_overwrite else None)
+    if total is not into:
+        into[...] = total
 
 
 def apply(

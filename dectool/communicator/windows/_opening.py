@@ -16,7 +16,7 @@ from dectool.communicator.arrays._packing import Buffer, Layout, Message, own
 from dectool.communicator.compressed._encode import check_compressor, encode
 from dectool.communicator.operations import Missing, Operations
 from dectool.communicator.windows._cells import Opening, Store, whole
-from dectool.communicator.windows._window import Window
+from dectool.communicator.windows._window import Window, pack_value
 from dectool.errors import ArgumentError, ContractError, PeerLostError
 from dectool.topology import Topology
 
@@ -51,7 +51,7 @@ def open_window(
             f"window {name!r}: push_sum=True with {what} would not conserve mass; omit it"
         )
     resident = SUMMED if compressor is None else resident_with(compressor)
-    buffers, layout = ops.pack_resident(x, resident) if mean_of is None else (x.buffers, x.layout)
+    buffers, layout = pack_value(ops, x, resident)
     layout.require_averageable(f"window {name!r}")
     sources = topology.in_neighbors(ops.rank) if mean_of is None else range(ops.size)
     decode = decoder(ops, buffers, layout, compressor or codec, name)

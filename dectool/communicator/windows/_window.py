@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, final
@@ -24,7 +24,7 @@ from dectool.communicator.arrays._packing import (
     unpack,
 )
 from dectool.communicator.compressed._encode import compress, encode
-from dectool.communicator.operations import Missing, Pending
+from dectool.communicator.operations import Missing, Operations, Pending
 from dectool.communicator.operations._plans import check_weight, check_weights, plan_of
 from dectool.communicator.windows import _cells
 from dectool.communicator.windows._cells import Cell, Kind, Remote, Snapshot, Store, whole
@@ -40,6 +40,16 @@ _TOLERANCE = 1e-9
 """Tolerance for the sum of push-sum shares, which must be 1."""
 
 _COUNT = Layout((Leaf("numpy", "int64", (1,)),), None)
+
+
+def pack_value(
+    ops: Operations, x: Any, resident: Collection[str]
+) -> tuple[tuple[Buffer, ...], Layout]:
+    """Return the buffers and the layout of a window's value; a message is one already packed."""
+    if type(x) is not Message:
+        return ops.pack_resident(x, resident)
+    assert x.layout is not None
+    return tuple(x.buffers), x.layout
 
 
 @final
@@ -495,7 +505,7 @@ class Window:
                 "values"
             )
         sources, weights, place = self._terms(self_weight, src_weights)
-        return self._mix(sources, weights, place, reset, inplace)
+        return unpack(self._mix(sources, weights, place, reset, inplace), self._store.layout)
 
     def collect(self) -> Any:
         r"""Add the content of the slots to this rank's value, and set them to zero.
@@ -519,12 +529,28 @@ class Window:
     def _collect_into(self, x: Any) -> Any:
         sources = tuple(self._store.slots)
         place = sum(source < self._ops.rank for source in sources)
-        return self._mix(sources, (1.0,) * (len(sources) + 1), place, reset=True, x=x)
+        total = self._mix(sources, (1.0,) * (len(sources) + 1), place, reset=True, x=x)
+        return unpack(total, self._store.layout)
 
     def _update_into(
-        self, x: Any, self_weight: float | None = None, src_weights: Any = None
+        self,
+        x: Any,
+        self_weight: float | None = None,
+        src_weights: Any = None,
+        *,
+        reset: bool = False,
+        inplace: bool = True,
     ) -> Any:
-        return self._mix(*self._terms(self_weight, src_weights), reset=False, x=x)
+        mixed = self._mix(*self._terms(self_weight, src_weights), reset, inplace, x)
+        return unpack(mixed, self._store.layout)
+
+    def _set_and_update(
+        self, x: Any, self_weight: float | None, src_weights: Any, *, reset: bool
+    ) -> None:
+        """Do :meth:`set` and :meth:`update` in one pass; the buffers of ``x`` get the result."""
+        self._check_open()
+        self._store.settle()  # each of the two polls once, which takes time in a simulated loop
+        self._mix(*self._terms(self_weight, src_weights), reset, x=x, is_value=True)
 
     def _read_into(self, x: Any, rank: int) -> Any:
         """Return the value of this rank or of an in-neighbor; ``None`` if that does not answer.
@@ -567,7 +593,19 @@ class Window:
         reset: bool,
         inplace: bool = True,
         x: Any = None,
-    ) -> Any:
+        is_value: bool = False,
+    ) -> Sequence[Buffer]:
+        """Return the buffers of a weighted sum of slots and this rank's value.
+
+        Args:
+            sources: The ranks whose slots are terms.
+            weights: Weights of all terms.
+            place: Index of this rank's term, if it has one.
+            reset: Whether to set those slots to zero.
+            inplace: Whether the sum replaces this rank's value.
+            x: Its buffers receive the sum; default: new ones.
+            is_value: Whether ``x`` is this rank's term, which saves a :meth:`set`.
+        """
         _stop.check()
         self._check_open()
         store = self._store
@@ -578,16 +616,24 @@ class Window:
             terms.insert(place, store.own)
         held = terms if place is not None else [*terms, store.own]
         mixed: list[Any] = [] if x is None else [*whole(self._buffers(x))]
+        own_term = place if is_value else None
         with _cells.exclusive(held):
             for k, dtype in enumerate(store.layout.dtypes):
                 rows: list[Any] = [cell.buffers[k] for cell in terms]
                 if x is None:
                     mixed.append(average(weights, rows, dtype))
                     continue
-                for part in _cells.parts(mixed[k]):
-                    mixed[k][part] = average(weights, [row[part] for row in rows], dtype)
+                if own_term is not None:
+                    rows[own_term] = mixed[k]
+                value: Any = store.own.buffers[k]
+                for part in _cells.parts(value):
+                    total = mixed[k][part]
+                    _cells.sum_into(total, weights, [row[part] for row in rows], dtype, own_term)
+                    if inplace:  # while the part is in the cache
+                        store.own.fill(value[part], total)
             if inplace:
-                _cells.write(store.own, mixed, 1.0, store.layout.dtypes)
+                if x is None:
+                    _cells.write(store.own, mixed, 1.0, store.layout.dtypes)
                 store.own.version += 1
             if self.push_sum:
                 store.own.weight = sum(cell.weight for cell in terms)
@@ -597,7 +643,7 @@ class Window:
                     _cells.clear(cell)
         if reset and self.push_sum:
             store.on_collect()
-        return unpack(mixed, store.layout)
+        return mixed
 
     def _note_use(self, sources: Sequence[int]) -> None:
         now = self._ops.clock.now()
@@ -842,7 +888,7 @@ class Window:
     def _buffers(self, x: Any, expected: Layout | None = None) -> tuple[Buffer, ...]:
         expected = expected or self._store.layout
         resident = SUMMED if are_on_device(self._store.own.buffers) else ()
-        buffers, layout = self._ops.pack_resident(x, resident)
+        buffers, layout = pack_value(self._ops, x, resident)
         if layout.signature != expected.signature:
             raise ContractError(
                 f"window {self.name!r} was created with {expected}, but x is {layout}; "
