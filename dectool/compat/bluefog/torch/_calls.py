@@ -26,9 +26,10 @@ class BlueFogCall(NamedTuple):
         """Call the blocking method, and return BlueFog's result."""
         return self.finish(getattr(self.comm, self.method)(*self.args, **self.options))
 
-    def start(self) -> Request[Any]:
-        """Call the non-blocking method."""
-        return getattr(self.comm, f"i{self.method}")(*self.args, **self.options)  # type: ignore[no-any-return]
+    def start(self, group: Communicator | None = None) -> Request[Any]:
+        """Call the non-blocking method, in a group of the same ranks if one is given."""
+        comm = self.comm if group is None else group
+        return getattr(comm, f"i{self.method}")(*self.args, **self.options)  # type: ignore[no-any-return]
 
 
 def check_edges(comm: Communicator, sources: Any, destinations: Any) -> None:

@@ -9,6 +9,7 @@ from typing import Any, Concatenate, ParamSpec
 import torch
 from torch import Tensor
 
+from dectool.communicator.arrays._devices import lives_on_device
 from dectool.compat.bluefog.torch import _calls
 from dectool.compat.bluefog.torch._basics import timeline_context
 from dectool.compat.bluefog.torch._calls import BlueFogCall as _Call
@@ -23,6 +24,10 @@ _DIVIDED = 256 << 10
 That rounds once, but takes another pass over memory. Larger tensors use weights of 1 / count.
 """
 
+_NUMPY_FLOATS = (torch.float32, torch.float64, torch.float16)
+
+_AMONG_NEIGHBORS = frozenset({"neighbor_allreduce", "pair_gossip", "exchange"})
+
 _POLL = 1e-4
 """Time that an unsuccessful poll takes [s], so that a simulated polling loop ends."""
 
@@ -36,12 +41,13 @@ def _variants(
     def perform(how: Callable[[_Call], Any], tensor: Any, args: Any, named: Any) -> Any:
         if not isinstance(tensor, Tensor) or not tensor.is_contiguous():
             raise ArgumentError("Tensor is required to be contiguous; pass tensor.contiguous()")
-        _current().publish()
+        s = _current()
+        s.publish()
         try:
             call = translate(tensor, *args, **named)
             if inplace:
                 call = call._replace(finish=functools.partial(_store, tensor))
-            if _current().timeline is None:
+            if s.timeline is None:
                 return how(call)
             with timeline_context(
                 call.name or "", activity if how is _Call.run else f"ENQUEUE_{activity}"
@@ -67,12 +73,15 @@ def _store(tensor: Tensor, result: Tensor) -> Tensor:
 
 
 def _start(call: _Call) -> int:
-    s, name = _current(), call.name and f"{call.method}.{call.name}"
-    if name:  # BlueFog matches named operations by their names, in any order
-        if any(pending.name == name for pending in s.pending.values()):
-            raise ArgumentError(f"name={call.name!r} is in use; synchronize its handle first")
-        call = call._replace(comm=call.comm.subgroup(name, ranks_per_node=call.comm.local_size))
-    return s.handle(_Pending(call.start(), call.finish, name))
+    s = _current()
+    if not call.name:
+        return s.handle(_Pending(call.start(), call.finish))
+    # BlueFog matches named operations by their names, in any order.
+    name = f"{call.method}.{call.name}"
+    if name in s.names:
+        raise ArgumentError(f"name={call.name!r} is in use; synchronize its handle first")
+    group = s.find_group(call.comm, name, is_collective=call.method not in _AMONG_NEIGHBORS)
+    return s.handle(_Pending(call.start(group), call.finish, name))
 
 
 def _allreduce(
@@ -148,13 +157,28 @@ def _neighbor_allreduce(
     name: str | None = None,
 ) -> _Call:
     """Return the weighted average with the in-neighbors; ``dst_weights`` makes it dynamic."""
-    call = _calls.neighbor_average(tensor, self_weight, src_weights, dst_weights, enable_topo_check)
+    x = _view_in_numpy(tensor)
+    call = _calls.neighbor_average(x, self_weight, src_weights, dst_weights, enable_topo_check)
     graph = _current().graph
     count, uniform = len(graph.sources) + 1, self_weight is None and not graph.is_weighted
     if uniform and tensor.nbytes <= _DIVIDED and tensor.itemsize > 2 and count.bit_count() > 1:
         ones = {"self_weight": 1.0, "src_weights": dict.fromkeys(graph.sources, 1.0)}
-        call = call._replace(options=ones, finish=lambda total: total.div_(count))
-    return call if name is None else call._replace(name=name)
+        return call._replace(
+            options=ones, finish=lambda total: _to_tensor(total).div_(count), name=name
+        )
+    return call._replace(finish=_to_tensor, name=name)
+
+
+def _view_in_numpy(tensor: Tensor) -> Any:
+    """Return a tensor as a NumPy array if it can be one; the communicator caches their layouts."""
+    is_plain = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.dtype in _NUMPY_FLOATS
+    if is_plain and tensor.is_cpu and not lives_on_device(tensor):
+        return tensor.numpy(force=True)
+    return tensor
+
+
+def _to_tensor(result: Any) -> Tensor:
+    return result if isinstance(result, Tensor) else torch.from_numpy(result)
 
 
 def _hierarchical_neighbor_allreduce(
@@ -215,9 +239,10 @@ def barrier() -> None:
 
 
 def _pending(handle: int) -> _Pending:
-    if handle not in _current().pending:
+    pending = _current().pending.get(handle)
+    if pending is None:
         raise ArgumentError(f"handle {handle} is unknown; each handle is synchronized only once")
-    return _current().pending[handle]
+    return pending
 
 
 def poll(handle: int) -> bool:
@@ -230,7 +255,10 @@ def poll(handle: int) -> bool:
 def synchronize(handle: int) -> Any:
     """Wait for a non-blocking operation, release its handle, and return its result."""
     request, finish, name = _pending(handle)
-    del _current().pending[handle]
+    s = _current()
+    s.release(handle)
+    if s.timeline is None:
+        return finish(request.wait())
     with timeline_context(name or "", "COMMUNICATE"):
         return finish(request.wait())
 

@@ -9,7 +9,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import networkx as nx
 from scipy import sparse
@@ -17,10 +17,17 @@ from scipy import sparse
 from dectool._io._paths import expand_home
 from dectool._training._training_events import BackwardPass, subscribe_to_backward
 from dectool.communicator import Communicator, Request, _ambient
+from dectool.communicator.altered._access import unaltered
 from dectool.compat.bluefog.common.topology_util import GetRecvWeights
 from dectool.compat.bluefog.torch._claims import Claims
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import TOLERANCE, Topology
+
+if TYPE_CHECKING:
+    from dectool.communicator.operations._group import GroupMember
+
+_MOST_GROUPS = 4096
+"""Number of names whose groups are kept; a script may use a new name in every step."""
 
 
 class BlueFogGraph:
@@ -31,6 +38,7 @@ class BlueFogGraph:
         is_weighted: Whether its weights apply; else all terms of an average have the same.
         topology: Its edges, with its weights if every rank's sum to 1.
         weights: Keyword arguments with this rank's weights, if ``topology`` cannot hold them.
+        row: Keyword arguments with this rank's weights, in either case.
     """
 
     def __init__(self, given: Any, is_weighted: bool, rank: int, size: int) -> None:
@@ -56,6 +64,8 @@ class BlueFogGraph:
         self.topology = Topology(W, name=f"graph of {size}", require_connected=False)
         self.sources = self.topology.in_neighbors(rank)
         self.destinations = self.topology.out_neighbors(rank)
+        terms = dict(zip(*self.topology.row(rank), strict=True))
+        self.row = self.weights or {"self_weight": terms.pop(rank, 0.0), "src_weights": terms}
 
 
 class PendingHandle(NamedTuple):
@@ -74,6 +84,7 @@ class BlueFogSession:
         machines: All ranks, with BlueFog's machines as nodes.
         cycle: Least duration of a one-sided transfer [s].
         claims: Which optimizer communicates each parameter.
+        names: The names of the pending operations.
     """
 
     graph: BlueFogGraph
@@ -84,17 +95,42 @@ class BlueFogSession:
         self.machine_graph: BlueFogGraph | None = None
         self.windows: dict[str, Any] = {}
         self.pending: dict[int, PendingHandle] = {}
+        self.names: set[str] = set()
         self.with_p = self.skips_negotiation = False
         self.cycle = float(os.environ.get("BLUEFOG_CYCLE_TIME") or 0.5) / 1e3
         self.timeline: str | None = None
         self.claims = Claims()
+        self._groups: dict[tuple[Communicator, str], Communicator] = {}
         self._handles = itertools.count()
         self._threads: dict[int, int] = {}
 
     def handle(self, pending: PendingHandle) -> int:
         """Return a new handle of an operation."""
         self.pending[handle := next(self._handles)] = pending
+        if pending.name:
+            self.names.add(pending.name)
         return handle
+
+    def release(self, handle: int) -> None:
+        """Forget the handle of an operation, and free its name."""
+        if name := self.pending.pop(handle).name:
+            self.names.remove(name)
+
+    def find_group(self, comm: Communicator, name: str, *, is_collective: bool) -> Communicator:
+        """Return the ranks of ``comm`` as a group whose next operation matches by a name only."""
+        group = self._groups.get((comm, name))
+        if group is not None:
+            # A rank may have sat out an earlier operation of this name.
+            cast("GroupMember", unaltered(group)._operations).count_from(0)
+            return group
+        group = comm.subgroup(name, ranks_per_node=comm.local_size)
+        # Only these counts can restart here: the simulator has its own of collectives, and where
+        # ranks can fail, a group takes its numbers from the step in which it is created.
+        if not is_collective and comm._operations.survivors is None:
+            if len(self._groups) >= _MOST_GROUPS:
+                self._groups.clear()
+            self._groups[comm, name] = group
+        return group
 
     def publish(self) -> None:
         """Show the neighbors what the program has written to the tensors of its windows."""

@@ -1,23 +1,50 @@
 """One-sided operations.
 
 BlueFog's window is the program's tensor, and dectool's holds a copy. So the tensor is copied in
-before each operation, and back after an update. The associated p travels in the same message.
+before a transfer, and an update writes to both. The associated p travels in the same message.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import functools
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from dectool.communicator import Request
+from dectool.communicator import Message, Request
+from dectool.communicator.arrays._devices import SUMMED, are_on_device
+from dectool.communicator.arrays._packing import Buffer, Layout, unpack
 from dectool.compat.bluefog.torch._basics import timeline_context
 from dectool.compat.bluefog.torch._collectives import poll, synchronize
 from dectool.compat.bluefog.torch._session import PendingHandle as _Pending, current as _current
 from dectool.errors import ArgumentError, ArgumentTypeError
+
+_T = TypeVar("_T")
+
+
+class _View(NamedTuple):
+    """A buffer that shares the memory of a tensor, while :func:`_locate` returns ``location``."""
+
+    buffer: Buffer
+    layout: Layout
+    location: tuple[Any, ...]
+
+
+def _locate(tensor: Tensor) -> tuple[Any, ...]:
+    return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
+
+
+@functools.lru_cache(maxsize=256)
+def _layout_with_p(layout: Layout) -> Layout:
+    """Return the layout of the tuple (x, p), with a buffer for each."""
+    (leaf,) = layout.leaves
+    pair = Layout((leaf, leaf._replace(dtype="float64", shape=(1,))), (tuple, [None, None], ()))
+    # Only with a code are arrays of one dtype kept apart; joining them would copy x.
+    return Layout(pair.leaves, pair.structure, (str(pair), pair.signature))
 
 
 class _Window:
@@ -31,23 +58,68 @@ class _Window:
     """
 
     def __init__(self, tensor: Tensor, name: str, zero_init: bool) -> None:
-        s = _current()
+        s = self._session = _current()
         self.tensor, self.p, self.always_p = tensor, 1.0, False
-        first = self.value(tensor, 0.0)  # slots start with p = 0
+        self._view: _View | None = None
+        self._resident: Collection[str] = SUMMED
+        first = self.pack(tensor, 0.0)  # slots start with p = 0
+        if not are_on_device(first.buffers):
+            self._resident = ()
         self.window = s.comm.window(first, name, s.graph.topology, zero_init=zero_init)
         self.seen = dict.fromkeys(s.graph.sources, 0)
         self.held: set[int] = set()
 
     @property
     def with_p(self) -> bool:
-        return self.always_p or _current().with_p
+        return self.always_p or self._session.with_p
 
-    def value(self, tensor: Tensor, p: float) -> tuple[Tensor, Tensor]:
+    def pack(self, tensor: Tensor, p: float) -> Message:
+        """Return a tensor and p as a value of the window, if possible without a copy."""
+        view = self._view
+        if view is not None and tensor is self.tensor and view.location == _locate(tensor):
+            return Message((view.buffer, np.array([p], np.float64)), view.layout)
+        ops = self._session.comm._operations
         x = tensor.detach() if tensor.is_floating_point() else tensor.double()
-        return x, torch.full((1,), p, dtype=torch.float64, device=x.device)
+        (buffer,), x_layout = ops.pack_resident(x, self._resident)
+        layout = _layout_with_p(x_layout)
+        if not isinstance(buffer, np.ndarray):
+            weight = torch.full((1,), p, dtype=torch.float64, device=x.device)
+            return Message((buffer, *ops.pack_resident(weight, self._resident)[0]), layout)
+        if tensor is self.tensor and buffer.ctypes.data == tensor.data_ptr():
+            self._view = _View(buffer, layout, _locate(tensor))
+        return Message((buffer, np.array([p], np.float64)), layout)
 
     def publish(self) -> None:
-        self.window.set(self.value(self.tensor, self.p))
+        self.window.set(self.pack(self.tensor, self.p))
+
+    def update(self, weights: dict[str, Any], reset: bool) -> Tensor:
+        """Replace the tensor and the window's value by their average with the slots."""
+        value = self.pack(self.tensor, self.p)
+        self._note_versions()
+        self.window._set_and_update(value, **weights, reset=reset)
+        if self._view is not None and value.buffers[0] is self._view.buffer:
+            torch.autograd.graph.increment_version(self.tensor)
+            p: Any = value.buffers[1]
+        else:
+            assert value.layout is not None
+            x, p = unpack(value.buffers, value.layout)
+            _write_back(self.tensor, x)
+        if self.with_p:
+            self.p = float(p[0])
+        return self.tensor
+
+    def average(self, weights: dict[str, Any], reset: bool) -> Tensor:
+        """Return the average of the tensor with the slots, as a new tensor."""
+        self.publish()
+        self._note_versions()
+        result = torch.empty_like(self.tensor)
+        into = self.pack(result, self.p)
+        x, _ = self.window._update_into(into, **weights, reset=reset, inplace=False)
+        _write_back(result, x)
+        return result
+
+    def _note_versions(self) -> None:
+        self.seen = {source: self.window.version(source) for source in self.seen}
 
     @contextmanager
     def locked(self, ranks: Any) -> Iterator[None]:
@@ -60,6 +132,14 @@ class _Window:
                 self.held -= new
 
 
+def _write_back(tensor: Tensor, result: Tensor) -> None:
+    """Give a tensor the values of a result, which may lie in its memory already."""
+    if result.data_ptr() == tensor.data_ptr():
+        torch.autograd.graph.increment_version(tensor)
+    else:
+        tensor.detach().copy_(result)
+
+
 def _window(name: str) -> _Window:
     windows: dict[str, _Window] = _current().windows
     if name not in windows:
@@ -67,13 +147,14 @@ def _window(name: str) -> _Window:
     return windows[name]
 
 
-@contextmanager
-def _operation(name: str, activity: str, mutexes: Any) -> Iterator[_Window]:
-    """Hold some mutexes of a window, record the activity, and raise ``ValueError`` for types."""
-    one = _window(name)
+def _perform(name: str, activity: str, mutexes: Any, operation: Callable[[_Window], _T]) -> _T:
+    """Hold a window's mutexes, if any, record the activity, and raise ``ValueError`` for types."""
+    window = _window(name)
     try:
-        with timeline_context(name, activity), one.locked(mutexes):
-            yield one
+        if mutexes is None and _current().timeline is None:
+            return operation(window)
+        with timeline_context(name, activity), window.locked(() if mutexes is None else mutexes):
+            return operation(window)
     except ArgumentTypeError as error:
         raise ArgumentError(str(error)) from None
 
@@ -99,9 +180,9 @@ def win_create(tensor: Tensor, name: str, zero_init: bool = False) -> bool:
     """Create a window, whose slots hold the tensor or zeros; return ``False`` if it exists."""
     if name in _current().windows:
         return False
-    one = _current().windows[name] = _Window(tensor, name, zero_init)
-    one.publish()
-    one.window.fence()
+    created = _current().windows[name] = _Window(tensor, name, zero_init)
+    created.publish()
+    created.window.fence()
     return True
 
 
@@ -122,6 +203,9 @@ def get_current_created_window_names() -> list[str]:
 
 
 def _writer(kind: str) -> Callable[..., int]:
+    activity = f"ENQUEUE_WIN_{kind.upper()}"
+    method = f"i{kind}"
+
     def start(
         tensor: Tensor,
         name: str,
@@ -130,33 +214,45 @@ def _writer(kind: str) -> Callable[..., int]:
         require_mutex: bool = False,
     ) -> int:
         """Start to send the tensor times ``dst_weights``, and scale it by ``self_weight``."""
-        s = _current()
-        ranks = s.graph.destinations if dst_weights is None else dst_weights
-        with _operation(name, f"ENQUEUE_WIN_{kind.upper()}", ranks if require_mutex else ()) as one:
-            value = one.value(tensor, one.p if one.with_p else 0.0)
-            request = getattr(one.window, f"i{kind}")(value, dst_weights=dst_weights)
-            if self_weight not in (None, 1.0):
-                tensor.detach().copy_(value[0] * self_weight)
-                one.p *= self_weight if one.with_p else 1.0
-            if tensor is not one.tensor or self_weight is not None:
-                one.publish()
-        return _handle(request)
+
+        def send(window: _Window) -> Request[None]:
+            value = window.pack(tensor, window.p if window.with_p else 0.0)
+            request: Request[None] = getattr(window.window, method)(value, dst_weights=dst_weights)
+            if self_weight is not None and self_weight != 1.0:
+                _scale(tensor.detach(), self_weight)
+                if window.with_p:
+                    window.p *= self_weight
+            if tensor is not window.tensor or self_weight is not None:
+                window.publish()
+            return request
+
+        ranks = _current().graph.destinations if dst_weights is None else dst_weights
+        return _handle(_perform(name, activity, ranks if require_mutex else None, send))
 
     return start
+
+
+def _scale(tensor: Tensor, weight: float) -> None:
+    if tensor.is_floating_point():
+        tensor.mul_(weight)
+    else:
+        tensor.copy_(tensor.double() * weight)
 
 
 def win_get_nonblocking(
     name: str, src_weights: dict[int, float] | None = None, require_mutex: bool = False
 ) -> int:
     """Start to read the tensors of in-neighbors, times ``src_weights``, into the slots."""
-    s = _current()
-    ranks = s.graph.sources if src_weights is None else src_weights
-    with _operation(name, "ENQUEUE_WIN_GET", ranks if require_mutex else ()) as one:
-        one.publish()
-        request = one.window.iget(src_weights=src_weights)
+
+    def fetch(window: _Window) -> Request[None]:
+        window.publish()
+        request = window.window.iget(src_weights=src_weights)
         if require_mutex:
             request.wait()
-    return _handle(request)
+        return request
+
+    ranks = _current().graph.sources if src_weights is None else src_weights
+    return _handle(_perform(name, "ENQUEUE_WIN_GET", ranks if require_mutex else None, fetch))
 
 
 def win_poll(handle: int) -> bool:
@@ -197,19 +293,10 @@ def win_update(
     s = _current()
     weights: dict[str, Any] = {"self_weight": self_weight, "src_weights": neighbor_weights}
     if self_weight is None and neighbor_weights is None:
-        weights = s.graph.weights
-        if not weights:  # the weights may have changed since the window was created
-            row = dict(zip(*s.graph.topology.row(s.comm.rank), strict=True))
-            weights = {"self_weight": row.pop(s.comm.rank, 0.0), "src_weights": row}
-    with _operation(name, "WIN_UPDATE", [s.comm.rank] if require_mutex else ()) as one:
-        one.publish()
-        one.seen = {source: one.window.version(source) for source in one.seen}
-        x, p = one.window.update(**weights, reset=reset, inplace=not clone)
-    if one.with_p and not clone:
-        one.p = float(p)
-    result = one.tensor.detach().clone() if clone else one.tensor
-    result.detach().copy_(x)
-    return result
+        weights = s.graph.row  # the weights may have changed since the window was created
+    mix = _Window.average if clone else _Window.update
+    mutexes = [s.comm.rank] if require_mutex else None
+    return _perform(name, "WIN_UPDATE", mutexes, lambda window: mix(window, weights, reset))
 
 
 def win_update_then_collect(name: str, require_mutex: bool = True) -> Tensor:
@@ -234,8 +321,8 @@ def win_lock(name: str) -> AbstractContextManager[None]:
 
 def get_win_version(name: str) -> dict[int, int]:
     """Return the number of writes to each in-neighbor's slot since the last update."""
-    one = _window(name)
-    return {source: one.window.version(source) - seen for source, seen in one.seen.items()}
+    window = _window(name)
+    return {source: window.window.version(source) - seen for source, seen in window.seen.items()}
 
 
 def win_associated_p(name: str) -> float:
