@@ -19,6 +19,7 @@ from dectool._utils._columns import (
     main_column as main_column,
 )
 from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.kernels import empty
 from dectool.problems import Problem
 from dectool.problems._overrides import gap_of, overrides
 from dectool.problems.objectives._absent import NoProblem
@@ -85,27 +86,36 @@ def _find_worst(distances: _Array) -> dict[str, _Array]:
 
 
 def _measure_spread(
-    X: _Array, previous: _Array | None, optimum: _Array | None
+    X: _Array, previous: _Array | None, optimum: _Array | None, *, widens: bool = False
 ) -> tuple[_Array, dict[str, _Array]]:
     """Return the means of consecutive iterates (batch, n, dim), contiguous, and their distances.
 
-    Each record is reduced by itself, so its values are bitwise identical in any batch.
+    Each record is reduced by itself, so its values are bitwise identical in any batch. If it
+    ``widens``, they are those of X in float64, provided that dim > 1.
     """
-    count, n, _ = X.shape
-    mean = np.add.reduce(X, axis=1) / n
-    scratch = np.empty_like(X, np.float64)  # the first origin, and then each difference
-    scratch[0] = math.nan if previous is None else previous
-    scratch[1:] = X[:-1]
+    count, n, dim = X.shape
+    if widens:
+        mean = np.add.reduce(X, axis=1, dtype=np.float64, out=empty((count, dim), np.float64))
+        mean /= n
+    else:
+        mean = np.add.reduce(X, axis=1) / n
+    scratch = empty(X.shape, np.float64)  # a block's first origin, and then each difference
+    before = previous
+    if count > 1:
+        scratch[0] = math.nan if previous is None else previous
+        scratch[1:] = X[:-1]
+        before = scratch
     center = None if optimum is None else np.reshape(optimum, -1)
     columns = {"alive": np.array([n] * count)}
-    for name, origin in _list_origins(mean[:, None], scratch, center).items():
+    for name, origin in _list_origins(mean[:, None], before, center).items():
         if origin is None:
             columns[name] = np.full(count, math.nan)
         elif origin is center:
             apart = _distances(X, center, scratch)
             columns |= {name: _norms(apart), **_find_worst(apart)}
         else:
-            columns[name] = _norms(np.subtract(X, origin, out=scratch))
+            dtype = np.result_type(X, scratch) if origin is before else None
+            columns[name] = _norms(np.subtract(X, origin, out=scratch, dtype=dtype))
     if center is None:
         columns["worst_distance"] = np.full(count, math.nan)
         columns["worst_rank"] = _farthest(X, mean, scratch)
@@ -129,6 +139,15 @@ def _has_own_gap(problem: Problem) -> bool:
     return type(problem)._gap is not Problem._gap or overrides(problem, "gap")
 
 
+def _widen(x: _Array) -> _Array:
+    """Return an array in float64; a large copy reuses memory, which is much faster than new."""
+    if x.dtype == np.float64:
+        return x
+    wide = empty(x.shape, np.float64)
+    wide[...] = x
+    return wide
+
+
 def _norms(batch: _Array) -> _Array:
     """Return the Frobenius norm of each entry along the first axis."""
     flat = batch.reshape(len(batch), -1)
@@ -144,7 +163,7 @@ def _distances(X: _Array, center: _Array, scratch: _Array | None = None) -> _Arr
 
 def _farthest(X: _Array, mean: _Array, scratch: _Array) -> _Array:
     """Return the ranks that are farthest from the mean, or the first that are not finite."""
-    apart = _distances(X, mean[:, None], scratch if scratch.dtype == X.dtype else None)
+    apart = _distances(X, mean[:, None], scratch if scratch.dtype == mean.dtype else None)
     if np.isfinite(apart).all():
         return np.asarray(apart.argmax(axis=1))
     finite = np.asarray(np.isfinite(X).all(axis=2))

@@ -2,6 +2,8 @@
 
 import tracemalloc
 from dataclasses import dataclass
+from functools import partial
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -181,3 +183,22 @@ def test_a_record_has_the_data_of_its_step_if_a_metric_replaces_them():
     )
     history = dectool.solve(algorithms.Gossip(), problem, steps=20, metrics={"advance": advance})
     np.testing.assert_array_equal(history["objective"], np.arange(21) ** 2)
+
+
+@pytest.mark.parametrize("limit", [{"grad_norm": 1e-4}, {"gap": 1e-8}])
+def test_records_far_from_a_limit_share_their_pass_over_the_data(limit, monkeypatch):
+    rng = np.random.default_rng(0)
+    problem = problems.LogisticRegression(
+        rng.normal(size=(60, 3)), rng.choice([-1, 1], 60), n=3, l2=1.0
+    )
+    if not problem._takes_tiles:
+        pytest.skip("this BLAS rounds the rows of a product differently")
+    ((name, most),) = limit.items()
+    solve = partial(dectool.solve, algorithms.DIGing(0.1), problem, steps=200)
+    expected = solve(stop=lambda record: record[name] <= most)
+    passes = Mock(wraps=_meter._measure_means)
+    monkeypatch.setattr(_meter, "_measure_means", passes)
+    history = solve(stop=limit)
+    assert history.status == "stopped"
+    np.testing.assert_array_equal(history[name], expected[name])
+    assert passes.call_count < len(history) / 3

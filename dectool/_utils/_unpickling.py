@@ -32,9 +32,9 @@ Channel = Literal["this process", "parent or child", "communicator", "script sto
 """
 
 
-def unpickle(data: Buffer, channel: Channel) -> Any:
-    """Return the object in some bytes."""
-    return pickle.loads(data)
+def unpickle(data: Buffer, channel: Channel, buffers: Iterable[Any] = ()) -> Any:
+    """Return the object in some bytes; ``buffers`` are the arrays that were pickled out of band."""
+    return pickle.loads(data, buffers=buffers)
 
 
 def unpickle_result(data: Buffer, channel: Channel, buffers: Iterable[Any] = ()) -> Any:

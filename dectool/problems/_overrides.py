@@ -17,6 +17,7 @@ import numpy as np
 from dectool._device_arrays._placement import as_array
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.errors import ArgumentError
+from dectool.kernels import empty
 from dectool.problems._arrays import FloatArray, Rows
 
 if TYPE_CHECKING:
@@ -99,10 +100,19 @@ def mean_over_ranks(
     local: Callable[[Problem, FloatArray, Rows], FloatArray], problem: Problem, X: FloatArray
 ) -> FloatArray:
     """Return the mean of a local function at the common points X (1, batch, dim), keeping axes."""
-    found = local(problem, np.repeat(X, problem.size, axis=0), slice(None))
+    found = local(problem, _repeat(X, problem.size), slice(None))
     # The order of NumPy's sums depends on the layout, which must be the same for any batch.
     mean: FloatArray = found.swapaxes(0, 1).copy().mean(axis=1)[None]
     return mean
+
+
+def _repeat(X: FloatArray, count: int) -> FloatArray:
+    """Return copies of X (1, ...) along its first axis; on the host, large ones reuse memory."""
+    if type(X) is not np.ndarray:
+        return np.repeat(X, count, axis=0)
+    copies = empty((count, *X.shape[1:]), X.dtype)
+    copies[...] = X
+    return copies
 
 
 def difference_hessians(problem: Problem, X: FloatArray, rows: Rows) -> FloatArray:

@@ -15,6 +15,7 @@ import numpy as np
 
 from dectool._utils._unpickling import unpickle
 from dectool.backends.mpi.messages._engine import MPIEngine
+from dectool.backends.mpi.messages._wire import INLINE
 from dectool.communicator import Channel, Message
 
 if TYPE_CHECKING:
@@ -24,16 +25,32 @@ PIECE = 1 << 28
 """Maximum chunk size in one MPI call [byte]; Open MPI's counts are limited to 2 GiB in total."""
 
 
-def post_object(engine: MPIEngine, content: Any, dest: int, channel: Channel) -> None:
-    """Pickle and send an object, without counting it as a message of the program."""
-    data = np.frombuffer(pickle.dumps(content, pickle.HIGHEST_PROTOCOL), np.uint8)
-    engine.post(Message((data,), None, 0), dest, channel, counted=False)
+def post_object(
+    engine: MPIEngine, content: Any, dest: int, channel: Channel, *, copies: bool = True
+) -> None:
+    """Pickle and send an object, without counting it as a message of the program.
+
+    Unless it ``copies``, its large arrays must not change until they have arrived.
+    """
+    arrays: list[memoryview] = []
+
+    def is_copied(array: pickle.PickleBuffer) -> bool:
+        if array.raw().nbytes <= INLINE:
+            return True
+        arrays.append(array.raw())
+        return False
+
+    callback = None if copies else is_copied
+    data = pickle.dumps(content, pickle.HIGHEST_PROTOCOL, buffer_callback=callback)
+    buffers = [np.frombuffer(part, np.uint8) for part in (data, *arrays)]
+    engine.post(Message(buffers, None, 0), dest, channel, counted=False)
 
 
 def receive_objects(engine: MPIEngine, sources: Sequence[int], channel: Channel) -> list[Any]:
     """Receive one object from each source."""
     receipts = [engine.expect(source, channel) for source in sources]
-    return [unpickle(message.buffers[0], "communicator") for message in engine.wait(receipts)]
+    parts = (message.buffers for message in engine.wait(receipts))
+    return [unpickle(data, "communicator", arrays) for data, *arrays in parts]
 
 
 def gather(comm: MPI.Intracomm, content: Any) -> list[Any] | None:

@@ -97,8 +97,8 @@ class StepRecorder:
 
     Attributes:
         kept: The records since the last pause; those of a run's end go with its outcome.
-        measure: If set, all ranks call it in a pause, each with its value of the same record, and
-            the observer gets the results. It may use non-blocking collectives.
+        measure: If set, all ranks call it in a pause, each with its values of the same records,
+            and the observer gets the results. It may use non-blocking collectives.
         has_stopped: Whether the observer has ended the run.
         is_asynchronous: Whether the ranks pause at different steps.
     """
@@ -115,7 +115,7 @@ class StepRecorder:
         self._observer = observer
         self._reached = reached
         self.kept: list[StepRecord] = []
-        self.measure: Callable[[Any], Any] | None = None
+        self.measure: Callable[[list[Any]], list[Any]] | None = None
         self.has_stopped = False
         self.is_asynchronous = observer is not None and observer.asynchronous
         self._has_blocks = observer is not None and (observer.asynchronous or not observer.live)
@@ -286,7 +286,8 @@ class StepRecorder:
             self._in_transit = records
         else:
             records = self._align(records) if self.is_asynchronous else records
-            records = [record._replace(value=self.measure(record.value)) for record in records]
+            measured = zip(records, self.measure([record.value for record in records]), strict=True)
+            records = [record._replace(value=value) for record, value in measured]
             if not self.is_asynchronous:
                 length = min(length, self._limit_length(len(records)))
         now = math.inf if self._has_finished else self._clock.now()
@@ -316,7 +317,7 @@ class StepRecorder:
         engine = self._engine
         if self._is_first:
             return [content, *receive_objects(engine, range(1, engine.comm.size), _CHANNEL)]
-        post_object(engine, content, 0, _CHANNEL)
+        post_object(engine, content, 0, _CHANNEL, copies=False)  # it waits for the answer
         return []
 
     def _select_complete(self, taken: list[list[StepRecord]]) -> list[list[StepRecord]]:

@@ -165,7 +165,7 @@ class Request:
         check_pace(algorithm, self.backend, options.resume, options.checkpoint)
         if options.record_every is None and self.duration is None and self.place.records_here:
             lengths = self.steps - self.first, options.batch_size, options.checkpoint_every
-            advise_interval([algorithm], self.measured, *lengths)
+            advise_interval([algorithm], self.measured, *lengths, self._count_ranks_per_meter())
         self.channel = None if options.channel is None else UsersChannel(options.channel)
         if options.check:
             check_needs(algorithm.name, algorithm.needs, self.schedule)
@@ -177,6 +177,14 @@ class Request:
                     f"are alive or when they fail; omit {name}"
                 )
         self.faults = checked_faults(options.faults, "sim") if options.faults else ()
+
+    def _count_ranks_per_meter(self) -> int:
+        """Return the number of ranks that an MPI process measures on its CPU, or else 0."""
+        problem, options = self.problem, self.options
+        if self.place.backend != "mpi" or str(options.device).startswith("cuda"):
+            return 0
+        optimum = problem.has_optimum if options.optimum is None else bool(options.optimum)
+        return 1 if is_local(problem, optimum=optimum) else problem.size
 
     def _prepare_data(self) -> None:
         """Load the shards that this process needs, and find the start and the optimum."""

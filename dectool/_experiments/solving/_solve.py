@@ -145,7 +145,8 @@ def solve(
             without it. Default: if ``problem.has_optimum``, or if ``stop`` names one of them.
         record_every: Logging interval in steps; the first and the last step are always recorded.
             Default: 1, or 1/50 of the steps for a :class:`dectool.problems.Network`. A record reads
-            the whole dataset, so a long run with minibatches warns of the default.
+            the whole dataset, so a long run warns of the default if its steps read far fewer
+            samples, or if MPI processes measure a large model.
         record_interval: Logging interval [s] when ``duration`` is used; default:
             ``duration / 100``. The last record is at ``duration``, even if its interval is shorter.
             For what a record holds, see the note below.

@@ -86,8 +86,9 @@ class Averaging(Problem):
 
     def _gap(self, X: FloatArray) -> FloatArray:
         away = self._gradient(X)
-        total: FloatArray = 0.5 * (away * away).sum(axis=-1)
+        away *= away
+        total: FloatArray = 0.5 * away.sum(axis=-1)
         return total
 
     def _center(self, dtype: np.dtype[Any]) -> FloatArray:
-        return self.optimum.reshape(-1).astype(dtype)
+        return self.optimum.reshape(-1).astype(dtype, copy=False)

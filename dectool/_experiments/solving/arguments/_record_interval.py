@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from dectool._utils._checks import check_int
 from dectool._utils._warnings import advise
@@ -19,6 +19,10 @@ _LEAST_RATIO = 10
 """Samples that a record reads for each one that a step reads, from which records dominate."""
 _LEAST_SAMPLES = 2 * 10**7
 """Samples that all records read, from which they take seconds."""
+_LARGE_MODEL = 10**5
+"""Elements of an iterate, from which the passes over it make a record cost more than a step."""
+_LEAST_ELEMENTS = 2 * 10**8
+"""Elements of iterates that a process measures in all records, from which they take seconds."""
 
 
 def check_numbers(problem: Problem, steps: Any, record_every: Any, batch_size: Any) -> None:
@@ -47,22 +51,64 @@ def advise_interval(
     steps: int,
     batch_size: int | None,
     checkpoint_every: int | None,
+    ranks_per_meter: int = 0,
 ) -> None:
-    """Warn if the default of one record per step would take most of a long run with minibatches."""
+    """Warn if the default of one record per step would take most of a long run.
+
+    ``ranks_per_meter`` is the number of ranks that one MPI process measures on its CPU, while it
+    takes the steps of only one; it is 0 elsewhere.
+    """
+    if usual_interval(problem, steps) > 1:
+        return
     if any(getattr(algorithm, "oracle", "") == "samples" for algorithm in algorithms):
         batch_size = batch_size or 1  # as in GTSAGA
-    shards = problem.smooth._shard_sizes
-    if batch_size is None or shards is None or usual_interval(problem, steps) > 1:
+    cost = _compare_samples(problem, steps, batch_size, ranks_per_meter)
+    if cost is None:
+        cost = _compare_iterates(problem, steps, ranks_per_meter)
+    if cost is None:
         return
-    samples, per_step = int(shards.sum()), problem.size * batch_size
-    if samples < _LEAST_RATIO * per_step or samples * steps < _LEAST_SAMPLES:
-        return
-    most = min(samples // per_step, steps // _ENOUGH_RECORDS)  # at least one record per epoch
+    most = cost.interval
     every = next((k for k in range(most, 1, -1) if (checkpoint_every or k) % k == 0), most)
-    if every > 1:
-        multiple = " and a multiple as checkpoint_every" * bool((checkpoint_every or 0) % every)
-        advise(
-            f"each of the {steps:,} steps reads {per_step:,} samples, and its record reads all "
-            f"{samples:,}, so recording will take most of the time. Pass record_every={every}"
-            f"{multiple}, or record_every=1 to keep a record of each step"
-        )
+    multiple = " and a multiple as checkpoint_every" if (checkpoint_every or 0) % every else ""
+    advise(
+        f"{cost.reason}, so recording will take most of the time. Pass record_every={every}"
+        f"{multiple}, or record_every=1 to keep a record of each step"
+    )
+
+
+class _Cost(NamedTuple):
+    """Why records dominate a run, and the largest interval to suggest, which exceeds 1."""
+
+    reason: str
+    interval: int
+
+
+def _compare_samples(
+    problem: Problem, steps: int, batch_size: int | None, ranks_per_meter: int
+) -> _Cost | None:
+    """Return the cost of records that read many more samples than the steps do."""
+    shards = problem.smooth._shard_sizes
+    if shards is None or (batch_size is None and ranks_per_meter <= 1):
+        return None
+    samples = int(shards.sum())
+    per_step = int(shards.max()) if batch_size is None else problem.size * batch_size
+    if samples < _LEAST_RATIO * per_step or samples * steps < _LEAST_SAMPLES:
+        return None
+    interval = min(samples // per_step, steps // _ENOUGH_RECORDS)  # at least one record per epoch
+    where = " in each process" if batch_size is None else ""
+    reason = (
+        f"each of the {steps:,} steps reads {per_step:,} samples{where}, and its record reads all "
+        f"{samples:,}"
+    )
+    return _Cost(reason, interval) if interval > 1 else None
+
+
+def _compare_iterates(problem: Problem, steps: int, ranks_per_meter: int) -> _Cost | None:
+    """Return the cost of records for which a real process measures large iterates."""
+    elements = ranks_per_meter * problem.dim
+    if problem.dim < _LARGE_MODEL or elements * steps < _LEAST_ELEMENTS or steps < _LEAST_RATIO:
+        return None
+    reason = (
+        f"after each of the {steps:,} steps, a process measures {elements:,} elements in float64"
+    )
+    return _Cost(reason, min(steps, _LEAST_RATIO * ranks_per_meter))

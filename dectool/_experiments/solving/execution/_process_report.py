@@ -13,7 +13,7 @@ from dectool._experiments.solving.execution._reporter import Reporter
 from dectool._experiments.solving.execution._signals import SaveOnSignal
 from dectool._experiments.solving.execution._timed_report import TimedReporter
 from dectool._experiments.solving.records._report import Report
-from dectool._experiments.solving.records._shard_meter import ShardMeter
+from dectool._experiments.solving.records._shard_meter import ShardMeter, Summary
 from dectool.communicator import StopRun
 from dectool.errors import DeadlockError, DectoolError
 
@@ -178,11 +178,15 @@ class ProcessReporter:
                 reporter.send(step, state, x, values, True, summary=summary, **marks)
             raise
 
-    def _measure_deferred(self, report: Report) -> Report:
-        """Return a report with its summary, and without values that are then of no use."""
+    def _measure_deferred(self, reports: list[Report]) -> list[Report]:
         assert self._meter is not None
+        iterates = [report.state["x"] for report in reports]
+        summaries = self._meter.measure_block(iterates, [report.is_extra for report in reports])
+        return [*map(self._attach_summary, reports, summaries)]
+
+    def _attach_summary(self, report: Report, summary: Summary) -> Report:
+        """Return a report with its summary, and without values that are then of no use."""
         assert self._program.measurement is not None
-        summary = self._meter.measure(report.state["x"], is_extra=report.is_extra)
         is_needed = report.is_whole or self._program.measurement.needs_iterates
         is_needed |= self._program.duration is not None  # a deadlock may end its history here
         state = report.state if is_needed or summary.nonfinite is not None else {}

@@ -19,6 +19,7 @@ from dectool._experiments.solving.arguments._among import Judged
 from dectool.metrics import _has_own_gap, _measure_means, _measure_spread
 from dectool.problems import Problem
 from dectool.problems._overrides import gap_of
+from dectool.problems.objectives._data_problem import DataProblem
 from dectool.problems.objectives._tiles import TILE
 
 _Array = np.ndarray[Any, Any]
@@ -29,6 +30,9 @@ _ELEMENTS = 1 << 15
 _RECORDS = 256
 """Records in a block, beyond which there is nothing to gain."""
 _OF_MEANS = ("objective", "gap", "grad_norm", "accuracy")
+_BOUNDED = ("gap", "grad_norm")
+_ROUNDING = 1e-11
+"""Generous relative error of an objective."""
 _NOBODY = dict.fromkeys(("consensus_error", "distance", "worst_distance", "change"), math.nan)
 _NOBODY |= {"worst_rank": -1, "alive": 0}
 
@@ -62,6 +66,7 @@ class Meter:
         self._most_means = _count_means(problem) if defers else 1
         cached = min(_RECORDS, _ELEMENTS // max(1, problem.size * problem.dim))
         self._most_iterates = max(1, cached) if defers else 1
+        self._slope_at_optimum: float | None = None
         # Each stage changes these only after its work, and without a call in between, at which
         # Python would raise an interrupt. An interrupted stage can therefore be repeated.
         self._previous = previous
@@ -75,6 +80,7 @@ class Meter:
         if judged is not self._judged:
             self._flush()
             self._judged = judged
+            self._slope_at_optimum = None
         self._iterates.append(X)
         if len(self._iterates) >= self._most_iterates:
             self._measure_iterates()
@@ -124,6 +130,8 @@ class Meter:
 
     def exceeds(self, name: str, limit: float, X: _Array, before: _Array | None) -> bool:
         """Return whether a metric is surely above a limit, if that is cheaper to tell than all."""
+        if not (self._iterates or self._means):  # all have been measured
+            return False
         problem = self._judged.problem
         X = np.asarray(self._judged.rows(X), np.float64)
         if name == "distance":
@@ -136,10 +144,30 @@ class Meter:
             mean = _average_ranks(X)[None, None]
             gap = problem._gap(mean) if self._most_means > 1 else gap_of(problem, mean)
             return gap is not None and bool(gap.item() > limit)
+        elif name in _BOUNDED and self._optimum and self._most_means > 1 and problem._takes_tiles:
+            return self._bound_below(name, _average_ranks(X)) > limit
         else:
             return False
         # This sum has another order than that of the record.
         return math.sqrt(np.vdot(away, away)) > limit * (1.0 + 1e-9)
+
+    def _bound_below(self, name: str, mean: _Array) -> float:
+        """Return a lower bound on a metric of a convex linear model, without a pass over its data.
+
+        At a distance r from a point z, f - f(z) ≥ l2 r²/2 - ‖∇f(z)‖ r, and ‖∇f‖ ≥ (f - f(z)) / r.
+        The optimum is only nearly exact, so its gradient counts.
+        """
+        problem = self._judged.problem
+        if not (isinstance(problem, DataProblem) and problem.l2):
+            return -math.inf
+        if self._slope_at_optimum is None:
+            self._slope_at_optimum = float(np.linalg.norm(problem.gradient(problem.optimum)))
+        distance = float(np.linalg.norm(mean - np.reshape(problem.optimum, -1)))
+        exact = (0.5 * problem.l2 * distance - self._slope_at_optimum) * distance
+        gap = (1.0 - _ROUNDING) * exact - _ROUNDING * abs(problem.optimal_value)
+        if not gap > 0.0:
+            return -math.inf
+        return gap / distance if name == "grad_norm" else gap
 
     def _flush(self) -> None:
         self._measure_iterates()
@@ -153,13 +181,16 @@ class Meter:
     def _measure_block(self, X: _Array, last: _Array) -> None:
         problem, mask = self._judged
         previous = self._previous
-        X = np.ascontiguousarray(X, np.float64)
+        # NumPy widens these without a copy, in chunks that would reorder the sum of one column.
+        is_single = X.dtype == np.float32 and problem.dim > 1
+        X = np.ascontiguousarray(X, None if is_single else np.float64)
         if mask is not None:
             ranks = np.flatnonzero(mask)
             X = X.take(ranks, axis=1)
             if previous is not None:  # a rank that has restarted since then has not moved
                 previous = np.where(np.isnan(previous[ranks]), X[0], previous[ranks])
-        means, columns = _measure_spread(X, previous, problem.optimum if self._optimum else None)
+        optimum = np.asarray(problem.optimum, np.float64) if self._optimum else None
+        means, columns = _measure_spread(X, previous, optimum, widens=is_single)
         if mask is not None:
             columns["worst_rank"] = ranks[columns["worst_rank"]]
         self._spreads += [columns]

@@ -29,7 +29,7 @@ from dectool._utils._columns import read_error
 from dectool.algorithms import State
 from dectool.algorithms._states import snapshot
 from dectool.history import History
-from dectool.metrics import Metrics, _norms, _takes_state, measure_own
+from dectool.metrics import Metrics, _norms, _takes_state, _widen, measure_own
 from dectool.problems import Problem
 
 _Array = np.ndarray[Any, Any]
@@ -322,5 +322,5 @@ def _call_with_state(function: Callable[..., Any], state: dict[str, Any], X: _Ar
 
 
 def _norm(X: _Array) -> float:
-    X = np.asarray(X, np.float64)
+    X = _widen(X)
     return math.sqrt(np.vdot(X, X))

@@ -7,7 +7,7 @@ numbers per rank reach the recorder. :func:`dectool.metrics.measure` defines the
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 
@@ -19,7 +19,9 @@ from dectool._experiments.solving.records._divergence import Scales
 from dectool._experiments.solving.records._side_effects import SideEffectCheck
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator.altered._access import unaltered
-from dectool.metrics import AGAINST_OPTIMUM, _find_worst, _list_origins
+from dectool.communicator.operations._rounds import SMALL, choose_allreduce
+from dectool.kernels import empty
+from dectool.metrics import AGAINST_OPTIMUM, _find_worst, _list_origins, _widen
 from dectool.problems import Among, Composite
 from dectool.problems.objectives._on_demand import OnDemand
 
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from dectool._experiments.solving.arguments._among import Judged
     from dectool.backends._jobs._records import WallClock
     from dectool.communicator import Communicator
+    from dectool.communicator.operations._collectives import RunsRounds
     from dectool.problems import Problem
 
 
@@ -122,12 +125,24 @@ class ShardMeter:
 
         The next "change" does not refer to a record that ``is_extra``.
         """
-        x = self._upload(x)
-        summary: Summary = self._call(self._device, partial(self._measure, x))
-        if is_extra:
-            return summary._replace(previous=to_host(self._previous))
-        self._previous = x
-        return summary
+        return self.measure_block([x], [is_extra])[0]
+
+    def measure_block(self, iterates: Sequence[Any], are_extra: Sequence[bool]) -> list[Summary]:
+        """Return what :meth:`measure` would for each of some records, in the exchanges of one."""
+        if not iterates:
+            return []
+        iterates = [*map(self._upload, iterates)]
+        earlier = []
+        previous = self._previous
+        for x, is_extra in zip(iterates, are_extra, strict=True):
+            earlier.append(previous)
+            previous = previous if is_extra else x
+        summaries = self._call(self._device, partial(self._measure, iterates, earlier))
+        self._previous = previous
+        return [
+            summary._replace(previous=to_host(before)) if is_extra else summary
+            for summary, before, is_extra in zip(summaries, earlier, are_extra, strict=True)
+        ]
 
     def _upload(self, x: Any) -> Any:
         return x if self._device is None else self._device.upload(x)
@@ -153,36 +168,72 @@ class ShardMeter:
         self._optimal_value = values.mean()
         self._scales = Scales(float(squares.mean()), float(stiffnesses.max()))
 
-    def _measure(self, x: Any) -> Summary:
-        if self._device is not None:  # wait on the host, where a rank still serves the others
-            _call_on(None, self._comm.barrier)
-        wide = x.astype(np.float64, copy=False)
-        mean = self._average(wide)
-        X = mean.reshape(1, 1, -1)
-        own = self._evaluate(partial(self._problem._local_metrics, X, self._comm.rank))
-        if "gradient" in own:
-            gradient = self._average(own.pop("gradient"))
-            if isinstance(self._judged, Composite):
-                gradient = self._judged._map_gradient(X, gradient)
-            own["grad_norm"] = np.linalg.norm(gradient)
-        own["is_finite"] = np.isfinite(x).all()
-        own["norm"] = np.linalg.norm(wide)
-        origins = _list_origins(mean, self._previous, self._optimum)
-        for name, origin in origins.items():
-            own[name] = math.nan if origin is None else np.linalg.norm(wide - origin)
-        if self._optimum is not None and (gap := self._judged._gap(X)) is not None:
-            own["gap"] = gap[0, 0]
-        numbers = np.array([*own.values()], np.float64, like=x)
-        table = self._communicate("allgather", to_host(numbers))
-        return self._combine(dict(zip(own, table.T, strict=True)), origins)
-
-    def _average(self, vector: Any) -> Any:
-        """Return the mean of the judged ranks' vectors."""
-        term = vector if self._comm.rank in self._ranks else np.zeros_like(vector)
+    def _measure(self, iterates: list[Any], earlier: list[Any]) -> list[Summary]:
+        """Return the summaries of some records; ``earlier`` has the origins of their "change"."""
         if self._device is None:
-            return self._communicate("allreduce", term, "sum") / len(self._ranks)
-        total = self._communicate("allreduce", term.read(), "sum")
-        return self._device.wrap(total) / len(self._ranks)
+            wide = [*map(_widen, iterates)]
+        else:
+            _call_on(None, self._comm.barrier)  # on the host, where a rank still serves the others
+            wide = [x.astype(np.float64, copy=False) for x in iterates]
+        means = [mean.reshape(1, 1, -1) for mean in self._average(wide)]
+        records = [self._evaluate_shard(X, is_last=X is means[-1]) for X in means]
+        if "gradient" in records[0]:
+            gradients = self._average([own.pop("gradient") for own in records])
+            for own, X, gradient in zip(records, means, gradients, strict=True):
+                if isinstance(self._judged, Composite):
+                    gradient = self._judged._map_gradient(X, gradient)
+                own["grad_norm"] = np.linalg.norm(gradient)
+        rows = []
+        for own, x, X, previous in zip(records, wide, means, earlier, strict=True):
+            own["is_finite"] = np.isfinite(x).all()
+            own["norm"] = np.linalg.norm(x)
+            origins = _list_origins(X.reshape(-1), previous, self._optimum)
+            own |= {name: self._measure_distance(x, origin) for name, origin in origins.items()}
+            if self._optimum is not None and (gap := self._judged._gap(X)) is not None:
+                own["gap"] = gap[0, 0]
+            rows.append(to_host(np.array([*own.values()], np.float64, like=x)))
+        tables = self._communicate("allgather", np.array(rows)).transpose(1, 2, 0)
+        return [
+            self._combine(dict(zip(own, table, strict=True)), origins)
+            for own, table in zip(records, tables, strict=True)
+        ]
+
+    def _evaluate_shard(self, X: Any, *, is_last: bool) -> dict[str, Any]:
+        """Return this rank's terms of the metrics at a mean (1, 1, dim) of a block."""
+        own: dict[str, Any]
+        own = self._evaluate(partial(self._problem._local_metrics, X, self._comm.rank))
+        if "gradient" in own and not is_last:  # the user's function may reuse its result
+            own["gradient"] = own["gradient"].copy()
+        return own
+
+    def _measure_distance(self, x: Any, origin: Any) -> Any:
+        if origin is None:
+            return math.nan
+        if self._device is not None:
+            return np.linalg.norm(x - origin)
+        return np.linalg.norm(np.subtract(x, origin, out=empty(x.shape, np.float64)))
+
+    def _average(self, vectors: list[Any]) -> list[Any]:
+        """Return the means of the judged ranks' vectors, each bitwise as if it were sent alone."""
+        if self._comm.rank not in self._ranks:
+            vectors = [np.zeros_like(vector) for vector in vectors]
+        count = len(self._ranks)
+        if self._device is not None:
+            totals = [self._communicate("allreduce", vector.read(), "sum") for vector in vectors]
+            return [self._device.wrap(total) / count for total in totals]
+        # The order of a sum depends on the size of the message, unless that is small.
+        length = SMALL // vectors[0].nbytes
+        if len(vectors) == 1 or length == 0:
+            totals = [self._communicate("allreduce", vector, "sum") for vector in vectors]
+            return [np.divide(total, count, out=total) for total in totals]
+        algorithm = "auto"
+        # Without nodes, the algorithm for small messages has a name, and so serves any size.
+        if cast("RunsRounds", self._comm._operations).placement is None:
+            algorithm = choose_allreduce(vectors[0].nbytes, self._comm.size)
+            length = len(vectors)
+        parts = [np.array(vectors[k : k + length]) for k in range(0, len(vectors), length)]
+        totals = [self._communicate("allreduce", part, "sum", algorithm) for part in parts]
+        return [row / count for total in totals for row in total]
 
     def _communicate(self, operation: str, *args: Any) -> Any:
         """Call a collective without the conversions and the warnings that a step gets."""
