@@ -170,6 +170,7 @@ def _solve_all(
         own |= {"network": models[1], "compute": models[2], "seed": seed}
         if algorithm.asynchronous and not has_backend:
             own["backend"] = "sim"
+            check_device(options.get("device"), first, "sim", offload=offload)
         planned.append((run, (algorithm, problems[n, seed]), own))
     execution = execution.join_job({one.size for one in problems.values()}, options)
     sampler, files = execution.decide(partial(_find_checkpoints, planned, sampler, derived))

@@ -111,7 +111,10 @@ class Reporter:
         values = {}
         if not (keep or program.reports_state or (self._stacked and np.isfinite(x).all())):
             # The run may end here as diverged, and its history then has these.
-            values = _select_small(self._gathered(state), _SMALL * x.size)
+            values = self._gathered(state)
+            if self._stacked and program.device is not None:
+                values = map_arrays(to_host, values)
+            values = _select_small(values, _SMALL * x.size)
             if not is_builtin(type(program.algorithm)):  # its next step may change them in place
                 values = snapshot(values)
         self.send(step, state, x, values | {"x": x}, keep, is_saved=is_saved, is_extra=is_extra)
@@ -258,11 +261,7 @@ def _select_small(values: dict[str, Any], most: int) -> dict[str, Any]:
     return {
         name: value
         for name, value in values.items()
-        if (
-            value.size <= most
-            if type(value) is np.ndarray or is_device_array(value)
-            else np.isscalar(value)
-        )
+        if (value.size <= most if type(value) is np.ndarray else np.isscalar(value))
     }
 
 
