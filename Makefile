@@ -186,6 +186,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.stragglers
 	$(BIN)/python -m benchmarks.cluster memory
 	$(BIN)/python -m benchmarks.cluster time
+	$(BIN)/python -m benchmarks.records
 	$(BIN)/python -m benchmarks.hosts
 	$(BIN)/python -m benchmarks.training
 	$(BIN)/python -m benchmarks.paired
@@ -201,6 +202,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.scripts
 	$(BIN)/python -m benchmarks.script_clock
 	$(BIN)/python -m benchmarks.script_startup
+	$(BIN)/python -m benchmarks.script_startup --mpi
 	$(BIN)/python -m benchmarks.script_cores
 	$(BIN)/python -m benchmarks.script_cores --memory
 	$(BIN)/python -m benchmarks.update_cost

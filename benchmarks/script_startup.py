@@ -1,10 +1,11 @@
-"""What simulated ranks of a script cost: starting them with ``Trainer``, and the virtual GPU.
+"""What it costs to start a script, on MPI and with simulated ranks, and the virtual GPU.
 
-python -m benchmarks.script_startup
+python -m benchmarks.script_startup [--mpi]
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import resource
 import subprocess
@@ -24,6 +25,49 @@ lines = open("/proc/self/smaps_rollup").read().splitlines()
 print("own", sum(int(line.split()[1]) for line in lines if line.startswith("Private")) / 1024)
 dectool.init().barrier()
 """
+
+ONE_AVERAGE = """
+import torch
+import bluefog.torch as bf
+
+bf.init()
+bf.neighbor_allreduce(torch.ones(1))
+"""
+
+BY_HAND = """
+import torch
+from mpi4py import MPI
+
+x = torch.ones(1)
+MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, x.numpy())
+"""
+
+ROUNDS = 5
+
+
+def start_on_mpi() -> None:
+    """Print the time of a whole BlueFog script, over that of ``mpiexec`` with PyTorch and mpi4py.
+
+    A first round compiles all modules, as an installation does.
+    """
+    run = [sys.executable, "-m", "dectool", "run", "-n2", "--backend=mpi", "--compat=bluefog"]
+    mpiexec = [str(Path(sys.executable).with_name("mpiexec")), "-n", "2", sys.executable]
+    with tempfile.TemporaryDirectory() as directory:
+        env = {**os.environ, "PYTHONPYCACHEPREFIX": directory, "PYTHONDONTWRITEBYTECODE": ""}
+
+        def time_script(launcher: list[str], text: str) -> float:
+            Path(directory, "script.py").write_text(text)
+            began = time.perf_counter()
+            subprocess.check_output([*launcher, "script.py"], cwd=directory, env=env)
+            return time.perf_counter() - began
+
+        _, *rounds = [
+            (time_script(run, ONE_AVERAGE), time_script(mpiexec, BY_HAND))
+            for _ in range(1 + ROUNDS)
+        ]
+    seconds, baseline = map(median, zip(*rounds, strict=True))
+    ratio = median(ours / plain for ours, plain in rounds)
+    print(f"one average: {seconds:.1f} s, mpiexec {baseline:.1f} s, ratio {ratio:.2f} (goal 1.5)")
 
 
 def start(ranks: int) -> None:
@@ -71,6 +115,11 @@ def step_cost() -> None:
 
 
 if __name__ == "__main__":
-    start(4)
-    start(40)
-    step_cost()
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--mpi", action="store_true", help="time a script on MPI instead")
+    if parser.parse_args().mpi:
+        start_on_mpi()
+    else:
+        start(4)
+        start(40)
+        step_cost()

@@ -70,5 +70,5 @@ def test_a_script_without_an_optimizer_imports_neither(tmp_path):
 def test_the_checks_follow_a_strategy_that_is_imported_late(tmp_path):
     output = " ".join(run(tmp_path, LATE_IMPORT).split())
     assert "3 steps" in output
-    assert "torch.save" in output
+    assert "rank 0 saved its own model after step 3" in output
     assert "the last one had 3 of its 100 steps" in output
