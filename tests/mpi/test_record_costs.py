@@ -72,7 +72,7 @@ def test_records_that_dominate_warn_before_the_processes_start(problem, message)
 @pytest.mark.parametrize(
     ("problem", "steps", "ranks_per_meter"),
     [
-        (LARGE, 900, 2),
+        (LARGE, 200, 2),
         (LARGE, 10**6, 0),
         (MANY_SHARDS, 1000, 16),
         (MANY_SHARDS, 10**6, 1),

@@ -21,7 +21,7 @@ _LEAST_SAMPLES = 2 * 10**7
 """Samples that all records read, from which they take seconds."""
 _LARGE_MODEL = 10**5
 """Elements of an iterate, from which the passes over it make a record cost more than a step."""
-_LEAST_ELEMENTS = 2 * 10**8
+_LEAST_ELEMENTS = 5 * 10**7
 """Elements of iterates that a process measures in all records, from which they take seconds."""
 
 
@@ -106,9 +106,10 @@ def _compare_samples(
 def _compare_iterates(problem: Problem, steps: int, ranks_per_meter: int) -> _Cost | None:
     """Return the cost of records for which a real process measures large iterates."""
     elements = ranks_per_meter * problem.dim
-    if problem.dim < _LARGE_MODEL or elements * steps < _LEAST_ELEMENTS or steps < _LEAST_RATIO:
+    if problem.dim < _LARGE_MODEL or elements * steps < _LEAST_ELEMENTS:
         return None
     reason = (
         f"after each of the {steps:,} steps, a process measures {elements:,} elements in float64"
     )
-    return _Cost(reason, min(steps, _LEAST_RATIO * ranks_per_meter))
+    interval = min(steps // 2, _LEAST_RATIO * ranks_per_meter)
+    return _Cost(reason, interval) if interval > 1 else None
