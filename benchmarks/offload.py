@@ -1,7 +1,7 @@
 """ResNet-20 on one GPU with ``offload=False``, against a PyTorch loop over an (n, d) tensor.
 
 No GPU is used, so the counts are exact and the times are those of the host. It needs the
-environment of ``make test-cuda``:
+environment of ``make test-cuda``, and about 15 minutes:
 
     .venv-cuda/bin/python -m benchmarks.offload [RANKS ...]
 
@@ -33,7 +33,7 @@ from tests.cuda import step_costs
 from tests.devices.offloading import ON_GPU, Choco, LocalSGD
 
 LR, BATCH, PIXELS = 0.01, 2, 8
-STEPS = step_costs.WARMUP + 2
+WARMUP, STEPS = 1, 3
 METHODS = {"gradient tracking": Tracking(LR), "CHOCO, top 1%": Choco(LR), "local SGD": LocalSGD(LR)}
 
 Meter = Callable[[Callable[..., Any]], Callable[..., Any]]
@@ -109,9 +109,9 @@ def measure(comm: Any, run: Callable[[str, int, Meter], None], name: str, n: int
 
     gc.collect()
     torch.cuda.reset_peak_memory_stats()
-    with step_costs.meter_steps() as step:
+    with step_costs.meter_steps(WARMUP) as step:
         run(name, n, meter_gradient)
-    means = np.mean(gradients[step_costs.WARMUP - STEPS :], axis=0)
+    means = np.mean(gradients[WARMUP - STEPS :], axis=0)
     gradient = dict(zip(step_costs.COSTS, means, strict=True))
     outside = [step[cost] - gradient[cost] for cost in ("launches", "host ms")]
     return [step["host bytes"], step["waits"], *outside, torch.cuda.max_memory_allocated() / 1e6]

@@ -51,20 +51,20 @@ def _start(comm):
     return _count_faults()
 
 
-def _stop(comm):
+def _stop(comm, warmup=WARMUP):
     _program.by_steps = _pace.by_steps
-    return _count_faults(), np.mean(_steps[WARMUP:] or np.zeros((1, len(COSTS))), axis=0)
+    return _count_faults(), np.mean(_steps[warmup:] or np.zeros((1, len(COSTS))), axis=0)
 
 
 @contextmanager
-def meter_steps():
+def meter_steps(warmup=WARMUP):
     """Yield a dict that gets the costs of a step in this process at the end of the block."""
     costs = {}
     _start(None)
     try:
         yield costs
     finally:
-        costs.update(zip(COSTS, _stop(None)[1].tolist(), strict=True))
+        costs.update(zip(COSTS, _stop(None, warmup)[1].tolist(), strict=True))
 
 
 def measure(cluster, run):

@@ -23,7 +23,10 @@ WITHOUT_TRAINING = """
 import io
 import torch
 import torch.distributed as dist
+import dectool.compat.bluefog.torch as bf
 
+bf.init()
+bf.neighbor_allreduce(torch.ones(1))
 dist.init_process_group("gloo")
 model = torch.nn.Linear(2, 1)
 model(torch.ones(2)).backward()
