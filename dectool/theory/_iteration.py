@@ -132,7 +132,8 @@ def _change_units(matrix: Floats, units: Floats | float) -> Floats:
     """Return the matrix that acts on s / units."""
     if np.all(units == 1.0):
         return matrix
-    return matrix * units / np.reshape(units, (-1, 1))
+    scaled: Floats = matrix * units / np.reshape(units, (-1, 1))
+    return scaled
 
 
 def _core(matrix: Floats) -> Floats:

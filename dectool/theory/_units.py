@@ -46,7 +46,7 @@ def find_units(
     for state, shifted in zip(run(x0), run(x0 + shift), strict=True):
         for name, value in state.items():
             is_floats = isinstance(value, np.ndarray) and value.dtype.kind == "f"
-            if is_floats and np.shape(shifted.get(name)) == value.shape:
+            if is_floats and name in shifted and np.shape(shifted[name]) == value.shape:
                 response = float(np.abs(shifted[name] - value).max(initial=0.0))
                 responses[name] = max(responses.get(name, 0.0), response)
     reference = max(responses.pop("x", 0.0), 1.0)
