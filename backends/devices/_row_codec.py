@@ -85,7 +85,8 @@ class RowCodec:
 
 def _allocate(like: Any, n: int, nbytes: int) -> Any:
     """Return a tensor with n rows of bytes on the device of an array."""
-    return np.zeros_like(like, np.uint8, shape=(n, nbytes)).read()
+    rows: Any = np.zeros_like(like, np.uint8, shape=(n, nbytes))
+    return rows.read()
 
 
 @lru_cache(_PLANS)

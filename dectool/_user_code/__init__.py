@@ -1,3 +1,3 @@
-"""What a user's code reaches: one walker, and one module for each question about its result."""
+"""What a user's code reaches: a walk over its objects, and a module for each question."""
 
 __all__: list[str] = []

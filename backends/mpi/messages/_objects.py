@@ -42,7 +42,7 @@ def post_object(
 
     callback = None if copies else is_copied
     data = pickle.dumps(content, pickle.HIGHEST_PROTOCOL, buffer_callback=callback)
-    buffers = [np.frombuffer(part, np.uint8) for part in (data, *arrays)]
+    buffers = [np.frombuffer(part, np.uint8) for part in (memoryview(data), *arrays)]
     engine.post(Message(buffers, None, 0), dest, channel, counted=False)
 
 
