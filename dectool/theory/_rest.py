@@ -68,11 +68,11 @@ def find_rest(period: PeriodMap, first: list[State]) -> Rest:
         NoRateError: The run diverges, cycles, drifts or keeps moving, or its limit is at a kink.
         ArgumentError: The step depends on its number.
     """
-    return _Run(period, first).finish()
+    return _RestSearch(period, first).finish()
 
 
 @final
-class _Run:
+class _RestSearch:
     def __init__(self, period: PeriodMap, first: list[State]) -> None:
         self._period = period
         self._state = first[-1]

@@ -53,7 +53,7 @@ _OF_BACKENDS = (
 
 
 @final
-class Run:
+class PreparedSolve:
     """A solve that is ready to start; in a job of ``mpiexec``, the constructor is collective."""
 
     def __init__(self, request: Request) -> None:

@@ -292,13 +292,13 @@ def solve(
     """
     options = Options.select(locals())
     from dectool._experiments.solving._request import Request
-    from dectool._experiments.solving._run import Run
+    from dectool._experiments.solving._run import PreparedSolve
     from dectool._user_code._caches import hold_caches
 
     with hold_caches() as block:
         request = Request(algorithm, problem, options)
         block.admit((algorithm, metrics, stop, channel))
-        run = Run(request)
+        run = PreparedSolve(request)
         unit = "steps" if duration is None else "records"
         with (
             UsersTraceback(),

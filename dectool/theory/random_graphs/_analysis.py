@@ -27,7 +27,7 @@ from dectool.theory._period_map import PeriodMap
 from dectool.theory._probe import check_setting
 from dectool.theory._split import warn_if_slow
 from dectool.theory.random_graphs._decay import Decay
-from dectool.theory.random_graphs._errors import Moments, Run, find_limit
+from dectool.theory.random_graphs._errors import Moments, StepMaps, find_limit
 from dectool.theory.random_graphs._moments import check_size, multiply
 from dectool.theory.random_graphs._steps import Step, StepReader
 from dectool.topology import Schedule, Topology, as_schedule
@@ -161,8 +161,8 @@ class Analysis:
         return Decay(self._period)
 
     @cached_property
-    def _run(self) -> Run:
-        return Run(self._first, self._period, self._sample.probabilities)
+    def _run(self) -> StepMaps:
+        return StepMaps(self._first, self._period, self._sample.probabilities)
 
     def compute_rate(self, p: Floats) -> float:
         """Return the mean-square rate per step."""

@@ -33,7 +33,7 @@ def find_limit(mean: Floats, z: Floats) -> Floats:
 
 
 @final
-class Run:
+class StepMaps:
     """All steps of a run, as maps of (s - center, 1).
 
     Args:
@@ -79,7 +79,7 @@ class Moments:
         tolerance: Relative accuracy of the solvers.
     """
 
-    def __init__(self, run: Run, p: Floats, tolerance: float) -> None:
+    def __init__(self, run: StepMaps, p: Floats, tolerance: float) -> None:
         self._run = run
         self._p = p
         self._tolerance = tolerance

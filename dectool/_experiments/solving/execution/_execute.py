@@ -83,7 +83,7 @@ def execute(
         start: Function of a program and the keywords ``backend`` and ``observer`` that runs it.
         new_recorder: Creates a recorder.
     """
-    run = _Run(program, backend, start, new_recorder)
+    run = _Attempts(program, backend, start, new_recorder)
     if unseeded := program.generators.unseeded:
         channel = "" if program.channel is None else ", or in a channel from a parameter named rng"
         warn(f"{run.who} {unseeded}, and seed= has no effect on that; {USE_RNG}{channel}")
@@ -112,7 +112,7 @@ def execute(
 
 
 @final
-class _Run:
+class _Attempts:
     """The attempts at one solve; see :func:`execute` for the arguments."""
 
     def __init__(
