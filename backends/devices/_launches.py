@@ -148,9 +148,10 @@ def _decode(kernel: Decode, out: MemoryRegion, codes: MemoryRegion) -> Steps:
 
 def room_to_encode(compressor: Compressor, size: int, dtype: str) -> int:
     """Return a workspace size that suffices to compress ``size`` elements [byte]."""
-    selection = (_STATE + _COUNTS) * isinstance(compressor, TopK)
+    selection = _STATE + _COUNTS if isinstance(compressor, TopK) else 0
+    widened = _wide_bytes(size) if is_half(dtype) else 0
     # Worst case: blocks slightly larger than a tile take two tiles each, including the last one.
-    return _wide_bytes(size) * is_half(dtype) + selection + 32 * _LANES * _ceil_div(size, TILE)
+    return widened + selection + 32 * _LANES * _ceil_div(size, TILE)
 
 
 def _wide_bytes(size: int) -> int:

@@ -56,6 +56,11 @@ def listing(items: Sequence[object], most: int = 8) -> str:
     return shown if len(items) <= most else f"{shown}, ... ({len(items)} in total)"
 
 
+def format_count(count: int, noun: str) -> str:
+    """Return a count with its noun, such as "1 rank" or "4 ranks"."""
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
 def duration(seconds: float) -> str:
     """Return a time with three digits and a unit.
 

@@ -10,7 +10,7 @@ import typer
 from dectool._runtime._nodes import Nodes
 from dectool._utils._optional import require
 from dectool._utils._system import require_posix
-from dectool._utils._text import format_size, format_table
+from dectool._utils._text import format_count, format_size, format_table
 from dectool.cli._errors import FAILED
 from dectool.cli._output import console, print_verdict
 from dectool.cli._tables import print_json
@@ -68,7 +68,7 @@ def _show(result: ScriptCheck, title: str) -> None:
         )
     if result.workers is not None:
         size = result.ranks // result.workers
-        rows["workers"] = f"{result.workers}, each of {size} rank{'s' * (size > 1)}"
+        rows["workers"] = f"{result.workers}, each of {format_count(size, 'rank')}"
         rounds = f", in rounds of {result.period}" if result.period > 1 else ""
         rows["steps"] = f"{result.steps}{rounds}"
         rows["sent by the script"] = f"{format_size(result.script_bytes or 0)} between workers"

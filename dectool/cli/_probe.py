@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 import typer
 
-from dectool._utils._text import duration
+from dectool._utils._text import duration, format_count
 from dectool.cli._survey import LEAST_WAIT, format_row
 from dectool.comparison import Comparison, _run
 from dectool.comparison._verdict import STAY
@@ -109,7 +109,7 @@ def print_cost(probe: Comparison, runs: int) -> None:
     script = probe.about["script"]
     if (seconds := script["probe"]["step_seconds"]) is None:  # the script has only one step
         return
-    text = f"{duration(seconds)} a step on this CPU, in about {runs} run{'s' * (runs > 1)}"
+    text = f"{duration(seconds)} a step on this CPU, in about {format_count(runs, 'run')}"
     given_steps = probe.runs[0].length  # the option --steps
     if steps := script["probe"]["run_steps"] or given_steps:
         text += f" of {steps:,} steps: {duration(seconds * steps * runs)} of training"

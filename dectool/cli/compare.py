@@ -21,6 +21,7 @@ from dectool._runtime._run import DETECTION
 from dectool._utils._optional import require
 from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix, try_lock
+from dectool._utils._text import format_count
 from dectool.backends._jobs._fingerprint import Fingerprint
 from dectool.cli import _options as options, _recipe, _script, _specs as specs
 from dectool.cli._errors import FAILED, describe, print_message
@@ -430,7 +431,7 @@ def _show_partial(comparison: Comparison | None, request: StudyRequest, director
     if comparison is not None:
         comparison.about["command"] = request.format_command()
         count = len(comparison.runs)
-        typer.echo(f"\nInterrupted. From {count} finished run{'s' * (count != 1)}:\n", err=True)
+        typer.echo(f"\nInterrupted. From {format_count(count, 'finished run')}:\n", err=True)
         typer.echo(comparison.ranking()._summarize(), err=True)
     typer.echo(f"\nFinished runs are kept in {directory}. To go on, repeat the command.", err=True)
 

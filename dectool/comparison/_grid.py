@@ -94,7 +94,7 @@ class Grid:
         """Return what a reader needs to know: the statistics, the rule and the failures."""
         counts = sorted({len(group) for group in self._tuning.best})
         seeds = " or ".join(map(str, counts))
-        notes = [f"Mean ± standard deviation over {seeds} seeds."] * (counts != [1])
+        notes = [f"Mean ± standard deviation over {seeds} seeds."] if counts != [1] else []
         notes += self._tuning.describe_rule()
         if any(map(self._tuning.list_edges, self._tuning.best)):
             notes.append("A value with * is at the edge of its grid, so a better may lie beyond.")
@@ -151,19 +151,21 @@ class Grid:
         if self._shows_costs:
             target = self._tuning.get_target(group[0])
             values = select_finite([target.find_cost(run) for run in group])
-            unit = f" {target.unit}" * (len(self._costs) > 1)
+            unit = f" {target.unit}" if len(self._costs) > 1 else ""
             if 0 < len(values) < len(group):
                 remarks.append(f"only {len(values)} of {len(group)} seeds")
             if not self._tuning.reaches(group):  # the mean of a few lucky seeds would mislead
                 values = []
-        text = _format_mean(values) + unit if values else "not reached" * self._shows_costs or "-"
+        missing = "not reached" if self._shows_costs else "-"
+        text = _format_mean(values) + unit if values else missing
         edges = self._tuning.list_edges(group)
         chosen = []
         settings = group[0].settings if self._shows_settings else {}
         for name, value in settings.items():
             tried = (run.settings[name] for run in self._runs if name in run.settings)
             shown = format_values([value, *dict.fromkeys(tried)])[0]
-            chosen.append(f"{name}={shown}{'*' * (name in edges)}")
+            mark = "*" if name in edges else ""
+            chosen.append(f"{name}={shown}{mark}")
         details = "; ".join(filter(None, [", ".join(chosen), *remarks]))
         return f"{text} ({details})" if details else text
 

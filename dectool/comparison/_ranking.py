@@ -222,8 +222,10 @@ class Ranking:
     def verdict(self) -> str:
         """The decision in words, with its reason, what limits it and what to run next."""
         # Lazy, since it times runs at other bandwidths.
-        named = len(self._judges) > 1
-        lines = (f"[{k}] " * named + str(judge.explain()) for k, judge in self._judges.items())
+        lines = []
+        for name in self._judges:
+            place = f"[{name}] " if len(self._judges) > 1 else ""
+            lines.append(f"{place}{self._judges[name].explain()}")
         return "\n".join(lines)
 
     def _list_speedups(self) -> dict[str, Speedups]:
@@ -399,7 +401,8 @@ class Ranking:
         if not self._own_target:
             if not (sample.training or self._tuning.has_choice):
                 target = self._find_target(sample)
-                yield from [f"The target is {target} ({target.origin})."] * bool(target.origin)
+                if target.origin:
+                    yield f"The target is {target} ({target.origin})."
         elif math.isnan(self.target) and not math.isnan(self._find_level(sample)):
             yield f"The target of each column is the worst final {title} of {self.baseline} there."
         elif math.isnan(self.target):
@@ -458,9 +461,10 @@ class Ranking:
         elif same := [
             s.strategy for s in self if len(f := select_finite(s.finals)) > 1 == len(set(f))
         ]:
+            fix = "; make the training depend on the seed" if is_training else ""
             yield (
                 f"All seeds of {listing([*dict.fromkeys(same)])} end with the same value, so the "
-                f"noise is unknown{'; make the training depend on the seed' * is_training}."
+                f"noise is unknown{fix}."
             )
         relapsed = [
             *dict.fromkeys(standing.strategy for standing in self if self._has_relapsed(standing))

@@ -174,8 +174,10 @@ def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
 
     has_seeds = first.training and len({run.seed for run in comparison}) > 1
     for k, x in enumerate(_choose_costs(comparison)):
-        bands = " Lines are medians over the seeds, and bands their range." * (has_seeds and not k)
-        yield _figure(spell_axis(partial(comparison.plot, metric, x), metric), _CAPTIONS[x] + bands)
+        caption = _CAPTIONS[x]
+        if has_seeds and k == 0:
+            caption += " Lines are medians over the seeds, and bands their range."
+        yield _figure(spell_axis(partial(comparison.plot, metric, x), metric), caption)
     if times := _split_step_times(comparison, ranking):
         caption = "Time of a step. Communication is exposed where no computation hides it."
         yield _figure(partial(draw_step_times, times), caption, min(8.0, 1.3 + 0.4 * len(times)))
@@ -183,7 +185,7 @@ def _figures(comparison: Comparison, ranking: Ranking) -> Iterator[str]:
     goal = "of the whole run that is as good" if ranking._own_target else "to the target"
     for place, (baseline, rate, curves, doubt) in places.items():
         caption = (
-            f"Speedup {goal} against bandwidth{f' ({place})' * (len(places) > 1)}. Each "
+            f"Speedup {goal} against bandwidth{f' ({place})' if len(places) > 1 else ''}. Each "
             "point is the same runs, timed again from their logs"
             f"{f', {state_assumption(doubt)}' if doubt else ''}."
         )

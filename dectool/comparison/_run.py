@@ -222,7 +222,8 @@ def distinguishing(runs: Sequence[Run]) -> list[str]:
 
     chosen: list[str] = []
     for name in KEYS[1:]:
-        chosen += [name] * (count(*chosen, name) > count(*chosen))
+        if count(*chosen, name) > count(*chosen):
+            chosen.append(name)
     return chosen
 
 

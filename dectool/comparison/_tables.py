@@ -33,7 +33,7 @@ def summarize(ranking: Ranking) -> str:
     paragraphs = []
     for name, judge in ranking._judges.items():
         verdict = judge.decide()
-        place = f"[{name}] " * (len(ranking._judges) > 1)
+        place = f"[{name}] " if len(ranking._judges) > 1 else ""
         paragraphs.append(
             _wrap(place + " ".join([verdict.sentence, *verdict.caveats]), _SHORT_WIDTH)
         )
@@ -55,7 +55,8 @@ def format_text(ranking: Ranking) -> list[str]:
         line if line.startswith("Next: ") else _wrap(line, WIDTH)
         for line in ranking.verdict.splitlines()
     ]
-    return [*verdict, *[""] * bool(verdict), *format_table([*zip(*columns, strict=True)])]
+    table = format_table([*zip(*columns, strict=True)])
+    return [*verdict, "", *table] if verdict else [*table]
 
 
 def format_html(ranking: Ranking) -> str:
@@ -67,7 +68,8 @@ def format_html(ranking: Ranking) -> str:
     for name, judge in ranking._judges.items():
         titles, *rows = _list_short_rows(ranking, judge)
         if len(rows) > 1:
-            parts += [f"<p>{escape(name)}</p>"] * (len(ranking._judges) > 1)
+            if len(ranking._judges) > 1:
+                parts.append(f"<p>{escape(name)}</p>")
             parts.append(format_html_table(titles, rows))
     if any(part.endswith("</table>") for part in parts):
         table = f"<details><summary>Ranges, data sent and waiting</summary>{table}</details>"
@@ -200,7 +202,7 @@ def _cell(value: float, write: Any) -> str:
 def _time_cell(standing: Standing) -> str:
     reached = len(select_finite(standing.times))
     count = len(standing.times)
-    part = f" ({reached} of {count} seeds)" * (0 < reached < count)
+    part = f" ({reached} of {count} seeds)" if 0 < reached < count else ""
     if standing.time_to_target == math.inf:
         return f"not reached (only {reached} of {count})" if reached else "not reached"
     return (duration(standing.time_to_target) if standing.time > 0.0 else "-") + part

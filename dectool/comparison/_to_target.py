@@ -62,7 +62,7 @@ class TargetJudge(Judge):
         work = "as many steps" if f"{steps:.2g}" == "1" else f"{steps:.2g} times the steps"
         gain = (
             f"reaches {self._goal} in {duration(standing.time_to_target)}, "
-            f"{standing.speedup:.3g} times sooner{spread * (len(standing.times) > 1)} "
+            f"{standing.speedup:.3g} times sooner{spread if len(standing.times) > 1 else ''} "
             f"than {self._name}, with {work}, each {pace:.3g} times as fast"
         )
         if pace <= WORTH and self._count_settings(self._base) == 1:

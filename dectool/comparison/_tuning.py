@@ -268,7 +268,9 @@ class Tuning:
             return
         costs = " or ".join(dict.fromkeys(target.unit for target in targets))
         goals = [*dict.fromkeys(map(str, targets))]
-        goal = " or ".join(goals) + ", by column" * (len(goals) > 1)
+        goal = " or ".join(goals)
+        if len(goals) > 1:
+            goal += ", by column"
         origin = targets[0].origin and f" ({targets[0].origin})"
         yield (
             f"The best setting needs the fewest {costs} to {goal}{origin}. If none gets there, it "

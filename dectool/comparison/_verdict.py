@@ -324,4 +324,5 @@ def describe(standing: Standing) -> str:
     rest = ", ".join(
         f"{k}={v}" for k, v in standing.settings.items() if f"{{{k}}}" not in standing.strategy
     )
-    return fill(standing.strategy, standing.settings) + f" (best {rest})" * bool(rest)
+    name = fill(standing.strategy, standing.settings)
+    return f"{name} (best {rest})" if rest else name

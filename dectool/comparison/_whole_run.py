@@ -147,7 +147,8 @@ class WholeRunJudge(Judge):
                 reason += f", and {exhaustion}"
         else:
             reason = f"{name} takes {1 / best.speedup:.3g} times as long"
-            reason += f" and ends worse ({self._state_result(best)})" * (best.quality == WORSE)
+            if best.quality == WORSE:
+                reason += f" and ends worse ({self._state_result(best)})"
         if len(self.list_standings()) > 2 + len(self._controls):
             reason = f"no strategy is both as good and faster; {reason}"
         if best.quality == WORSE and (verdict := self._judge_few_rounds(reason)):
@@ -165,7 +166,7 @@ class WholeRunJudge(Judge):
         option = (self._about.get("length") or {}).get("option")
         if not option or standing.length is None:
             steps = _run.count_steps(standing.runs)
-            same = "the same " * (steps == _run.count_steps(self._base.runs))
+            same = "the same " if steps == _run.count_steps(self._base.runs) else ""
             return f"in {same}{steps:,} steps"
         is_flag = option.startswith("-") and not option.endswith("=")
         setting = f"{option.rstrip('=')}{' ' if is_flag else '='}{standing.length}"

@@ -96,7 +96,7 @@ def list_commands(scenario: Scenario, prediction: Prediction | None) -> dict[str
         return {}
     command = f"dectool run train.py {format_options(scenario, prediction)} -n {fabric.size}"
     if not spans_sites(scenario):
-        hosts = " --hosts HOSTS" * (len(fabric.node_sizes) > 1)
+        hosts = " --hosts HOSTS" if len(fabric.node_sizes) > 1 else ""
         backend = "mpi" if scenario.failures is None else "elastic"
         return {"": f"{command} --backend {backend}{hosts}"}
     sites = site_of_nodes(fabric.sites, len(fabric.node_sizes))  # type: ignore[arg-type]

@@ -30,7 +30,8 @@ def cluster(
     count = _sites.split_count(gpu)[0]
     shape = {"sites": sites, "uplink": uplink, "ranks_per_node": ranks_per_node}
     stated = [f"{key}={value!r}" for key, value in shape.items() if value is not None]
-    stated += [f"gpu={gpu!r}"] * (count is not None)
+    if count is not None:
+        stated.append(f"gpu={gpu!r}")
     if not stated:
         return fabric(network, gpu), []
     if network is not None:

@@ -246,7 +246,8 @@ def _text(value: Any, style: str) -> str:
     kind, given = type(value), {key: _text(one, style) for key, one in _nondefault_arguments(value)}
     if style == "spec":
         hidden = kind.__module__.startswith("dectool.algorithms") and hasattr(optim, kind.__name__)
-        name = "algorithms." * hidden + kind.__name__.lower()
+        prefix = "algorithms." if hidden else ""
+        name = prefix + kind.__name__.lower()
         return _spec.join(name, given, [field.name for field in dataclasses.fields(value)])
     pairs = [f"{key}={text}" for key, text in given.items()]
     package = kind.__module__.removeprefix("dectool.").partition(".")[0]

@@ -169,7 +169,8 @@ def make_example(module: Any, batch: tuple[int, ...] | None) -> Example:
     text = getattr(config, "text_config", None) or config
     limits = (getattr(text, key, None) for key in ("max_position_embeddings", "n_positions"))
     count = length or min([_TOKENS, *filter(None, limits)])
-    count -= 2 * (not length and count == 514)  # RoBERTa's positions begin at 2
+    if not length and count == 514:
+        count -= 2  # RoBERTa's positions begin at 2
     inputs = {"input_ids": (tokens := make_tokens(count))}
     notes = assume(f"{count} tokens per sample", count) if batch else []
     if _PREDICTS_TOKENS.search(type(module).__name__):

@@ -162,7 +162,8 @@ def find_remedy(
     state = prediction.memory_parts["strategy"] * scenario.shards
 
     def count(one: Scenario) -> int:
-        return _count_total(one) + (one.simulated.size > 1) * state // one.shards
+        held = state // one.shards if one.simulated.size > 1 else 0
+        return _count_total(one) + held
 
     def is_able(one: Scenario) -> bool:
         if one.simulated.size == 1 < scenario.simulated.size:

@@ -108,7 +108,8 @@ def count_held(optimizer: optim.DistributedOptimizer) -> Held:
     if isinstance(flight, PendingAllReduce) and flight._out is None:
         # The transport has its own memory for the mean; the host's, if it compresses there.
         is_on_host = _is_compressed(strategy) and not strategy.compressor.device_dtypes
-        total += flight.value.nbytes * (not is_on_host)
+        if not is_on_host:
+            total += flight.value.nbytes
     fields = _OFFLOADED.get(type(strategy), ())
     return Held(total, _count_bytes([state[name] for name in fields]))
 
@@ -138,11 +139,14 @@ def count_usage(scenario: Scenario, candidate: Candidate, held: Held) -> Usage:
     strategy = candidate.between
     shard = scenario.model.nbytes // scenario.shards
     is_on_gpus = bool(scenario.fabric._gpus())
-    movable = held.movable * is_on_gpus
+    movable = held.movable if is_on_gpus else 0
     is_offloaded = bool(getattr(strategy, "offload", False))
-    resident = held.total - movable * is_offloaded
+    resident = held.total
+    if is_offloaded:
+        resident -= movable
+        movable = 0
     if scenario.simulated.size == 1:
-        return Usage(resident, 0, movable * (not is_offloaded))
+        return Usage(resident, 0, movable)
     if scenario.shards > 1 and not is_plain_hsdp(scenario, candidate):
         # It works on a copy of the shards, and cannot keep FSDP's gradients in its buckets.
         # With error feedback, the memory of the next error serves as the buckets.
@@ -150,9 +154,9 @@ def count_usage(scenario: Scenario, candidate: Candidate, held: Held) -> Usage:
             isinstance(strategy, optim.AllReduce) and strategy._has_errors
         )
         resident += shard * (1 + has_buckets)
-    temporary = is_on_gpus * _count_temporaries(scenario, candidate)
+    temporary = _count_temporaries(scenario, candidate) if is_on_gpus else 0
     receives_early = isinstance(strategy, optim.AWC) and not _is_compressed(strategy)
-    return Usage(resident, temporary, movable * (not is_offloaded), temporary * receives_early)
+    return Usage(resident, temporary, movable, temporary if receives_early else 0)
 
 
 def _count_temporaries(scenario: Scenario, candidate: Candidate) -> int:

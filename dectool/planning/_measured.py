@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from dectool._utils._checks import check_int
-from dectool._utils._text import duration
+from dectool._utils._text import duration, format_count
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim import AllReduce
 from dectool.planning import _arguments, _costs, _ranges
@@ -117,9 +117,9 @@ def calibrate(scenario: Scenario, measured: Measurement) -> Scenario:
         errors = _ranges.OTHER_MODEL
     note = (
         f"Measured: {duration(measured.seconds)} for {reference.model.name} with "
-        f"{reference.recipe.accumulate} x ({reference.model.shape}) on {ranks} "
-        f"GPU{'s' * (ranks > 1)}, where the model gives {duration(planned)}; all computation is "
-        f"scaled by {slowdown:.3g}."
+        f"{reference.recipe.accumulate} x ({reference.model.shape}) on "
+        f"{format_count(ranks, 'GPU')}, where the model gives {duration(planned)}; "
+        f"all computation is scaled by {slowdown:.3g}."
     )
     if not 0.5 <= slowdown <= 2.0:
         note += " That is far off: check that the recipe and the GPU are those of the measurement."

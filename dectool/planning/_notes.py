@@ -34,8 +34,7 @@ def _failures(scenario: Scenario) -> Iterator[str]:
         f"Failures: a node every {duration(failures.mtbf)}, noticed after "
         f"{duration(failures.detection)} and restarted after {duration(failures.restart)}. The "
         f"stall per failure is simulated on up to {WORKERS} nodes of one rank; '-' cannot survive."
-        + " A sharded worker fails and rejoins as a whole."
-        * (scenario.shards > 1)
+        + (" A sharded worker fails and rejoins as a whole." if scenario.shards > 1 else "")
     )
     assumed = "" if failures.checkpoint is not None else " (assumed: over one node's link)"
     yield (
@@ -52,7 +51,7 @@ def _fit(plan: Plan, scenario: Scenario) -> Iterator[str]:
     gpu, least = min(gpus, key=lambda gpu: gpu.memory), min(plan, key=lambda one: one.memory)
     parts = ", ".join(f"{key} {format_size(n)}" for key, n in least.memory_parts.items() if n)
     over = [one for one in plan if one.fits is False]
-    verdicts = ["candidates marked ! do not fit"] * bool(over)
+    verdicts = ["candidates marked ! do not fit"] if over else []
     if any(one.tight for one in plan):
         verdicts.append("candidates marked ? are tight, so try one step")
     if len(over) == len(plan):
@@ -127,7 +126,7 @@ def _recipe(scenario: Scenario) -> Iterator[str]:
         return
     words = [f"{str(stored).removeprefix('torch.')} parameters"]
     if stored.itemsize == 2:
-        words[0] += f" with{'out' * (not recipe.master_weights)} master weights"
+        words[0] += " with master weights" if recipe.master_weights else " without master weights"
     if model.half:
         words.append(f"mixed precision ({str(model.half).removeprefix('torch.')})")
     if recipe.lora:
@@ -147,7 +146,7 @@ def _recipe(scenario: Scenario) -> Iterator[str]:
     yield (
         f"Step: {step.accumulate} x {duration(step.passes)} forward and backward, and "
         f"{duration(step.optimizer)} for the optimizer"
-        f"{', scaled to the given step time' * bool(scenario.given_time)}; {', '.join(words)}."
+        f"{', scaled to the given step time' if scenario.given_time else ''}; {', '.join(words)}."
     )
     if model.profile is None:
         return
@@ -180,9 +179,8 @@ def _hardware(scenario: Scenario) -> Iterator[str]:
         f"{name} takes {low:g} to {high:g} times as long as planned ({basis})"
         for name, (low, high, basis) in [*errors.items()][: 1 + (fabric.size > 1)]
     ]
-    advice = " Narrow them with a measured step (--measured)." * (
-        scenario.errors == _ranges.MODELED
-    )
+    is_modeled = scenario.errors == _ranges.MODELED
+    advice = " Narrow them with a measured step (--measured)." if is_modeled else ""
     yield f"Ranges: in about 80% of cases, {', and '.join(ranges)}.{advice}"
     if max(fabric.node_sizes) > 1 and fabric.intra_node is None:
         yield "Assumed: links within a node are infinitely fast; set the cluster's intra_node."
@@ -211,8 +209,12 @@ def _costs(plan: Plan, scenario: Scenario) -> Iterator[str]:
         yield f"Assumed: {', '.join(hosted)} runs on the host, at {format_size(HOST_CODEC)}/s."
     if not gpus:
         others = [one for one in plan if one.changes != NOTHING and not one.arithmetic]
-        free = ["compression"] * bool(names and "codec" not in (fabric.assumed or ()))
-        if free := free + ["the strategies' own arithmetic"] * bool(others):
+        free = []
+        if names and "codec" not in (fabric.assumed or ()):
+            free.append("compression")
+        if others:
+            free.append("the strategies' own arithmetic")
+        if free:
             yield f"Assumed: no time for {' and '.join(free)}; name a GPU to time all work."
 
 
@@ -258,7 +260,7 @@ def describe_backend(plan: Plan, scenario: Scenario) -> Iterator[str]:
     costs = []
     if _advice.spans_sites(scenario) and scenario.simulated.size > 1:
         sent = advice.bytes * (as_strategy(advice.strategy).round_length or 1)
-        copies = "copies through host memory and " * is_on_gpus
+        copies = "copies through host memory and " if is_on_gpus else ""
         cost = f"{duration(_CPU_PER_BYTE * sent)} of CPU time per round for {format_size(sent)}"
         if max(scenario.simulated.node_sizes) > 1:  # most of those bytes stay within the node
             cost = f"{duration(_CPU_PER_BYTE * 1e9)} of CPU time per GB between sites"

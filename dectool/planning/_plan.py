@@ -424,10 +424,10 @@ def predicted(
     """Simulate all candidates, and after default ones those that a search derives from them."""
     for name, candidate in candidates.items():
         if candidate.topology is not None and candidate.topology.size != scenario.simulated.size:
+            unit = " workers" if scenario.shards > 1 else ""
             raise ArgumentError(
                 f"candidate {name} has a topology of {candidate.topology.size} ranks, but the "
-                f"network has {scenario.simulated.size}{' workers' * (scenario.shards > 1)}; build "
-                "the topology with that size"
+                f"network has {scenario.simulated.size}{unit}; build the topology with that size"
             )
     predictions, skipped = _predict(scenario, candidates, skip=are_defaults, progress=progress)
     if are_defaults and (tuned := _search.search(scenario, predictions)):

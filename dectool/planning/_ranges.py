@@ -99,7 +99,7 @@ def _rescale(scenario: Scenario, one: Prediction, computing: float, sending: flo
     busy = (one.utilization or 0.0) * one.step_time
     is_waited_for = exposed > 0 or one.changes != ASYNCHRONY
     scaled = computing * (one.step_time - exposed) + sending * exposed
-    return max(scaled, sending * busy * is_waited_for)
+    return max(scaled, sending * busy if is_waited_for else 0.0)
 
 
 def find_range(scenario: Scenario, one: Prediction) -> tuple[float, float]:

@@ -121,7 +121,7 @@ class Recipe:
         if len(set(sizes)) > 1 or (shard == "node" and sizes[0] == 1):
             raise ArgumentError(
                 f"shard={shard!r} needs nodes of the same size"
-                f"{', with several ranks each' * (shard == 'node')}, but "
+                f"{', with several ranks each' if shard == 'node' else ''}, but "
                 f"ranks_per_node={fabric.ranks_per_node}; set ranks_per_node (--ranks-per-node)"
             )
         if isinstance(shard, str):

@@ -10,7 +10,7 @@ from html import escape
 from typing import TYPE_CHECKING
 
 from dectool._display._html import format_html_table
-from dectool._utils._text import digits, duration, format_size, format_table
+from dectool._utils._text import digits, duration, format_count, format_size, format_table
 from dectool.optim._traits import NOTHING
 from dectool.planning import _sentences
 from dectool.planning._advice import format_options
@@ -33,9 +33,9 @@ def format_title(scenario: Scenario) -> str:
     model, nodes = scenario.model, len(scenario.fabric.node_sizes)
     gpus = " and ".join(dict.fromkeys(gpu.name for gpu in scenario.fabric._gpus()))
     return (
-        f"{model.name} ({model.parameters:,} {'trained ' * bool(model.frozen)}parameters, "
+        f"{model.name} ({model.parameters:,} {'trained ' if model.frozen else ''}parameters, "
         f"{format_size(model.nbytes)}) on "
-        f"{scenario.fabric.size} {gpus or 'ranks'} in {nodes} node{'s' * (nodes > 1)}, "
+        f"{scenario.fabric.size} {gpus or 'ranks'} in {format_count(nodes, 'node')}, "
         f"{duration(scenario.step_time - scenario.sharding_time)} of compute per step"
     )
 
@@ -48,7 +48,9 @@ def format_span(low: float, high: float) -> str:
 
 def format_memory(prediction: Prediction) -> str:
     """Return the memory, with "!" if it does not fit and "?" if it is tight."""
-    mark = "!" if prediction.fits is False else "?" * prediction.tight
+    mark = "?" if prediction.tight else ""
+    if prediction.fits is False:
+        mark = "!"
     return format_size(prediction.memory) + mark
 
 
@@ -171,7 +173,8 @@ def format_rows(table: Table) -> list[str]:
 
 def text(plan: Plan, scenario: Scenario) -> str:
     """Return the full report."""
-    lines = ["* finalists:"] * bool(advised := _list_advised(plan, scenario))
+    advised = _list_advised(plan, scenario)
+    lines = ["* finalists:"] if advised else []
     for finalist in advised:
         lines.append(f"  {finalist.code}")
         if finalist.options:

@@ -49,14 +49,16 @@ def advise(plan: Plan, scenario: Scenario) -> str:
     if low.endswith(unit) and high.endswith(unit):
         low = low.removesuffix(unit)
         high = high.removesuffix(unit)
-    per_step = " per step" * (advice.duration is None)
-    failures = " including failures" * (scenario.failures is not None)
+    per_step = " per step" if advice.duration is None else ""
+    failures = " including failures" if scenario.failures is not None else ""
     busy = get_useful_share(advice) or advice.efficiency
     memory = f"{format_size(advice.memory)} per rank"
     if gpus:
         capacity = format_size(_memory.get_capacity(scenario))
         used = format_size(advice.memory).removesuffix(f" {capacity.partition(' ')[2]}")
-        memory = f"{used} of {capacity}{', which is tight' * advice.tight}"
+        memory = f"{used} of {capacity}"
+        if advice.tight:
+            memory += ", which is tight"
     if not (scenario.model.profile and scenario.model.has_batch):
         memory += " before activations"
     verb = f"Use {advice.name}" if scenario.simulated.size > 1 else "One worker needs no strategy"

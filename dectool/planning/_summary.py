@@ -6,7 +6,7 @@ import textwrap
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from dectool._utils._text import duration
+from dectool._utils._text import duration, format_count
 from dectool.optim._traits import NOTHING
 from dectool.planning import _convergence, _notes, _report, _search, _sentences
 from dectool.planning._result import Prediction
@@ -104,5 +104,5 @@ def _list_notes(plan: Plan, scenario: Scenario, shown: list[Prediction]) -> Iter
     yield from _notes.describe_backend(plan, scenario)
     yield from (note for note in plan._skipped if note.startswith("Skipped"))
     hidden = len(plan) - len(shown)
-    more = f"{hidden} more candidate{'s' * (hidden > 1)}, and " if hidden else ""
+    more = f"{format_count(hidden, 'more candidate')}, and " if hidden else ""
     yield f"--details, or plan.details(), has {more}all tables and assumptions."

@@ -120,8 +120,10 @@ def as_model(
     large, work, fit = scenario.model, "the given compute time", "is not checked"
     if compute is None:
         compute = scenario.compute(whole=True)
-        gpus = f"{scenario.shards} x " * (scenario.shards > 1) + fabric._gpus()[0].name
-        passes = f"{recipe.accumulate} passes of " * (recipe.accumulate > 1)
+        gpus = fabric._gpus()[0].name
+        if scenario.shards > 1:
+            gpus = f"{scenario.shards} x {gpus}"
+        passes = f"{recipe.accumulate} passes of " if recipe.accumulate > 1 else ""
         work = f"{duration(scenario.step_time)} ({passes}{large.shape} per GPU on {gpus})"
         verdict = _memory.judge(scenario, _memory.count(scenario))
         fit = "DOES NOT FIT" if verdict.fits is False else "is tight" if verdict.tight else "fits"

@@ -102,7 +102,7 @@ def draw_steps(
         _draw_frame(axes)
         axes.set_title(f"step {k}", fontsize="small")
     period = f"period {schedule.period}" if schedule.period else "no period"
-    part = f", {len(shown)} steps shown" * (len(shown) < (schedule.period or 0))
+    part = f", {len(shown)} steps shown" if len(shown) < (schedule.period or 0) else ""
     figure.suptitle(literal(f"{schedule.name}; {period}{part}"), fontsize="medium", wrap=True)
     return figure
 
@@ -174,7 +174,9 @@ def _draw_graph(axes: Axes, weights: _Weights, layout: _Layout) -> None:
             axes.text(x, y, str(rank), fontsize=size, zorder=3, **style)
     low, high = at.min(axis=0), at.max(axis=0)
     longest = float((high - low).max()) or 1.0
-    half = np.maximum(0.57 * (high - low), 0.25 * longest) + _STUB * bool(layout.around)
+    half = np.maximum(0.57 * (high - low), 0.25 * longest)
+    if layout.around:
+        half += _STUB
     left, bottom = (low + high) / 2 - half
     right, top = (low + high) / 2 + half
     axes.set(xlim=(left, right), ylim=(bottom, top), aspect="equal")
@@ -234,7 +236,9 @@ def _draw_arrows(axes: Axes, W: _Weights, at: Floats, edges: list[_Edge], side: 
 
     for i, j, around in edges:
         weights = {(i, j): W.get((j, i), 0.0), (j, i): W.get((i, j), 0.0)}
-        bent = 0.3 if around else 0.12 * all(weights.values())
+        bent = 0.12 if all(weights.values()) else 0.0
+        if around:
+            bent = 0.3
         for (sender, receiver), weight in weights.items():
             if weight:
                 arrow = FancyArrowPatch(

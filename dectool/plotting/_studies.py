@@ -84,7 +84,8 @@ def draw_seeds(
         axes.axhline(target, color=INK, linewidth=0.6, zorder=2)
         place = {"xycoords": ("axes fraction", "data"), "va": "bottom", "fontsize": "small"}
         axes.annotate("target", (0.01, target), color=INK, **place)  # type: ignore[arg-type]
-        seen += [np.array([target])] * bool(seen)
+        if seen:
+            seen.append(np.array([target]))
     if seen and not key.before.entries and (spread := np.ptp(both := np.concatenate(seen))):
         axes.set_ylim(both.min() - 0.05 * spread, both.max() + 0.05 * spread)
     if x != "step" and ends and max(ends) > _WIDE * min(ends) > 0:
@@ -122,7 +123,8 @@ def draw_sweep(
         look, rows, lost = key.look(names), [], []
         for value in sorted(points, key=places.__getitem__):
             found = [one for one in points[value].finals if abs(one) < _HUGE]
-            lost += [places[value]] * (len(found) < len(points[value].finals))
+            if len(found) < len(points[value].finals):
+                lost.append(places[value])
             seen += found
             found = found or [np.nan]
             rows.append((places[value], np.median(found), min(found), max(found)))
@@ -253,7 +255,7 @@ class _Legend:
         from matplotlib.lines import Line2D
 
         cross = Line2D([], [], color=INK, marker="x", linestyle="none")
-        last = LegendSection("", [(cross, "diverged or failed")] * crosses)
+        last = LegendSection("", [(cross, "diverged or failed")] if crosses else [])
         # A section for each style cannot name values that differ from curve to curve.
         if len(self._dashed) < 2 or any(self._chosen.values()):
             entries = [*collect_labels(self._axes).entries, *last.entries]

@@ -157,7 +157,7 @@ class Oracle:
         self._has_samples = self._smooth._has_samples
         self._selects_itself = self._has_samples and not self._has_positions
         self._dim = problem.dim
-        self._lead = (problem.size,) * self._stacked
+        self._lead = (problem.size,) if self._stacked else ()
         self._shape = (*self._lead, self._dim)
 
     @property
@@ -314,12 +314,13 @@ class Oracle:
         longest = self._smooth._count_largest() if pad else int(self._sizes.max())
         # Simulated ranks share one process, and the first checks the memory for all of them.
         tables = self._problem.size if self._comm._clock.virtual and 0 in self._ranks else 1
-        call, G, counts = self._differentiate_each(x, batch, is_whole * pad * tables * longest)
+        kept = tables * longest if is_whole and pad else 0
+        call, G, counts = self._differentiate_each(x, batch, kept)
         k, b = len(counts), longest if is_whole else int(counts[0])
         if len(G) < k * b:
             G, unpadded = zeros_on(G, (k * b, self._dim)), G
             G[np.flatnonzero(np.arange(b) < counts[:, None])] = unpadded
-        lead = (k,) * self._stacked
+        lead = (k,) if self._stacked else ()
         return call._replace(lead=lead).answer(G.reshape(k, b, self._dim), (b, self._dim))
 
     def _differentiate_each(
@@ -336,7 +337,7 @@ class Oracle:
         k = len(self._ranks)
         counts = self._sizes if draw.indices is None else np.full(k, draw.indices.shape[1])
         total = int(counts.sum())
-        padding = " with shards padded to the largest," * bool(kept)
+        padding = " with shards padded to the largest," if kept else ""
         check_memory(
             (3 * total + kept) * self._dim * call.X.itemsize,  # with two temporary arrays
             f"the gradients of {max(total, kept):,} samples, of {self._dim:,} variables each,"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dectool._utils._text import listing
+from dectool._utils._text import format_count, listing
 from dectool.errors import ArgumentError
 from dectool.sim.fabric import _sites
 from dectool.sim.fabric._graph import Graph
@@ -56,7 +56,7 @@ def build_tree(given: Mapping[str, Any]) -> Tree:
 
 
 def _count_links(count: int) -> str:
-    return f"<{count} link{'s' * (count != 1)}>"
+    return f"<{format_count(count, 'link')}>"
 
 
 def format_argument(value: Any) -> str:

@@ -147,7 +147,9 @@ def wan_links(wan: Wan, site_of: Sequence[str]) -> dict[tuple[str, str], Link]:
     known = dict.fromkeys(pairs, wan) if isinstance(wan, Link) else both_ways(wan or {})
     for a, b in pairs:
         if (a, b) not in known:
-            fix = "add a link for this pair" + ", or give each site an uplink" * (wan is None)
+            fix = "add a link for this pair"
+            if wan is None:
+                fix += ", or give each site an uplink"
             raise ArgumentError(f"wan has no route from {a!r} to {b!r}; {fix}")
     return {pair: known[pair] for pair in pairs}
 

@@ -113,7 +113,8 @@ class SharedFile:
     def lock(self, offset: int, *, blocking: bool = True) -> Iterator[bool]:
         """Exclude other processes from one byte; yield whether that has succeeded."""
         try:
-            fcntl.lockf(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB * (not blocking), 1, offset)
+            flags = fcntl.LOCK_EX if blocking else fcntl.LOCK_EX | fcntl.LOCK_NB
+            fcntl.lockf(self._descriptor, flags, 1, offset)
         except (BlockingIOError, PermissionError):
             is_locked = False
         else:

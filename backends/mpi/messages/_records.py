@@ -120,7 +120,8 @@ class StepRecorder:
         self.is_asynchronous = observer is not None and observer.asynchronous
         self._has_blocks = observer is not None and (observer.asynchronous or not observer.live)
         self._is_first = engine.comm.rank == 0
-        self._waiting = [deque[StepRecord]() for _ in range(engine.comm.size * self._is_first)]
+        senders = engine.comm.size if self._is_first else 0
+        self._waiting = [deque[StepRecord]() for _ in range(senders)]
         self._length = 1  # the first pause determines it
         self._pauses = 0
         self._paused_at = 0.0  # the run's time at the last pause [s]

@@ -215,10 +215,9 @@ class SharedMemoryCollectives:
         (``align``). Only operations on the single-step fast path, which have ``offsets``, are
         cached this way.
         """
-        layout = key[1]
-        if prepared.offsets is not None and (
-            layout is None or layout.structure is None or layout.align
-        ):
+        _, layout = key
+        has_fixed_shapes = layout is None or layout.structure is None or layout.align
+        if prepared.offsets is not None and has_fixed_shapes:
             if len(self._by_layout) >= _MAX_CACHED:
                 self._by_layout.clear()
             self._by_layout[key] = prepared

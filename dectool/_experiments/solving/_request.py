@@ -137,8 +137,14 @@ class Request:
         options, given, tasks = self.options, self._given, self.place.tasks
         if tasks is not None:
             tasks.check_resume(given.resume)
-        run = self.algorithm, self.problem, self.steps, given.x0
-        history = check_resume(given.resume, *run, with_values=self.place.records_here)
+        history = check_resume(
+            given.resume,
+            self.algorithm,
+            self.problem,
+            self.steps,
+            given.x0,
+            with_values=self.place.records_here,
+        )
         if history is not None:
             replaced = _list_replaced(self.metrics)
             history = blank_redefined(history, replaced)
@@ -149,15 +155,23 @@ class Request:
         self.steps = self.first if self.is_over else self.steps
         check_nodes(history, self.schedule)
         self.sampler = check_sampler(options.sampler, None if history is None else history.about)
-        files = options.checkpoint, options.checkpoint_every
-        check = partial(check_checkpoint, *files, self.record_every)
+        check = partial(
+            check_checkpoint, options.checkpoint, options.checkpoint_every, self.record_every
+        )
         self.checkpoint = check() if tasks is None else tasks.call_on_first(check)
         has_keys = history is not None and history._identity is not None
         needs_keys = self.place.records_here and (has_keys or self.checkpoint is not None)
         self.identity: Identity | None = None
         if needs_keys:
-            code = self.algorithm, self.problem, self.schedule, self.metrics
-            self.identity = Identity(list_parts(*code, options, self.place.backend))
+            parts = list_parts(
+                self.algorithm,
+                self.problem,
+                self.schedule,
+                self.metrics,
+                options,
+                self.place.backend,
+            )
+            self.identity = Identity(parts)
 
     def _check_assumptions(self) -> None:
         """Check that the algorithm, the problem and the options fit together."""

@@ -289,8 +289,10 @@ def _sizes(sweep: Sweep, problem: Any, topologies: Mapping[str, Any]) -> list[in
     if "n" not in sweep or not any(map(callable, topologies.values())):
         return [None]
     fixed = [f"topologies[{name!r}]" for name, graph in topologies.items() if not callable(graph)]
-    for name in ["problem"] * (not callable(problem)) + fixed:
-        raise ArgumentError(f"n is swept, but {name} has a fixed size; {_OF_SIZE}")
+    if not callable(problem):
+        fixed.insert(0, "problem")
+    if fixed:
+        raise ArgumentError(f"n is swept, but {fixed[0]} has a fixed size; {_OF_SIZE}")
     return [check_int("sweep['n']", n, 1) for n in sweep["n"]]
 
 
@@ -328,7 +330,8 @@ def _swept(
             )
         own: Any = algorithm
         fields = [f.name for f in dataclasses.fields(own)] if dataclasses.is_dataclass(own) else []
-        known.update(used := fields + ["n"] * is_size)
+        used = [*fields, "n"] if is_size else fields
+        known.update(used)
         for field in sweep.keys() & fields:
             if callable(getattr(own, field)) and not any(map(callable, sweep[field])):
                 warn(

@@ -79,7 +79,8 @@ def check_sweep(sweep: Any) -> Sweep:
             value.item() if isinstance(value, np.generic) else value for value in values
         ]
         if not 0 < len(checked[name]) == len(set(map(format_swept, checked[name]))):
-            fix = ", and define functions with distinct names" * any(map(callable, checked[name]))
+            has_functions = any(map(callable, checked[name]))
+            fix = ", and define functions with distinct names" if has_functions else ""
             raise ArgumentError(
                 f"sweep[{name!r}] is {values!r}; list one or more distinct values{fix}"
             )

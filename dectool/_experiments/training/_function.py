@@ -75,7 +75,7 @@ class TrainingFunction(Trainable):
         elif curves is not None and len(curves):
             records = _with_marks(records_of(curves), logs)
         else:
-            which = "any rank" + " that never crashed" * (len(ranks) < len(result.values))
+            which = "any rank that never crashed" if len(ranks) < len(result.values) else "any rank"
             raise ArgumentError(
                 f"train returned no losses on {which}; return record.curves() of an optim.Record, "
                 "or yield the loss after each step"

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 def describe_retiming(finished: Sequence[tuple[Run, Outcome]]) -> Iterator[str]:
     """Yield notes on the runs that were timed from another's log, and those that could not be."""
     if retimed := [run for run, outcome in finished if outcome.get("is_retimed")]:
-        printed = " Their output is that of the run that trained." * any(r.output for r in retimed)
+        printed = ""
+        if any(run.output for run in retimed):
+            printed += " Their output is that of the run that trained."
         if any(outcome["timing"].get("printed") for _, outcome in finished if "timing" in outcome):
             printed += " This assumes that the script only displays the times that it reads."
         yield (
@@ -62,7 +64,8 @@ def describe_strategies(entries: Sequence[StrategyEntry], faults: bool) -> dict[
         if strategy.round_length and getattr(getattr(strategy, "between", strategy), "momentum", 0):
             swept = (f"{name}={format_swept(value)}" for name, value in entry.values.items())
             rounds[", ".join([entry.name, *swept])] = strategy.round_length
-        timed += [entry.name] * (faults or strategy.traits.changes in (ASYNCHRONY, OTHER))
+        if faults or strategy.traits.changes in (ASYNCHRONY, OTHER):
+            timed.append(entry.name)
     return {"rounds": rounds, "timed": list(dict.fromkeys(timed))}
 
 
@@ -87,8 +90,8 @@ def describe_missing(run: Run, metric: str, labels: Sequence[str]) -> str:
         names = [name for name in run.records or () if name not in _run.COSTS]
         return f"the run ({_run.label(run)}) has no metric {metric!r}; {nearest(metric, names)}"
     tail = "\n".join(run.output.splitlines()[-8:])
-    kept = "; the run is stored, and is not repeated" * bool(run.directory)
-    choices = f", or choose from {', '.join(map(repr, labels))}" * bool(labels)
+    kept = "; the run is stored, and is not repeated" if run.directory else ""
+    choices = f", or choose from {', '.join(map(repr, labels))}" if labels else ""
     return (
         f"the metric {metric!r} finds no number in the output of the run "
         f"({_run.label(run)}); correct it{choices}{kept}. The output ends with:\n{tail}"

@@ -321,8 +321,9 @@ class GroupedMean(GradientMean):
             group.flat.div_(self._factor)
         copy_all(self._list_gradients(group, writing=True), group.views)
         if self._error is not None:
-            group.span.write(self._error, result[1])
-            self._mean_error[members.start : members.stop] = result[2]
+            _, error, mean_errors = result
+            group.span.write(self._error, error)
+            self._mean_error[members.start : members.stop] = mean_errors
 
 
 def _count(parts: list[torch.Tensor]) -> list[int]:

@@ -165,7 +165,8 @@ class Checkpointer:
             self._rng_states.append((position, rng))
         # If options have changed, save at once. Otherwise an automatic restart would find the old
         # options in the checkpoint, and ask about them again.
-        self._due_at = time.monotonic() + self._site.options.every * (not self._has_changed_options)
+        delay = 0.0 if self._has_changed_options else self._site.options.every
+        self._due_at = time.monotonic() + delay
 
     # -- steps -----------------------------------------------------------------------------------
 

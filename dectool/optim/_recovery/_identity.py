@@ -293,7 +293,9 @@ class RunIdentity:
             self._warn("%s has no checkpoint to resume, so the run starts anew", self._directory)
         if self._logs and (others := self._directory.describe_others()):
             # The description of a run has its name in quotes; that of a file of format 1 does not.
-            fixes = ["--name continues a run by its name"] * any('"' in text for text in others)
+            fixes = []
+            if any('"' in text for text in others):
+                fixes.append("--name continues a run by its name")
             if any("of dectool 0.4" in text for text in others):
                 fixes.append(f"a file is used if it is moved into {self._directory}")
             self._warn(

@@ -40,7 +40,10 @@ def fit(
     speeds = next((one for one in records if isinstance(one, Speeds)), None)
     between = [one for one in series if one.shape[0] > 1]
     within = [one for one in series if one.shape[0] == 1]
-    nodes = max([one.shape[0] for one in series] + [2] * bool(streams))
+    node_counts = [one.shape[0] for one in series]
+    if streams:
+        node_counts.append(2)
+    nodes = max(node_counts)
     ranks = ranks_per_node or max((one.shape[1] for one in series), default=1)
     largest = max((one.node_sizes for one in series), key=sum, default=())
     uneven = len(largest) == nodes and len(set(largest)) > 1 and ranks_per_node is None

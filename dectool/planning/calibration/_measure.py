@@ -157,7 +157,9 @@ class _Bench:
         """Return the cost of starting a message in ``group``, of sums and of compressors."""
         self._tell("overhead, sums and compressors")
         self._spreads.clear()
-        comm, tiny, starts = self.comm, self.array(16), [0.0] * (group is None)
+        comm = self.comm
+        tiny = self.array(16)
+        starts = [0.0] if group is None else []
         shift = None if group is None else _shift(group)
 
         def burst() -> None:
@@ -229,7 +231,9 @@ class _Bench:
 
         self._tell("matrix products and memory of the GPU")
         about = self._torch.cuda.get_device_properties(self._torch.cuda.current_device())
-        dtypes = ["float32", "float16", *["bfloat16"] * (about.major >= 8)]
+        dtypes = ["float32", "float16"]
+        if about.major >= 8:
+            dtypes.append("bfloat16")
         agreed = dtypes[: int(self.comm.allreduce(len(dtypes), "min"))]
         memory = self.comm.allreduce(float(about.total_memory), "min")
         return [measure_gpu(about.name, float(memory), self.array(2**28), agreed, self.time)]

@@ -192,7 +192,8 @@ class GraphDrafter:
         spreads = [o.spread for p in self._phases.period for o in p.oracles if o.kind == "gradient"]
         slope = self._L * (max(spreads, default=0.0) or 1.0)
         units = [*self._text.units[t][:fields], *[1.0, slope] * self._program.memory]
-        units += [self._L] * self._program.orbit.heterogeneous
+        if self._program.orbit.heterogeneous:
+            units.append(self._L)
         bases = [
             basis[t][: len(units) * block.size]
             for block, basis in zip(self._program.blocks, self._program.bases, strict=True)
@@ -243,10 +244,11 @@ class GraphDrafter:
 
     def _assemble(self, blocks: list[Floats], left: list[float], right: list[float]) -> Floats:
         """Return the matrix on all ranks, for vectors with some units on each side."""
+        # A block acts on the coordinates in each of its bases U; fields are divided by units.
+        scale_left = np.diag(np.reciprocal(left))
+        scale_right = np.diag(np.reciprocal(right))
         total = sum(
-            np.kron(np.diag(np.reciprocal(left)), U)
-            @ matrix
-            @ np.kron(np.diag(np.reciprocal(right)), U.T)
+            np.kron(scale_left, U) @ matrix @ np.kron(scale_right, U.T)
             for matrix, block in zip(blocks, self._program.blocks, strict=True)
             for U in block.bases
         )

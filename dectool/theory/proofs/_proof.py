@@ -450,7 +450,7 @@ def _list_items(lines: list[str]) -> str:
 def _quote(code: str) -> str:
     """Return a Markdown code span, also of text with backticks."""
     fence = "`" * (1 + max(map(len, re.findall("`+", code)), default=0))
-    padding = " " * (len(fence) > 1)
+    padding = " " if len(fence) > 1 else ""
     return f"{fence}{padding}{' '.join(code.splitlines())}{padding}{fence}"
 
 

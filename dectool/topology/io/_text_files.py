@@ -157,7 +157,10 @@ def _parse_matrix(found: Sequence[Record], decimal: str) -> Named | None:
     if any(len(cells) != width for cells in table):
         return None
     named = number(table[0][0], decimal) is None
-    for header, names in [(1, 1)] * named + [(0, 0), (1, 0), (0, 1)]:
+    layouts = [(0, 0), (1, 0), (0, 1)]  # rows of a header, and columns of names
+    if named:
+        layouts.insert(0, (1, 1))
+    for header, names in layouts:
         if len(table) - header == width - names > 0:
             matrix = _parse_square(table, header, names, decimal)
             if matrix is not None:

@@ -146,7 +146,8 @@ def _explain(algorithm: Algorithm, problem: Problem, topology: Topology | Schedu
         fixes = ["use a better connected graph or its lazy() weights"]
     if others := [name for name in parameters if name != "lr"]:
         fixes.append(f"pass another {' or '.join(others)}")
-    smaller = ", also with much smaller step sizes" * isinstance(parameters.get("lr"), float)
+    has_step_size = isinstance(parameters.get("lr"), float)
+    smaller = ", also with much smaller step sizes" if has_step_size else ""
     return (
         f"{algorithm!r} diverges in a pilot run on {problem.name} and {schedule.name}{smaller}; "
         f"{', or '.join(fixes)}"

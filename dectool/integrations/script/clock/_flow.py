@@ -217,7 +217,7 @@ class _Flow:
         else:
             for position, argument in enumerate(call.args):
                 # print() puts a space before each argument but the first.
-                yield " " * bool(position)
+                yield " " if position else ""
                 yield from self._split(argument)
 
     def _split(self, node: ast.AST) -> Iterator[Piece]:

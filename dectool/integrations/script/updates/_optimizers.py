@@ -24,6 +24,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from dectool._utils._annotations import read_signature
 from dectool._utils._code import names_in
 from dectool._utils._script_patches import OPTIMIZER_SUBCLASSES
+from dectool._utils._text import format_count
 from dectool.errors import DectoolError, UnsupportedOperation
 from dectool.integrations.script import _state
 from dectool.integrations.script.updates._workers import (
@@ -189,7 +190,7 @@ _FIX = (
 
 
 def _describe_view(scope: Scope, count: int) -> str:
-    return f"under a strategy, {scope.name} sees only its worker of {count} rank{'s' * (count > 1)}"
+    return f"under a strategy, {scope.name} sees only its worker of {format_count(count, 'rank')}"
 
 
 def refuse_root(scope: Scope, root: int, count: int) -> UnsupportedOperation:

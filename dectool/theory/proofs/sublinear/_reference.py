@@ -56,6 +56,15 @@ def find_reference(setting: Setting) -> list[Data]:
     zeros = [row for t in period for name in sums for row in deviation.get_sum(t, name)]
     rest = deviation.find_rest(period, zeros)
     units, sent = steps.measure_units()
+
+    def list_kept(t: int) -> list[str]:
+        kept = []
+        if t < setting.first or not rest:
+            kept.append("b")
+        if t < setting.first and keeps_c:
+            kept.append("c")
+        return kept
+
     return [
         {
             "center": [*map(spell, center[t])],
@@ -64,8 +73,7 @@ def find_reference(setting: Setting) -> list[Data]:
                 spell(value) for value in (rest[t] if rest else [Fraction(0)] * len(units[t]))
             ],
             "unit": [*map(spell, units[t])],
-            "keeps": ["b"] * (t < setting.first or not rest)
-            + ["c"] * (t < setting.first and keeps_c),
+            "keeps": list_kept(t),
             "averages": steps.combine_averages(t, sums, sent),
         }
         for t in steps.all
@@ -117,7 +125,6 @@ class _Steps:
             sizes |= {
                 name: max(sizes[name], *(find_size(case[f"{name}'"]) for _, case in step.cases))
                 for name in step.next_fields
-                if sizes[name] >= 0
             }
         units = {name: Fraction(2) ** round(math.log2(size or 1)) for name, size in sizes.items()}
         return [[units[name] for name in setting.fields[t]] for t in self.all], units
@@ -193,7 +200,9 @@ class _Part:
 
     def get_sum(self, t: int, name: str) -> list[Row]:
         """Return z and W z of the sum of a field."""
-        return self._sums[t][2 * self._names.index(name) :][:2]
+        start = 2 * self._names.index(name)
+        z, Wz = self._sums[t][start : start + 2]
+        return [z, Wz]
 
     def list_known_sums(self) -> list[str]:
         """Return the fields whose sums the state determines: they relate two fields through W."""

@@ -112,7 +112,8 @@ def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: boo
     assumed: Data = {"mu": spell(to_fraction(given.mu)), "L": spell(to_fraction(given.L))}
     assumed |= {} if graphs is None else {"ranks": graphs.size}
     unverified = [] if graphs is None else [f"That {graphs.name} is in the class of W"]
-    unverified += ["That the algorithm's compressors satisfy the assumptions"] * bool(compressors)
+    if compressors:
+        unverified.append("That the algorithm's compressors satisfy the assumptions")
     where = f"every {given.mixing.describe()}, for any n" if graphs is None else graphs.name
     failure = Refusal("no proof found", "a mixing matrix has rho = 1, so it may not contract")
     uses_graph = any(" = W(" in step for step in text.start + text.period)
