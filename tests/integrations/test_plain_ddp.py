@@ -121,3 +121,28 @@ def test_parameters_may_be_unused_on_some_ranks_or_on_all(tmp_path):
     report, weights = run(tmp_path, "mpi", UNUSED)
     assert weights == expected
     assert report.consensus_distance == 0.0
+
+
+ENDS_AT_ONCE = """
+    import faulthandler, pathlib, sys
+    import torch
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 3))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model(torch.randn(4, 8)).sum().backward()
+    optimizer.step()
+    pathlib.Path(sys.argv[1], f"{dist.get_rank()}.json").write_text("1")
+    faulthandler.dump_traceback_later(120, exit=True)  # a deadlock would hold the GIL
+    # Gloo's thread, which needs the GIL to free this tensor, does not get it in time.
+    sys.setswitchinterval(100)
+    dist.all_reduce(torch.ones(3))
+    dist.destroy_process_group()
+"""
+
+
+def test_a_script_may_end_right_after_a_collective(tmp_path):
+    pytest.importorskip("mpi4py")
+    report, _ = run(tmp_path, "mpi", ENDS_AT_ONCE)
+    assert report.steps == 1

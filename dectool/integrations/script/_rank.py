@@ -297,11 +297,12 @@ def _close_native_groups(error: BaseException, rank: RankContext) -> None:
     ``error`` is the exception that has ended the script; its traceback is cleared.
     """
     if _has_native_groups(rank):
-        from dectool.integrations.script import _stopping
+        from dectool.integrations.script import _stopping, distributed
 
         # Drop this reference to the script's model, so that it can be collected.
         rank.plain_ddp = None
         _stopping.close_groups(error)
+        distributed.free_groups()
 
 
 def _explain_difference(error: Exception, rank: RankContext) -> None:
@@ -384,6 +385,7 @@ def _finish_script() -> None:
 
         distributed.finish_collectives()
         distributed.finish_helpers()
+        distributed.free_groups()
         _spawn.dismiss()
 
 

@@ -29,6 +29,18 @@ from dectool.integrations.script.distributed._work import finish_collectives, ti
 
 _Function = Callable[..., object]
 
+_destroyed: list[dist.ProcessGroup] = []
+"""Gloo groups that the script has destroyed, and its DDP model may still hold.
+
+A group joins its threads when it is freed, and they need the GIL to free their last tensors. DDP's
+reducer would free it with the GIL held, which deadlocks; a Python reference releases the GIL.
+"""
+
+
+def free_groups() -> None:
+    """Free the groups that the script has destroyed, which closes their connections."""
+    _destroyed.clear()
+
 
 def _replace(
     function: _Function, patch: Patch = PROCESS_GROUPS
@@ -89,6 +101,7 @@ def install(options: _state.Options) -> None:
         _check_ranks(arguments)
         comm = _state.current().comm
         generation += 1
+        free_groups()
         # Let this thread use the rank's communicator, even if it is not the main thread.
         _threads.note_initialization()
         # A script that initializes again must not find the keys of its earlier group.
@@ -138,6 +151,8 @@ def install(options: _state.Options) -> None:
     @_replace(destroy)
     def _(group: dist.ProcessGroup | None = None) -> None:
         finish_collectives()
+        if options.keeps_ddp and group in (None, dist.group.WORLD):
+            _destroyed.extend(requested_backends)
         destroy(group)
 
     # Collectives of Python objects need versions that survive lost ranks.
