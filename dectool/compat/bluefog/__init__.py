@@ -19,7 +19,7 @@ There are also these differences:
 
 - All calls must come from one thread. A non-blocking call still waits for ``enable_topo_check``,
   for ``require_mutex``, and for a hierarchical average with given weights. Its result, also in
-  place, appears in ``synchronize``.
+  place, appears in ``synchronize``. The topology check pairs calls by their order, not by name.
 - A window holds a copy of its tensor. ``win_get`` sees what the owner's tensor held at its last
   collective, barrier or operation on that window. ``get_win_version`` counts accumulations too.
   Each rank has one mutex per window.

@@ -38,8 +38,8 @@ def check_offload(offload: Any, backend: str, *, has_device: bool, has_channel: 
         return False
     if not offload and backend != "stacked":
         raise ArgumentError(
-            f"offload=False, but backend={backend!r} runs the steps on the CPU; use "
-            "backend='stacked' or 'mpi', or omit offload"
+            f"offload=False, but backend={backend!r} runs the steps on the CPU; omit offload, or "
+            "use backend='mpi', or 'stacked' for a synchronous algorithm without faults"
         )
     if not offload and has_channel:
         raise ArgumentError("offload=False, but a channel alters messages on the CPU; omit one")

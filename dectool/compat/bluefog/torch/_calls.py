@@ -40,7 +40,8 @@ def check_edges(comm: Communicator, sources: Any, destinations: Any) -> None:
         does = "sends" if sends[i, j] else "does not send"
         raise ContractError(
             f"send and receive neighbors do not match: rank {i} {does} to rank {j}; "
-            "list each edge both at its source and at its destination"
+            "list each edge both at its source and at its destination, and pass "
+            "enable_topo_check=False if ranks start named operations in different orders"
         )
 
 
