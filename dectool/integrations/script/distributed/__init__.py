@@ -1,7 +1,9 @@
 """``torch.distributed`` on a rank's communicator."""
 
-from dectool.integrations.script.distributed._setup import free_groups as free_groups
-from dectool.integrations.script.distributed._setup import install as install
+from dectool.integrations.script.distributed._setup import (
+    free_groups as free_groups,
+    install as install,
+)
 from dectool.integrations.script.distributed._threads import finish_helpers as finish_helpers
 from dectool.integrations.script.distributed._work import finish_collectives as finish_collectives
 
