@@ -14,7 +14,7 @@ from dectool.communicator.arrays import _packing as _message
 from dectool.communicator.operations import _collectives
 from dectool.kernels import _weighted_sum
 from dectool.sim import stacked
-from dectool.sim.stacked import _by_rows, _plan
+from dectool.sim.stacked import _by_rows, _on_device, _plan
 from dectool.testing import (
     CHECKS,
     SIM,
@@ -98,7 +98,7 @@ def with_factors_forgotten(original: Any) -> Any:
 
 
 STACKED_MUTATIONS = {
-    "order of summation": replace(_plan, "sparse_product", reversed_rows),
+    "order of summation": replace(_on_device, "sparse_product", reversed_rows),
     "edges in another order": replace(_plan.StackedPlan, "mix", shifted_edges),
     "factors forgotten": replace(_by_rows, "given_plan", with_factors_forgotten),
 }
