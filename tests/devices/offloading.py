@@ -64,11 +64,10 @@ def check_compressor(spec):
     assert history.last["bytes"] == expected.last["bytes"]
 
 
-def _flatten(state):
+def _list_arrays(state):
     leaves = []
     map_leaves(leaves.append, dict(state))
-    arrays = [part for leaf in leaves for part in (leaf if isinstance(leaf, list) else [leaf])]
-    return np.concatenate([np.ravel(array) for array in arrays])
+    return [part for leaf in leaves for part in (leaf if isinstance(leaf, list) else [leaf])]
 
 
 def check_generated(seeds):
@@ -99,6 +98,8 @@ def check_generated(seeds):
                 continue
         stayed += 1
         for history in runs:
-            actual = _flatten(history.state)
-            np.testing.assert_allclose(actual, _flatten(expected.state), 1e-7, 1e-9, err_msg=seed)
+            # A number that is equal on all ranks is stored once, which rounding can decide.
+            pairs = zip(_list_arrays(history.state), _list_arrays(expected.state), strict=True)
+            for actual, desired in pairs:
+                np.testing.assert_allclose(actual, desired, 1e-7, 1e-9, err_msg=seed)
     assert stayed >= len(seeds) // 4
