@@ -100,9 +100,9 @@ def mean_over_ranks(
     local: Callable[[Problem, FloatArray, Rows], FloatArray], problem: Problem, X: FloatArray
 ) -> FloatArray:
     """Return the mean of a local function at the common points X (1, batch, dim), keeping axes."""
-    found = local(problem, _repeat(X, problem.size), slice(None))
+    per_rank = local(problem, _repeat(X, problem.size), slice(None))
     # The order of NumPy's sums depends on the layout, which must be the same for any batch.
-    mean: FloatArray = found.swapaxes(0, 1).copy().mean(axis=1)[None]
+    mean: FloatArray = per_rank.swapaxes(0, 1).copy().mean(axis=1)[None]
     return mean
 
 

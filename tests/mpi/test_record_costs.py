@@ -80,5 +80,6 @@ def test_records_that_dominate_warn_before_the_processes_start(problem, message)
     ],
     ids=["short", "simulated", "few samples", "own shards", "small"],
 )
-def test_other_runs_get_no_advice(problem, steps, ranks_per_meter):
+def test_other_runs_get_no_advice(problem, steps, ranks_per_meter, recwarn):
     advise_interval([], problem, steps, None, None, ranks_per_meter)
+    assert not recwarn.list

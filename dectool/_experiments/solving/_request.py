@@ -194,7 +194,8 @@ class Request:
 
     def _count_ranks_per_meter(self) -> int:
         """Return the number of ranks that an MPI process measures on its CPU, or else 0."""
-        problem, options = self.problem, self.options
+        problem = self.problem
+        options = self.options
         if self.place.backend != "mpi" or str(options.device).startswith("cuda"):
             return 0
         optimum = problem.has_optimum if options.optimum is None else bool(options.optimum)

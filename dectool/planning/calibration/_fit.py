@@ -40,7 +40,7 @@ def fit(
     speeds = next((one for one in records if isinstance(one, Speeds)), None)
     between = [one for one in series if one.shape[0] > 1]
     within = [one for one in series if one.shape[0] == 1]
-    node_counts = [one.shape[0] for one in series]
+    node_counts = [measured.shape[0] for measured in series]
     if streams:
         node_counts.append(2)
     nodes = max(node_counts)

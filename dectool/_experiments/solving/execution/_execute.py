@@ -184,7 +184,8 @@ class _Attempts:
     def fall_back(self, stop: NotVectorized) -> Conclusion:
         """Call each step for each rank, and warn of the reason."""
         program, algorithm = self._program, self._program.algorithm
-        reason, fix = explain(self.who, stop, _SLOWER), stop.args[1]
+        reason = explain(self.who, stop, _SLOWER)
+        fix = stop.args[1]
         is_product = is_mixing_product(stop, program.problem.size)
         if not is_product:  # otherwise the step may mix coordinates instead of ranks
             reason = Advice(reason)
