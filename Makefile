@@ -52,17 +52,17 @@ export PATH := $(PATH):$(CURDIR)/.etcd/bin
 # are ignored because old releases trigger them in their own dependencies.
 OLDEST := .venv-oldest
 OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py dectool/_io dectool/_utils dectool/_display \
-  dectool/_runtime dectool/_experiments/_compare.py dectool/_experiments/solving dectool/planning/calibration/_calibrate.py \
+  dectool/_runtime dectool/_experiments/_compare.py dectool/_experiments/solving dectool/_experiments/_calibrate.py \
   --deselect dectool/problems/data/_bundled.py::dectool.problems.data._bundled.mnist \
   --ignore dectool/problems/torch $(addprefix --ignore=,$(shell grep -lE '^(import|from) torch' dectool/_utils/*.py)) \
-  tests/cli/test_app.py tests/cli/test_run.py tests/test_history.py tests/test_plotting.py
+  tests/cli/test_app.py tests/cli/test_run.py tests/results/test_history.py tests/plotting/test_plotting.py
 # NEWEST_PYTHON=/path/to/python3 selects the interpreter that make newest tests.
 NEWEST := .venv-newest
 # The newest CUDA build of PyTorch, which pip chooses. It runs the tests on the CUDA stub, and those
 # that depend most on the version and build of PyTorch.
 CUDA := .venv-cuda
 CUDA_PIP := $(CUDA)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(CUDA)/constraints.txt
-CUDA_TESTS := tests/cuda tests/test_torch_compat.py tests/conformance/test_coverage.py tests/optim/test_ddp.py \
+CUDA_TESTS := tests/cuda tests/package/test_torch_compat.py tests/conformance/test_coverage.py tests/optim/test_ddp.py \
   $(addprefix tests/integrations/test_scripts.py::,test_a_script_sees_a_gpu \
     test_every_public_name_of_pytorch_is_served_or_excluded \
     test_torchvision_trains_on_the_virtual_gpu) \

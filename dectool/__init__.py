@@ -13,15 +13,16 @@ import importlib as _importlib
 import os as _os
 import sys as _sys
 from importlib.util import find_spec as _find_spec
-from types import ModuleType as _ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any as _Any
 
 # Without symbolic links, Git checks out dectool/sim and dectool/backends as text files.
 if _os.path.isfile(_os.path.join(__path__[0], "sim")):
     __path__.append(_os.path.dirname(__path__[0]))
 
 from dectool import topology
+from dectool._experiments._calibrate import calibrate
 from dectool._experiments._compare import compare
+from dectool._experiments._planner import plan
 from dectool._experiments._study import study
 from dectool._experiments.solving._solve import solve
 from dectool._runtime._cluster import Cluster
@@ -34,9 +35,6 @@ from dectool.comparison import Comparison
 from dectool.errors import DeadlockError, DectoolError
 from dectool.fault_report import FaultReport
 from dectool.history import History
-from dectool.integrations.script import run_script
-from dectool.planning._planner import plan
-from dectool.planning.calibration._calibrate import calibrate
 
 if TYPE_CHECKING:  # for editors; __getattr__ imports them when a program runs
     from dectool import (
@@ -56,6 +54,7 @@ if TYPE_CHECKING:  # for editors; __getattr__ imports them when a program runs
         testing as testing,
         theory as theory,
     )
+    from dectool.integrations.script import run_script
 del TYPE_CHECKING
 
 __version__ = "0.7.0"
@@ -87,11 +86,11 @@ __all__ = [
 # Released module paths. They are registered now, because an import that had to find one would
 # replace the function of the same name, such as dectool.run, by the module.
 _MOVED = {
-    "calibrate": "planning.calibration._calibrate",
+    "calibrate": "_experiments._calibrate",
     "cluster": "_runtime._cluster",
     "compare": "_experiments._compare",
     "init": "_runtime._init",
-    "plan": "planning._planner",
+    "plan": "_experiments._planner",
     "run": "_runtime._run",
     "solve": "_experiments.solving._solve",
 }
@@ -110,6 +109,7 @@ _LAZY = frozenset(
         "integrations",
         "metrics",
         "optim",
+        "planning",
         "plotting",
         "problems",
         "sim",
@@ -122,11 +122,13 @@ _LAZY = frozenset(
 def __dir__() -> list[str]:
     # Tools such as help() get each listed attribute, and optim cannot be imported without PyTorch.
     has_torch = _sys.modules.get("torch") or _find_spec("torch")
-    return sorted({*globals(), *(_LAZY if has_torch else _LAZY - {"optim"})})
+    return sorted({*globals(), *__all__, *(_LAZY if has_torch else _LAZY - {"optim"})})
 
 
-def __getattr__(name: str) -> _ModuleType:
-    """Import a subpackage on first access, so that ``import dectool`` is fast."""
+def __getattr__(name: str) -> _Any:
+    """Import a name on first access, so that ``import dectool`` is fast and loads no training."""
+    if name == "run_script":
+        return _importlib.import_module("dectool.integrations.script").run_script
     if name in _LAZY:
         return _importlib.import_module(f"dectool.{name}")
     raise AttributeError(f"module 'dectool' has no attribute {name!r}")

@@ -1,2 +1,2 @@
 # A released module path, for type checkers; see _MOVED in __init__.py.
-from dectool.planning.calibration._calibrate import *
+from dectool._experiments._calibrate import *

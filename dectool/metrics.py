@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._annotations import read_signature
+from dectool._user_code._annotations import read_signature
 from dectool._utils._columns import (
     AGAINST_OPTIMUM as AGAINST_OPTIMUM,
     COLUMNS as COLUMNS,

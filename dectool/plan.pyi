@@ -1,2 +1,2 @@
 # A released module path, for type checkers; see _MOVED in __init__.py.
-from dectool.planning._planner import *
+from dectool._experiments._planner import *

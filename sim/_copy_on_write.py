@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dectool._utils._mapping import map_privately, open_memory_file
+from dectool.sim._mapping import map_privately, open_memory_file
 
 _Array = np.ndarray[Any, Any]
 

@@ -40,16 +40,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dectool._utils._annotations import read_annotations
-from dectool._utils._code import (
+from dectool._user_code._annotations import read_annotations
+from dectool._user_code._code import (
     assigned_in,
     globals_in,
-    is_dectool,
     is_only_indexed,
     is_user_module,
     may_change,
     names_in,
 )
+from dectool._utils._origin import is_dectool
 from dectool.errors import ArgumentTypeError
 from dectool.sim._containers import (
     BUILTIN,

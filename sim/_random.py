@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._batched import RUNNING_RANK
+from dectool._batched._values import RUNNING_RANK
 from dectool.communicator import entry_for_each, has_entry_for_each
 from dectool.communicator._random import create_streams
 from dectool.errors import UnsupportedOperation

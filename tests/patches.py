@@ -7,7 +7,8 @@ import sys
 import types
 from fnmatch import fnmatchcase
 
-from dectool._utils import _patches, _script_patches
+from dectool._training import _script_patches
+from dectool._utils import _patches
 
 
 def list_rows(*modules):

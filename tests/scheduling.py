@@ -8,7 +8,10 @@ from pathlib import Path
 
 from xdist.scheduler import LoadFileScheduling
 
-_EARLY = ("tests/integrations/", "tests/optim/", "tests/docs/", "tests/test_")
+_EARLY = tuple(
+    f"tests/{folder}/"
+    for folder in ("integrations", "optim", "docs", "examples", "display", "solve", "studies")
+)
 """The places with the slowest files."""
 
 

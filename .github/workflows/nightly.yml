@@ -46,7 +46,7 @@ jobs:
           - { name: open-mpi, make: test test-slow MPI=openmpi }
           # Without the frameworks: transformers requires a newer PyTorch.
           - name: oldest-torch
-            make: oldest-torch test test-slow TESTS="tests/optim tests/problems tests/test_torch_compat.py tests/conformance/test_coverage.py tests/integrations/test_scripts.py"
+            make: oldest-torch test test-slow TESTS="tests/optim tests/problems tests/package/test_torch_compat.py tests/conformance/test_coverage.py tests/integrations/test_scripts.py"
     steps:
       - uses: actions/checkout@v4
       - uses: ./.github/make

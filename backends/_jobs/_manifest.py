@@ -11,9 +11,9 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple
 
+from dectool._user_code._modules import find_loaded
+from dectool._user_code.hashing._fingerprint import Fingerprint, Variable, hash_variable
 from dectool._utils._text import listing
-from dectool.backends._jobs._fingerprint import Fingerprint, Variable, hash_variable
-from dectool.backends._jobs._modules import find_loaded
 
 _differences: dict[tuple[str, str], list[Variable]] = {}
 """The results of this process's checks, by the token of a manifest and the name of a module."""

@@ -19,10 +19,10 @@ from typing import Any, ForwardRef
 
 import numpy as np
 
-from dectool._utils._annotations import evaluate_annotations
+from dectool._user_code._annotations import evaluate_annotations
+from dectool._user_code._modules import QualifiedName, apply
 from dectool._utils._optional import require
 from dectool._utils._unpickling import Channel, create_unpickler, unpickle
-from dectool.backends._jobs._modules import QualifiedName, apply
 from dectool.backends.devices import has_device
 from dectool.communicator import Observer, Settings
 from dectool.errors import ArgumentTypeError, BackendError

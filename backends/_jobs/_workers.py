@@ -31,8 +31,8 @@ from dectool._display._tracebacks import chain
 from dectool._display._users_traceback import UsersTraceback
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
+from dectool._utils._patches import RECORDED_WARNINGS
 from dectool._utils._processes import build_command, exit_like_an_interpreter
-from dectool._utils._script_patches import RECORDED_WARNINGS
 from dectool._utils._system import IS_WINDOWS, MOST_CONNECTIONS, adopt_connection, share_connection
 from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool._utils._warnings import Advice, advise, adviser, get_category

@@ -12,7 +12,7 @@ from dectool._experiments.solving.arguments._stop import Stop
 from dectool._experiments.studies._compare_arguments import CompareArguments
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import DETECTION
-from dectool._utils._annotations import read_signature
+from dectool._user_code._annotations import read_signature
 from dectool.comparison import Comparison as Comparison
 from dectool.metrics import Metrics
 from dectool.problems import Problem

@@ -27,7 +27,7 @@ from dectool._utils._system import require_posix
 from dectool._utils._text import listing
 from dectool.backends._table import check_system
 from dectool.comparison import Comparison as Comparison
-from dectool.comparison._ranking import check_margin
+from dectool.comparison.verdict._ranking import check_margin
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 

@@ -84,9 +84,9 @@ def describe_call(program: Callable[..., Any], args: Sequence[Any], seed: int) -
 
 def _hash_used(program: Callable[..., Any], args: Sequence[Any]) -> dict[str, str]:
     """Return a hash for each function, file and variable of the user's that a call refers to."""
-    from dectool.backends._jobs._fingerprint import hash_variable
+    from dectool._user_code.hashing._fingerprint import hash_variable
+    from dectool._user_code.hashing._source_text import describe_source
     from dectool.backends._jobs._manifest import find_used
-    from dectool.backends._jobs._source_text import describe_source
 
     used = find_used((program, args))
     parts: defaultdict[str, list[Any]] = defaultdict(list)

@@ -22,7 +22,9 @@ from torch.optim.optimizer import (
 )
 from torch.utils.hooks import RemovableHandle
 
-from dectool._utils import _patches, _torch_compat
+from dectool._training import _torch_compat
+from dectool._utils import _patches
+from dectool._utils._torch_compat import COMPILER, graph_task_id
 from dectool.communicator import when_imported
 
 # -- backward passes ---------------------------------------------------------------------------
@@ -69,11 +71,11 @@ def _patch_autograd_engine() -> None:
         notify = torch.compiler.disable(_notify_backward)  # type: ignore[no-untyped-call]
 
     # Unlike an optimizer, a backward pass does not need the compiler.
-    when_imported(_torch_compat.COMPILER, hide_from_compiler)
+    when_imported(COMPILER, hide_from_compiler)
 
     @_patches.BACKWARD.replace(torch.autograd, _torch_compat.RUN_BACKWARD)
     def run_backward(roots: Any, *args: Any, **kwargs: Any) -> Any:
-        if _torch_compat.graph_task_id() != -1:  # a recomputation, inside another pass
+        if graph_task_id() != -1:  # a recomputation, inside another pass
             return run_engine(roots, *args, **kwargs)
         with notify(roots, bool(kwargs.get("accumulate_grad"))):
             return run_engine(roots, *args, **kwargs)
@@ -158,7 +160,7 @@ def intercept_steps(
 
 
 def _is_intercepted(optimizer: Optimizer, functions: list[Callable[[Optimizer], bool]]) -> bool:
-    return _torch_compat.graph_task_id() != -1 and any(call(optimizer) for call in functions)
+    return graph_task_id() != -1 and any(call(optimizer) for call in functions)
 
 
 def _notify_before_step(optimizer: Optimizer, args: Any, kwargs: Any) -> StepArguments:

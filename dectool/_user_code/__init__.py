@@ -1,3 +1,3 @@
-"""What a user's code reaches: a walk over its objects, and a module for each question."""
+"""Reads a user's code: the objects that it reaches, what it changes, and its hashes."""
 
 __all__: list[str] = []

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, final
 
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._inputs import ABSENT, Change, Contents, Inputs, Variable
-from dectool._utils._code import is_dectool
+from dectool._utils._origin import is_dectool
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _ALL_ITEMS = object()

@@ -26,8 +26,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._user_code._code import assigned_in, is_user_module
 from dectool._user_code._walk import Reached, is_users_function, read_cells, read_slots, walk
-from dectool._utils._code import assigned_in, is_user_module
 from dectool._utils._origin import is_builtin
 
 _LARGEST = 1 << 16

@@ -17,8 +17,9 @@ from typing import Any
 
 import numpy as np
 
+from dectool._user_code._code import assigned_in, globals_in, is_user_module, names_in
 from dectool._user_code._walk import find_reachable
-from dectool._utils._code import assigned_in, globals_in, is_dectool, is_user_module, names_in
+from dectool._utils._origin import is_dectool
 
 _LIBRARIES = frozenset({"dataclasses", "dectool", "itertools", "math", "numpy", "scipy"})
 _DATA = (np.ndarray, dict, list, set)

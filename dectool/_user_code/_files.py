@@ -18,9 +18,10 @@ from contextlib import contextmanager, suppress
 from types import FrameType
 from typing import Any, final
 
+from dectool._user_code._code import is_user_module
 from dectool._user_code._searches import EVENTS, MOST_NAMES, SEPARATOR, hash_names, read_search
-from dectool._utils._code import is_dectool, is_user_module
 from dectool._utils._installed import is_installed
+from dectool._utils._origin import is_dectool
 
 MOST_FILES = 2000
 """Most files that are noted as read."""

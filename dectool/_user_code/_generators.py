@@ -18,7 +18,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._user_code._walk import find_reachable, list_names
-from dectool._utils._code import is_dectool
+from dectool._utils._origin import is_dectool
 from dectool._utils._warnings import warn
 from dectool.compression import Compressor
 

@@ -28,8 +28,8 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._user_code._code import globals_in, is_user_module, names_in
 from dectool._user_code._walk import read_slots
-from dectool._utils._code import globals_in, is_user_module, names_in
 from dectool._utils._origin import is_builtin
 
 _MOST_OBJECTS = 4000

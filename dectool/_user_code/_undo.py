@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from dectool._user_code._caches import _Watch
+from dectool._user_code._code import assigned_in
 from dectool._user_code._walk import read_cells, read_slots
-from dectool._utils._code import assigned_in
 from dectool._utils._origin import is_builtin
 
 _MOST_BYTES = 1 << 27

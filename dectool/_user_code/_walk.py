@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dectool._utils._code import globals_in, is_dectool, is_user_module, names_in
-from dectool._utils._origin import is_builtin
+from dectool._user_code._code import globals_in, is_user_module, names_in
+from dectool._utils._origin import is_builtin, is_dectool
 
 Edges = Iterable[tuple[Any, Any]]
 """The referents of an object, each with its name or key there, or else ``None``."""

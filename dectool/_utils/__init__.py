@@ -1,3 +1,3 @@
-"""Optional imports, message formatting and PyTorch compatibility, for all subpackages."""
+"""General helpers: validation, messages, processes, optional imports and PyTorch compatibility."""
 
 __all__: list[str] = []

@@ -34,8 +34,18 @@ _MOVES = (
     ),
     ("integrations.script", "integrations.script.study", "_facts _length _metrics _pairs _study"),
     ("sim", "planning", "_mirror"),
-    ("sim", "_utils", "_code"),
+    ("sim", "_user_code", "_code"),
     ("_runtime", "_user_code", "_generators"),
+    ("problems", "_user_code", "_pure"),
+    ("backends._jobs", "_user_code", "_modules"),
+    ("backends._jobs", "_user_code.hashing", "_fingerprint _hashing"),
+    (
+        "comparison",
+        "comparison.verdict",
+        "_bandwidths _commands _ranking _tables _to_target _verdict _whole_run",
+    ),
+    ("planning", "_experiments", "_planner"),
+    ("planning.calibration", "_experiments", "_calibrate"),
 )
 
 CURRENT_PATHS = {

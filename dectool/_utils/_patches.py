@@ -2,9 +2,9 @@
 
 Code applies a patch through its row, which refuses a name that it does not list. This module has
 the rows that can affect a user's own process. Those of ``integrations``, and others that apply only
-in the processes of a script, belong in ``_script_patches.py``. Neither module imports a target.
-The lists in ``docs/reference/script_runtime.md`` come from both, so the texts are Markdown, and
-``tests/patches.py`` compares both with the installed libraries.
+in the processes of a script, belong in ``_training/_script_patches.py``. Neither module imports a
+target. The lists in ``docs/reference/script_runtime.md`` come from both, so the texts are Markdown,
+and ``tests/patches.py`` compares both with the installed libraries.
 """
 
 from __future__ import annotations
@@ -159,6 +159,12 @@ CHILD_PICKLER = Patch(
     "worker of a `DataLoader`.",
     'a rank of `dectool.run` on `"mpi"`; a script',
     may_be_absent=True,
+)
+RECORDED_WARNINGS = Patch(
+    ("warnings.showwarning",),
+    "Collects each `RuntimeWarning`, which the calling process then issues or reports.",
+    "a worker process of `run_script`, `compare` or `plan`",
+    undone="when its job ends",
 )
 NETWORKX = Patch(
     ("networkx.from_numpy_matrix", "networkx.to_numpy_matrix"),

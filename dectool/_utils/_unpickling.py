@@ -2,7 +2,7 @@
 
 Nothing from another channel may get here: no file that a user names, and no value from a port that
 does not authenticate, such as that of a ``TCPStore``. The linter (rules S301 and S302) and
-``tests/test_unpickling.py`` keep other modules from unpickling.
+``tests/package/test_unpickling.py`` keep other modules from unpickling.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import final
 
-from dectool._utils._code import is_dectool
+from dectool._utils._origin import is_dectool
 from dectool.errors import AdviceWarning
 
 adviser: ContextVar[Callable[[str], None] | None] = ContextVar("adviser", default=None)

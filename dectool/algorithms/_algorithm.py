@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Literal, Protocol, Self, TypeVar
 import numpy as np
 
 from dectool._io._containers import KINDS, Kind, list_classes, name_class
-from dectool._utils._annotations import read_annotations, read_signature
+from dectool._user_code._annotations import read_annotations, read_signature
 from dectool._utils._checks import check_real
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest

@@ -13,7 +13,7 @@ import typer
 from dectool._utils._text import duration, format_count
 from dectool.cli._survey import LEAST_WAIT, format_row
 from dectool.comparison import Comparison, _run
-from dectool.comparison._verdict import STAY
+from dectool.comparison.verdict._verdict import STAY
 from dectool.integrations.script._state import Trial
 
 if TYPE_CHECKING:

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 import dectool
+from dectool._experiments._calibrate import check_combination
 from dectool._utils._text import format_size
 from dectool.cli import _options as options
 from dectool.cli._job import run_on_cluster
 from dectool.cli._options import make_option
 from dectool.cli._output import check_distinct_files, check_target, console
 from dectool.cli._tables import print_json
-from dectool.planning.calibration._calibrate import check_combination
 
 if TYPE_CHECKING:
     from dectool.sim import Fabric

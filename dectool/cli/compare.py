@@ -18,11 +18,11 @@ from typing import Annotated, Any
 import typer
 
 from dectool._runtime._run import DETECTION
+from dectool._user_code.hashing._fingerprint import Fingerprint
 from dectool._utils._optional import require
 from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix, try_lock
 from dectool._utils._text import format_count
-from dectool.backends._jobs._fingerprint import Fingerprint
 from dectool.cli import _options as options, _recipe, _script, _specs as specs
 from dectool.cli._errors import FAILED, describe, print_message
 from dectool.cli._faults import check_detection, parse_faults

@@ -2,7 +2,7 @@
 
 from dectool._utils._columns import KEYS as KEYS
 from dectool.comparison._comparison import Comparison
-from dectool.comparison._ranking import Ranking, Standing
 from dectool.comparison._run import REACHED as REACHED, Run
+from dectool.comparison.verdict._ranking import Ranking, Standing
 
 __all__ = ["Comparison", "Ranking", "Run", "Standing"]

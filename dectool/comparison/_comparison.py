@@ -23,13 +23,13 @@ from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _notebook, _report, _run
-from dectool.comparison._bandwidths import Bandwidths
 from dectool.comparison._grid import Grid
 from dectool.comparison._quality import find_sign, list_finals
-from dectool.comparison._ranking import Ranking, bullet
 from dectool.comparison._run import COSTS, REACHED, Run, from_json, to_json
 from dectool.comparison._significance import find_interval
 from dectool.comparison._tuning import Tuning
+from dectool.comparison.verdict._bandwidths import Bandwidths
+from dectool.comparison.verdict._ranking import Ranking, bullet
 from dectool.errors import ArgumentError, DataError
 from dectool.metrics import COLUMNS, KNOWN, main_column
 

@@ -14,11 +14,12 @@ from dectool._display._html import format_html_table
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import format_table, listing
-from dectool.comparison import _run, _tables
+from dectool.comparison import _run
 from dectool.comparison._quality import list_finals
 from dectool.comparison._run import Run
 from dectool.comparison._significance import select_finite
 from dectool.comparison._tuning import Tuning
+from dectool.comparison.verdict import _tables
 from dectool.plotting._sweeps import format_values
 
 if TYPE_CHECKING:

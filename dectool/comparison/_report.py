@@ -16,8 +16,6 @@ import numpy as np
 from dectool._display._html import format_cell, format_html_table
 from dectool._utils._optional import require
 from dectool._utils._text import duration, format_size
-from dectool.comparison._bandwidths import state_assumption
-from dectool.comparison._ranking import Ranking
 from dectool.comparison._run import (
     COSTS,
     REACHED,
@@ -29,6 +27,8 @@ from dectool.comparison._run import (
     list_columns,
     spell,
 )
+from dectool.comparison.verdict._bandwidths import state_assumption
+from dectool.comparison.verdict._ranking import Ranking
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -17,8 +17,9 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn.functional import pad
 
+from dectool._training._torch_compat import copy_all
 from dectool._utils._checks import check_flag, check_int
-from dectool._utils._torch_compat import copy_all, start_all_gather, start_reduce_scatter
+from dectool._utils._torch_compat import start_all_gather, start_reduce_scatter
 from dectool.backends.devices._cuda import use_torch_stream
 from dectool.communicator._random import generator
 from dectool.compression import Compressor

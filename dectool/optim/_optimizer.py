@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import torch
 
-from dectool._utils._torch_compat import optimizer_hooks, report_unscaling
+from dectool._training._torch_compat import optimizer_hooks, report_unscaling
 from dectool.algorithms import Algorithm, State
 from dectool.communicator import Communicator, _ambient, _stop
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation

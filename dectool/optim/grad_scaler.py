@@ -6,7 +6,7 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils._torch_compat import overflow_flags
+from dectool._training._torch_compat import overflow_flags
 from dectool.communicator import Communicator
 from dectool.optim._optimizer import DistributedOptimizer
 

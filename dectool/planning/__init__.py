@@ -9,7 +9,7 @@ if _typing.TYPE_CHECKING:
     from dectool.planning._plan import Plan
     from dectool.planning._result import Prediction
 else:
-    # `import dectool` loads this package for plan() and calibrate(), and must stay fast.
+    # These need PyTorch, which calibrate() does not.
     def __getattr__(name):
         if name in __all__:
             return getattr(_importlib.import_module("dectool.planning._plan"), name)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from dectool._utils._annotations import read_signature
+from dectool._user_code._annotations import read_signature
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError, DataError
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from dectool import optim
-from dectool.comparison._verdict import LEAST_ROUNDS
+from dectool.comparison.verdict._verdict import LEAST_ROUNDS
 from dectool.compression import Identity
 from dectool.planning._candidates import Candidate, workers
 from dectool.planning._recipe import OPTIMIZERS

@@ -17,8 +17,8 @@ import torch
 
 from dectool._io._paths import expand_home
 from dectool._training._tensors import map_tensors
+from dectool._training._torch_compat import unwrap_compiled
 from dectool._utils._text import nearest
-from dectool._utils._torch_compat import unwrap_compiled
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.optim.flops import Profile, profile, ready_at
 from dectool.planning import _configs

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, final
 
 import torch
 
+from dectool._training._torch_compat import allows_tf32
 from dectool._utils._checks import check_flag, check_int
 from dectool._utils._text import nearest
-from dectool._utils._torch_compat import allows_tf32
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import Fabric
 

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils import checkpoint
 
-from dectool._utils._torch_compat import FUSED_ATTENTION
+from dectool._training._torch_compat import FUSED_ATTENTION
 from dectool.errors import ArgumentError
 
 _PRODUCTS = ("mm", "addmm", "convolution", "_grouped_mm")

@@ -13,6 +13,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._values import NotVectorized
 from dectool._experiments.solving._streams import save_streams
 from dectool._experiments.solving.execution._rank_axis import (
     may_lack_rank_axis,
@@ -28,7 +29,6 @@ from dectool._experiments.solving.execution._vectorize import (
 )
 from dectool._runtime._run import run
 from dectool._user_code._generators import OwnGenerators
-from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._algorithm import _state

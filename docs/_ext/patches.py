@@ -6,7 +6,8 @@ import itertools
 from types import ModuleType
 from typing import Any
 
-from dectool._utils import _patches, _script_patches
+from dectool._training import _script_patches
+from dectool._utils import _patches
 
 
 def table(module: ModuleType) -> str:

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Self
 
 import numpy as np
 
-from dectool._utils._batched import RUNNING_RANK
+from dectool._batched._values import RUNNING_RANK
 from dectool.communicator import Clock, Observation, Observer, StopRun, generator
 from dectool.sim._random import StackedGenerator
 from dectool.sim.compute import ComputeTimes

@@ -8,7 +8,7 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from dectool._utils._batched import RUNNING_RANK
+from dectool._batched._values import RUNNING_RANK
 from dectool.sim._random import for_all_ranks
 
 UNEQUAL_DRAWS = "draws from a shared generator in comm.per_rank, but not equally on all ranks"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import doctest
 import re
+import subprocess
+import sys
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -61,6 +63,26 @@ def test_blocks_print_what_the_page_shows(page, tmp_path, monkeypatch):
             same = doctest.OutputChecker().check_output(snippet.output, printed, doctest.ELLIPSIS)
             where = f"{page.name}, line {snippet.line}"
             assert same, f"{where} prints\n{printed}\nand the page shows\n{snippet.output}"
+
+
+TRAINING = tuple(
+    f"dectool.{name}"
+    for name in (
+        *("optim", "integrations", "planning", "compat", "_training", "sim.processes"),
+        *("_experiments.training", "_experiments._compare_training"),
+    )
+)
+
+
+@pytest.mark.slow
+def test_the_research_examples_of_the_readme_load_no_training_module(tmp_path):
+    research = (ROOT / "README.md").read_text(encoding="utf-8").partition("## For engineers")[0]
+    blocks = [snippet.code for snippet in reader.snippets(research)]
+    code = "\n".join([*blocks, "import sys", "print(*sys.modules)"])
+    printed = subprocess.check_output([sys.executable, "-c", code], cwd=tmp_path, text=True)
+    loaded = printed.splitlines()[-1].split()
+    assert {"dectool.theory.proofs", "dectool.backends.mpi"} <= set(loaded)
+    assert [name for name in loaded if name == "torch" or name.startswith(TRAINING)] == []
 
 
 def test_a_block_inherits_no_future_import():

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import dectool
-from dectool.backends._jobs import _modules
+from dectool._user_code import _modules
 
 pytestmark = pytest.mark.slow
 

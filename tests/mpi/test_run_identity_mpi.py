@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import dectool
-from tests.test_run_identity import Decaying, compare, create, gradient, requeue, shard
+from tests.solve.test_run_identity import Decaying, compare, create, gradient, requeue, shard
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Subset, default_collate
 
-from dectool.backends._jobs._fingerprint import fingerprint
+from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Network
 from dectool.problems.torch import _pairs, _reader

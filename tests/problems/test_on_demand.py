@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool.backends._jobs._fingerprint import fingerprint
+from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.errors import ArgumentError
 from tests.solving import same_bits, same_records
 

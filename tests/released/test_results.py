@@ -14,7 +14,7 @@ import pytest
 import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool._experiments.studies._storage import RESULTS
-from dectool.backends._jobs._hashing import list_defaults
+from dectool._user_code.hashing._hashing import list_defaults
 
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402

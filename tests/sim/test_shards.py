@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 import dectool
-from dectool._utils._code import is_only_indexed
+from dectool._user_code._code import is_only_indexed
 
 N = 40
 SHARDS = [np.full(3, float(rank)) for rank in range(N)]

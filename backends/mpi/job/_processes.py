@@ -15,17 +15,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from dectool._utils._processes import kill_group
-from dectool._utils._unpickling import unpickle, unpickle_result
-from dectool.backends._hosts import Host
-from dectool.backends._jobs._endings import GRACE
-from dectool.backends._jobs._failure import Failure, error_of, line_of_stack, unpack_history
-from dectool.backends._jobs._modules import (
+from dectool._user_code._modules import (
     QualifiedName,
     changes,
     find_loaded,
     warn_of_differences,
 )
+from dectool._utils._processes import kill_group
+from dectool._utils._unpickling import unpickle, unpickle_result
+from dectool.backends._hosts import Host
+from dectool.backends._jobs._endings import GRACE
+from dectool.backends._jobs._failure import Failure, error_of, line_of_stack, unpack_history
 from dectool.backends._jobs._pack import pack_job_and_observer, source_of, unpack_values
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
 from dectool.backends.mpi.job._execute import JobSpec, RankOptions

@@ -19,12 +19,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from dectool._user_code._modules import summarize_modules
 from dectool._utils._processes import end_with_parent
 from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.backends._jobs._endings import GraceExpired
 from dectool.backends._jobs._failure import failure_of, pack_history
-from dectool.backends._jobs._modules import summarize_modules
 from dectool.backends._jobs._pack import dumps, unpack_job
 from dectool.backends.devices._choice import assign_before_mpi
 from dectool.backends.mpi.job._execute import JobSpec, execute

@@ -19,8 +19,8 @@ import numpy as np
 from dectool._runtime._seeded_schedule import _SeededSteps
 from dectool._user_code._files import has_changed
 from dectool._user_code._searches import SEPARATOR
+from dectool._user_code.hashing._variable_keys import EMPTY, hash_variables, list_edited
 from dectool._utils._origin import is_builtin
-from dectool.backends._jobs._variable_keys import EMPTY, hash_variables, list_edited
 from dectool.problems import Network, Problem
 
 if TYPE_CHECKING:

@@ -51,13 +51,13 @@ from dectool._io._lookup import UnreadableError, create_directory, is_directory
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import checked_faults
-from dectool._utils._annotations import read_signature
+from dectool._user_code._annotations import read_signature
+from dectool._user_code.hashing._hashing import Unkeyed
 from dectool._utils._checks import check_int, check_seconds
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
 from dectool._utils._warnings import warn
 from dectool.backends import backend_of
-from dectool.backends._jobs._hashing import Unkeyed
 from dectool.backends._table import check_system
 from dectool.comparison import Comparison, Run
 from dectool.comparison._tuning import OWN_TOLERANCE, TOLERANCE

@@ -13,9 +13,9 @@ from typing import Any, final
 from dectool._experiments.solving.arguments._checkpoint import KeyedPath
 from dectool._experiments.studies._earlier_runs import fingerprint_earlier
 from dectool._io._lookup import exists, list_names
+from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
 from dectool._utils._system import avoid_device_name
 from dectool._utils._text import listing
-from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._manifest import find_used
 from dectool.comparison import Run
 from dectool.errors import DataError

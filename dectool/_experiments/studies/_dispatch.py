@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any, final
 
 from dectool._experiments.studies._executor import on_executor, reraise
+from dectool._user_code._modules import prepare_to_send
+from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._warnings import warn
-from dectool.backends._jobs._fingerprint import Variable
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
-from dectool.backends._jobs._modules import prepare_to_send
 from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
 from dectool.backends._jobs._workers import Job, Part, Results, WorkerPool
 from dectool.errors import ArgumentError

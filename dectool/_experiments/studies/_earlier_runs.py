@@ -19,16 +19,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._utils._code import is_dectool, names_in
-from dectool._utils._fields import list_fields
-from dectool.backends._jobs._fingerprint import fingerprint
-from dectool.backends._jobs._hashing import (
+from dectool._user_code._code import names_in
+from dectool._user_code.hashing._fingerprint import fingerprint
+from dectool._user_code.hashing._hashing import (
     Hasher,
     is_users,
     list_contents,
     list_revision,
     list_state,
 )
+from dectool._utils._fields import list_fields
+from dectool._utils._origin import is_dectool
 from dectool.comparison._run import Run
 from dectool.problems._samplers import LEGACY
 

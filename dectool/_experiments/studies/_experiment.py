@@ -28,11 +28,11 @@ from dectool._experiments.studies._solves import (
     summarize,
 )
 from dectool._experiments.studies._storage import load_iterates
-from dectool._utils._annotations import read_signature
-from dectool._utils._code import is_user_module
+from dectool._user_code._annotations import read_signature
+from dectool._user_code._code import is_user_module
+from dectool._user_code.hashing._fingerprint import Variable, fingerprint, list_own_parts
+from dectool._user_code.hashing._hashing import Hasher, is_users, list_closure
 from dectool._utils._columns import KEYS
-from dectool.backends._jobs._fingerprint import Variable, fingerprint, list_own_parts
-from dectool.backends._jobs._hashing import Hasher, is_users, list_closure
 from dectool.backends._jobs._manifest import find_used, name_variables
 from dectool.communicator import seeded_process
 from dectool.comparison import Comparison, Run, _run

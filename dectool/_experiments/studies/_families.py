@@ -9,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, cast, final
 
-from dectool.backends._jobs._fingerprint import fingerprint
+from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.backends._jobs._workers import Job
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import Any, NoReturn, cast, final
 import numpy as np
 import scipy.sparse as sp
 
-from dectool._utils._batched import RUNNING_RANK, NotVectorized
+from dectool._batched._values import RUNNING_RANK, NotVectorized
 from dectool.communicator import Communicator, Settings
 from dectool.communicator.arrays._packing import Buffer, Layout, pack
 from dectool.communicator.operations._rounds import Rounds

@@ -11,9 +11,9 @@ from typing import Any, NoReturn, final
 
 import numpy as np
 
+from dectool._batched._values import Batched, NotVectorized, stacked
 from dectool._experiments.solving.execution._vectorize import VectorizedOracle
 from dectool._experiments.studies._swept import list_by_member
-from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool.communicator import Communicator
 from dectool.problems import Oracle, Problem
 from dectool.problems._calling import ProblemCall

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._batched._values import Batched, NotVectorized, stacked
 from dectool._experiments.solving.arguments._among import Judged, judged_by
 from dectool._experiments.solving.arguments._oracle import check_oracle
 from dectool._experiments.solving.arguments._start import starting_points
@@ -23,7 +24,6 @@ from dectool._experiments.studies._joint_oracle import JointOracle, JointView
 from dectool._experiments.studies._swept import merge
 from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._user_code._caches import holds_caches
-from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool.algorithms import Algorithm, check_needs
 from dectool.communicator._used_graphs import UsedGraphs, describe_split
 from dectool.problems import Problem

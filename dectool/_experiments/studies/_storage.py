@@ -21,11 +21,11 @@ from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
 from dectool._user_code._files import has_changed, is_readable
 from dectool._user_code._searches import SEPARATOR
+from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
+from dectool._user_code.hashing._hashing import move_path
 from dectool._utils._memory import available_bytes, memory_limit
 from dectool._utils._system import avoid_device_name, try_lock
 from dectool._utils._warnings import advise, warn
-from dectool.backends._jobs._fingerprint import Fingerprint, fingerprint
-from dectool.backends._jobs._hashing import move_path
 from dectool.backends._jobs._manifest import find_used
 from dectool.backends._jobs._mpi_runs import watch_runs
 from dectool.comparison._run import (

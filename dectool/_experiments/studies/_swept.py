@@ -10,7 +10,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._utils._batched import Batched, NotVectorized, combine
+from dectool._batched._values import Batched, NotVectorized, combine
 from dectool.algorithms import Algorithm
 
 _PYTHON = (bool, int, float)

@@ -18,7 +18,7 @@ from dectool._experiments.training._logs import RankLog, curves_of, records_of, 
 from dectool._experiments.training._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.training._training import Trainable
 from dectool._runtime._run import run
-from dectool._utils._annotations import read_signature
+from dectool._user_code._annotations import read_signature
 from dectool.backends._jobs._forkserver import preload_libraries
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.communicator import Communicator

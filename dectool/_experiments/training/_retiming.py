@@ -24,7 +24,7 @@ import numpy as np
 from dectool._experiments.studies._execution import Outcome
 from dectool._runtime._arguments import checked_local_size
 from dectool._runtime._nodes import Nodes
-from dectool.backends._jobs._fingerprint import fingerprint
+from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.communicator._timeline import Tape
 from dectool.errors import DectoolError
 from dectool.sim import Constant, FlopRate

@@ -14,7 +14,7 @@ from dectool._experiments.training._session import Key, Request, StudySession
 from dectool.comparison import Ranking, Run, Standing, _run
 from dectool.comparison._quality import AS_GOOD, UNDECIDED
 from dectool.comparison._significance import BETTER, WORSE
-from dectool.comparison._whole_run import WholeRunJudge
+from dectool.comparison.verdict._whole_run import WholeRunJudge
 from dectool.errors import ArgumentError
 from dectool.optim.strategies._from_algorithm import as_strategy
 

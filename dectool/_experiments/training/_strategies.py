@@ -8,7 +8,7 @@ from typing import Any
 from dectool import optim
 from dectool._experiments.studies._arguments import Sweep, combinations, filled, named, placeholders
 from dectool._experiments.training._training import StrategyEntry, Trainable
-from dectool._utils._annotations import read_signature
+from dectool._user_code._annotations import read_signature
 from dectool._utils._text import listing
 from dectool.algorithms import Algorithm
 from dectool.comparison._run import CONTROL

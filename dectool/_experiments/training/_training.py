@@ -22,7 +22,7 @@ from dectool._experiments.training._session import StudySession
 from dectool.algorithms import State
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.comparison import Comparison, Run
-from dectool.comparison._bandwidths import Bandwidths
+from dectool.comparison.verdict._bandwidths import Bandwidths
 from dectool.errors import ArgumentError, DectoolError
 from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
 from dectool.sim.retiming._replay import NeedsNewRun

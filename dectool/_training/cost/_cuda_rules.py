@@ -15,8 +15,8 @@ import torch
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from dectool._training._torch_compat import FUSED_ATTENTION
 from dectool._training.cost._meter import Meter, attention
-from dectool._utils._torch_compat import FUSED_ATTENTION
 
 _PRODUCTS = """linear matmul __matmul__ __rmatmul__ mm bmm mv addmm addbmm baddbmm addmv einsum
 prelu conv1d conv2d conv3d conv_transpose1d conv_transpose2d conv_transpose3d lstm_cell gru_cell

@@ -16,9 +16,10 @@ import torch
 from torch.utils.flop_counter import flop_registry
 
 from dectool._training._tensors import find_tensors
+from dectool._training._torch_compat import DispatchMode, allows_tf32
 from dectool._training.cost._live_memory import LiveMemory
 from dectool._training.cost._widening import call_widened, should_widen
-from dectool._utils._torch_compat import DispatchMode, allows_tf32, mutates
+from dectool._utils._torch_compat import mutates
 from dectool._utils._work import ATTENTION, CONVOLUTION, DEPTHWISE, OTHER, PRODUCT, Operator
 
 _FREE = {"detach", "lift_fresh", "_unsafe_view", "_local_scalar_dense", "set_", "resize_"}

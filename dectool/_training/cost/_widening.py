@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from dectool._utils._torch_compat import has_native_products
+from dectool._training._torch_compat import has_native_products
 
 _ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
 _OPERATORS = {"mm", "addmm", "bmm", "baddbmm", "convolution", "convolution_backward"}

@@ -18,9 +18,9 @@ from typing import Any, final
 import numpy as np
 import torch
 
+from dectool._training import _torch_compat
 from dectool._training._tensors import find_leaves
 from dectool._training._training_events import subscribe_to_backward
-from dectool._utils import _torch_compat
 from dectool.communicator import Communicator
 from dectool.communicator.operations._site import find_loop
 

@@ -22,10 +22,10 @@ from contextlib import contextmanager, suppress
 from types import ModuleType
 from typing import IO, Any, final
 
+from dectool._training._script_patches import FILES
 from dectool._training.replay._dry_files import DryFiles, Phase, _is_own_call
 from dectool._training.replay._earlier_versions import is_version, versions
 from dectool._training.replay._overlay import PathArg, ScandirIterator
-from dectool._utils._script_patches import FILES
 from dectool.communicator import when_imported
 
 _PATHS = (str, bytes, os.PathLike)

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from types import ModuleType
 
-from dectool._utils._script_patches import FRAMEWORK_LOOPS
+from dectool._training._script_patches import FRAMEWORK_LOOPS
 from dectool.communicator import Communicator, _ambient, when_imported
 from dectool.integrations._resuming._lightning import LightningLoop
 from dectool.integrations._resuming._trainer import TrainerLoop

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from dectool._utils._script_patches import LOOP_METHODS
+from dectool._training._script_patches import LOOP_METHODS
 from dectool.communicator import Communicator
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from pathlib import Path
 from types import FunctionType
 from typing import final
 
+from dectool._training._script_patches import CHILD_PROCESSES
 from dectool._utils._processes import start_method
-from dectool._utils._script_patches import CHILD_PROCESSES
 from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.integrations.script import _source, _stop_in_server
 

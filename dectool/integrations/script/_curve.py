@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from dectool._experiments.training._logs import RankLog
-from dectool._utils._script_patches import SEEDS
+from dectool._training._script_patches import SEEDS
 from dectool.communicator._timeline import maximum
 from dectool.integrations.script import _losses, _state
 from dectool.integrations.script.clock import _clock

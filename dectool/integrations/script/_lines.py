@@ -19,8 +19,8 @@ from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from dectool._display._tracebacks import LIBRARIES as _INSTALLED
+from dectool._training._script_patches import MODULE_ATTRIBUTES, WARNINGS
 from dectool._utils._patches import Patch
-from dectool._utils._script_patches import MODULE_ATTRIBUTES, WARNINGS
 from dectool.backends.devices import has_device
 from dectool.compat import LIBRARIES
 from dectool.errors import DectoolError

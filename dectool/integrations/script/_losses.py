@@ -11,12 +11,12 @@ from typing import Any, Protocol
 
 import torch
 
+from dectool._training._script_patches import LOSS_SCALE
 from dectool._training._training_events import (
     BackwardPass,
     subscribe_to_backward,
     subscribe_to_steps,
 )
-from dectool._utils._script_patches import LOSS_SCALE
 from dectool.integrations.script import _state
 from dectool.integrations.script.clock import _clock
 from dectool.optim._params._timing import DryStep, costs_of

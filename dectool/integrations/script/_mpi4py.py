@@ -9,7 +9,7 @@ from __future__ import annotations
 from types import FrameType, ModuleType
 from typing import TYPE_CHECKING, NoReturn, final
 
-from dectool._utils._script_patches import MPI_WORLD
+from dectool._training._script_patches import MPI_WORLD
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import is_scripts, serve_by_caller

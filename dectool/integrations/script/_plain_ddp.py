@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import numpy as np
 import torch
 
+from dectool._training import _torch_compat
+from dectool._training._script_patches import PLAIN_DDP
 from dectool._training._training_events import BackwardPass, subscribe_to_backward
-from dectool._utils import _torch_compat
-from dectool._utils._script_patches import PLAIN_DDP
 from dectool.backends._interfaces import find_interface
 from dectool.communicator import Communicator
 from dectool.integrations.script import _state

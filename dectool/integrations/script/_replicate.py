@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, final
 
 import torch
 
+from dectool._training import _torch_compat
+from dectool._training._script_patches import REPLICATE
 from dectool._training.replay._cached_forward import CachedForward
-from dectool._utils import _torch_compat
-from dectool._utils._script_patches import REPLICATE
 from dectool.communicator import when_imported
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, NoReturn, final
 import torch
 import torch.distributed as dist
 
-from dectool._utils import _torch_compat
-from dectool._utils._script_patches import DEEPSPEED, FSDP, FSDP_DIVIDE_FACTOR
+from dectool._training import _torch_compat
+from dectool._training._script_patches import DEEPSPEED, FSDP, FSDP_DIVIDE_FACTOR
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _replicate, _state

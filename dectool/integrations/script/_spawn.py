@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import torch.distributed as dist
 import torch.multiprocessing
 
-from dectool._utils._script_patches import FABRIC_LAUNCH, SPAWN
+from dectool._training._script_patches import FABRIC_LAUNCH, SPAWN
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError

@@ -12,8 +12,7 @@ import torch
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from dectool._training import _training_events
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat, _training_events
 from dectool._utils._processes import flush_files
 from dectool.communicator import _stop
 from dectool.communicator._step_counts import get_counter

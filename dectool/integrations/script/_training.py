@@ -22,12 +22,12 @@ from typing import Any, final
 import torch
 import torch.distributed as dist
 
+from dectool._training._script_patches import DDP_CLASS, DDP_FORWARD, TOKEN_COUNTS
 from dectool._training._training_events import (
     BackwardPass,
     subscribe_to_backward,
     subscribe_to_steps,
 )
-from dectool._utils._script_patches import DDP_CLASS, DDP_FORWARD, TOKEN_COUNTS
 from dectool.communicator import when_imported
 from dectool.communicator._timeline import Number
 from dectool.communicator.operations._membership import Membership

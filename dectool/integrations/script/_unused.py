@@ -12,7 +12,7 @@ from typing import Any, final
 import torch
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 
 
 @final

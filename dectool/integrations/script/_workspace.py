@@ -18,8 +18,8 @@ from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
 from dectool._experiments.studies._storage import MARKER
+from dectool._user_code._code import is_user_module
 from dectool._user_code._files import MOST_FILES, WRITES, to_absolute
-from dectool._utils._code import is_user_module
 
 _ENTRIES = 1000
 _BUDGET = 10_000

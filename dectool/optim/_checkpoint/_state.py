@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from dectool._utils._torch_compat import unwrap_compiled
+from dectool._training._torch_compat import unwrap_compiled
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._checkpoint._generators import capture_rng
 from dectool.optim._checkpoint._storage import Flat, address, flatten

@@ -15,7 +15,7 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 from dectool.errors import UnsupportedOperation
 from dectool.optim._params._parameters import parameters_of
 

@@ -10,7 +10,8 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import final
 
-from dectool._utils._torch_compat import graph_task_id, next_node_number
+from dectool._training._torch_compat import next_node_number
+from dectool._utils._torch_compat import graph_task_id
 
 _MAX_PASSES = 4096
 """Number of forward passes that are remembered, if no optimizer's step ends them."""

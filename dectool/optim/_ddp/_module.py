@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, final
 import numpy as np
 import torch
 
+from dectool._training._torch_compat import ignored_by_ddp, list_tensors
 from dectool._training.replay._cached_forward import CachedForward
-from dectool._utils._torch_compat import graph_task_id, ignored_by_ddp, list_tensors
+from dectool._utils._torch_compat import graph_task_id
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
 from dectool.optim._ddp._backward_steps import BackwardSteps

@@ -21,8 +21,8 @@ from typing import final
 
 import torch
 
+from dectool._training import _torch_compat
 from dectool._training._training_events import StepArguments, intercept_steps, subscribe_to_steps
-from dectool._utils import _torch_compat
 from dectool.errors import UnsupportedOperation
 from dectool.optim._ddp import _module, _saved_state
 from dectool.optim._ddp._engine import DDPEngine

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from dectool._utils._torch_compat import distributed_checkpoint_options
+from dectool._training._torch_compat import distributed_checkpoint_options
 from dectool.errors import ArgumentTypeError
 from dectool.optim._ddp import _worker_state
 from dectool.optim._ddp._handle import OptimizerHandle

@@ -18,13 +18,14 @@ from typing import Any, final
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from dectool._training import _torch_compat
+from dectool._training._script_patches import ZERO_GRAD
 from dectool._training._training_events import (
     BackwardPass,
     subscribe_to_backward,
     subscribe_to_steps,
 )
-from dectool._utils import _torch_compat
-from dectool._utils._script_patches import ZERO_GRAD
+from dectool._utils._torch_compat import graph_task_id
 from dectool.communicator import Communicator, _ambient
 from dectool.optim._ddp import _optimizer_hooks, _saved_state, _worker_state
 from dectool.optim._ddp._module import WrappedModule, find_modules
@@ -207,7 +208,7 @@ class ShardedTraining:
                     self._hooks.pop(id(inner)).remove()
             root = _Root(module, self.strategy, self.workers)
             vars(module)[_ATTRIBUTE] = root
-        if _torch_compat.graph_task_id() != -1:  # activation checkpointing recomputes the pass
+        if graph_task_id() != -1:  # activation checkpointing recomputes the pass
             return
         _ambient.begin_pass(trains=torch.is_grad_enabled())
         if torch.is_grad_enabled() and root.before_forward(was_shared=module in self._shared):

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Self
 
 import torch
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation

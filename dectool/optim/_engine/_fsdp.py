@@ -19,8 +19,8 @@ from typing import Any, final
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from dectool._training import _torch_compat
 from dectool._training._tensors import map_tensors
-from dectool._utils import _torch_compat
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._params._hooks import ModuleHook, bind_weakly

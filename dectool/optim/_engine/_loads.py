@@ -15,8 +15,9 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from dectool._training import _torch_compat
 from dectool._training._tensors import hash_sample
-from dectool._utils import _torch_compat
+from dectool._utils._torch_compat import version
 from dectool.optim._engine._fsdp import local
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._replica import Replica
@@ -137,7 +138,7 @@ class LoadDetector:
         self._was_swapped = False
 
     def _versions(self) -> int:
-        return sum(map(_torch_compat.version, self._r.trained))
+        return sum(map(version, self._r.trained))
 
     def _before_load(self, *arguments: object) -> None:
         """Sample the weights before a load, and note if an earlier load has changed them."""

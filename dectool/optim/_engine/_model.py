@@ -11,7 +11,7 @@ from typing import final
 
 import torch
 
-from dectool._utils._torch_compat import list_tensors
+from dectool._training._torch_compat import list_tensors
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.optim._engine._checks import check_parameters, collect_tensors, describe_tensor

@@ -14,7 +14,7 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 from dectool._utils._torch_compat import version
 from dectool.communicator._request import Waitable
 from dectool.optim._params._checksums import ChangeGuard, sum_of_bits

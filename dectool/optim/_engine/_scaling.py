@@ -12,7 +12,7 @@ from typing import final
 import numpy as np
 import torch
 
-from dectool._utils._torch_compat import foreach
+from dectool._training._torch_compat import foreach
 from dectool.communicator import Communicator
 from dectool.optim._params._collectives import allreduce_survivors, fetch_from_leader
 

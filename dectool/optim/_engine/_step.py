@@ -19,7 +19,7 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils._torch_compat import foreach, is_compiled
+from dectool._training._torch_compat import foreach, is_compiled
 from dectool._utils._work import StepLaunches
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import device_arrays

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 
 import torch
 
-from dectool._utils._torch_compat import unwrap_compiled
+from dectool._training._torch_compat import unwrap_compiled
 from dectool.errors import BackendError
 from dectool.optim._engine import _health, _initial_options, _serialization, _snapshot
 from dectool.optim._engine._fsdp import local

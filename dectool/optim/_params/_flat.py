@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from dectool._utils._torch_compat import copy_all
+from dectool._training._torch_compat import copy_all
 from dectool.communicator.arrays._arrays import open_resident
 from dectool.communicator.arrays._bucket import Bucket, layout_of
 from dectool.communicator.arrays._buckets import Buckets

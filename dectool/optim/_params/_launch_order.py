@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar, cast, final
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
+from dectool._utils._torch_compat import graph_task_id
 from dectool.communicator import Communicator
 from dectool.communicator.operations._group import GroupMember
 
@@ -59,7 +60,7 @@ class LaunchWatch:
         before the first launch.
         """
         # No backward pass is running.
-        if _torch_compat.graph_task_id() == -1:
+        if graph_task_id() == -1:
             return True
         self._has_asked = True
         return self._is_alone

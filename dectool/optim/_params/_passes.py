@@ -18,8 +18,9 @@ from typing import Any, Protocol
 
 import torch
 
+from dectool._training import _torch_compat
 from dectool._training._training_events import BackwardPass, subscribe_to_backward
-from dectool._utils import _torch_compat
+from dectool._utils._torch_compat import graph_task_id
 from dectool.communicator import Communicator
 from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._launch_order import LaunchWatch, watch_launches
@@ -80,7 +81,7 @@ class _PassTracker:
         frame, as with reentrant checkpointing. GPU hooks run on a thread of PyTorch, so that frame
         is first sought on the stack of ``program_thread``, the thread that called ``backward()``.
         """
-        task = _torch_compat.graph_task_id()
+        task = graph_task_id()
         if task == self._task:
             return self._pass
         is_other_thread = program_thread != threading.get_ident()

@@ -10,7 +10,7 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 from dectool.optim._params._checksums import ChangeGuard, sum_of_bits
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._pipeline._exchange import Exchange, FlatModel

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast, final
 
 import torch
 
-from dectool._utils._torch_compat import copy_all, foreach, has_own_storage
+from dectool._training._torch_compat import copy_all, foreach, has_own_storage
 from dectool.algorithms import State
 from dectool.communicator import Request
 from dectool.compression import Cast

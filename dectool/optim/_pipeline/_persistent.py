@@ -10,7 +10,7 @@ from typing import final
 
 import torch
 
-from dectool._utils._torch_compat import copy_all
+from dectool._training._torch_compat import copy_all
 from dectool.communicator import Communicator, Request
 from dectool.communicator.arrays._devices import resident_with
 from dectool.compression import Cast

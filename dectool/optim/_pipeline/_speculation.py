@@ -13,7 +13,8 @@ from typing import Any, NamedTuple, final
 
 import torch
 
-from dectool._utils._torch_compat import is_unwritten, version, watch_writes
+from dectool._training._torch_compat import is_unwritten, watch_writes
+from dectool._utils._torch_compat import version
 from dectool.optim._params._checksums import sum_of_bits
 from dectool.optim._pipeline._exchange import FlatModel
 

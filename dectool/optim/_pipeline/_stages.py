@@ -35,9 +35,10 @@ from dectool.communicator.arrays._packing import (
     stack,
     unpack,
 )
-from dectool.communicator.operations import ByMessages, _error_feedback, _hierarchical
+from dectool.communicator.operations import ByMessages, _hierarchical
 from dectool.communicator.operations._coded_collectives import ALLREDUCE, compressed_allreduce
 from dectool.communicator.operations._rounds import blocks
+from dectool.optim._pipeline import _error_feedback
 
 if TYPE_CHECKING:
     from dectool.communicator._communicator import Communicator

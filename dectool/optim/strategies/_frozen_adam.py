@@ -12,9 +12,9 @@ from typing import ClassVar
 import numpy as np
 import torch
 
+from dectool._training._torch_compat import foreach
 from dectool._utils._checks import check_flag, check_int
 from dectool._utils._fields import OPTIONAL
-from dectool._utils._torch_compat import foreach
 from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets

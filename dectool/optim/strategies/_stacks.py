@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dectool._utils._torch_compat import copy_all
+from dectool._training._torch_compat import copy_all
 from dectool.optim._params._pieces import group_tensors
 from dectool.optim._params._spans import COUNT
 from dectool.optim._pipeline._gather import Parts

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, final
 
+from dectool._training._torch_compat import copy_all, foreach
 from dectool._utils._checks import check_flag
-from dectool._utils._torch_compat import copy_all, foreach
 from dectool.compression import Compressor
 from dectool.optim._pipeline._mean import InPlaceMean, MeanOptions
 from dectool.optim._pipeline._speculation import StepExchange

@@ -7,7 +7,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._utils._batched import (
+from dectool._batched._values import (
     RANKS,
     RUNNING_RANK,
     STOPS,
@@ -16,9 +16,9 @@ from dectool._utils._batched import (
     combine,
     stacked,
 )
+from dectool._user_code._pure import CONSTANTS, PureCopy
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems._overrides import checked_result
-from dectool.problems._pure import CONSTANTS, PureCopy
 
 FEWEST_RANKS = 4
 """Number of ranks from which a batched call is faster than the loop."""

@@ -13,8 +13,8 @@ from numpy.typing import ArrayLike, NDArray
 from scipy import sparse
 
 from dectool._device_arrays._placement import is_device_array, zeros_on
+from dectool._user_code._annotations import read_signature
 from dectool._user_code._caches import accept_caches, drop_properties, export_state
-from dectool._utils._annotations import read_signature
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array

@@ -8,7 +8,7 @@ from types import MappingProxyType
 from typing import Any
 
 from dectool import optim, topology
-from dectool._utils._annotations import read_signature
+from dectool._user_code._annotations import read_signature
 from dectool._utils._text import nearest
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError

@@ -30,9 +30,10 @@ from typing import Any, cast
 
 import numpy as np
 
+from dectool._user_code._annotations import is_annotate_function
+from dectool._user_code._code import globals_in, is_user_module, names_in
 from dectool._user_code._walk import list_referents
-from dectool._utils._annotations import is_annotate_function
-from dectool._utils._code import globals_in, is_dectool, is_user_module, names_in
+from dectool._utils._origin import is_dectool
 from dectool.theory.proofs._symbols import Counter, Refusal
 
 _SKIPPED = (

@@ -18,8 +18,8 @@ from typing import Any, final
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._user_code._code import is_user_module
 from dectool._user_code._generators import OwnGenerators
-from dectool._utils._code import is_user_module
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _like, _parts
 from dectool.communicator._generators import global_states, set_global_states

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._batched._values import Batched, NotVectorized
 from dectool._experiments.solving.execution._reporter import FIRST_REPORTS
 from dectool._user_code._changes import Holder, list_changes, take_snapshot
-from dectool._utils._batched import Batched, NotVectorized
 from dectool._utils._warnings import warn
 from dectool.algorithms import Algorithm
 

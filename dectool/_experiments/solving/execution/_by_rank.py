@@ -14,9 +14,9 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._values import Batched
+from dectool._user_code._code import globals_in
 from dectool._user_code._walk import find_reachable, list_names, read_cells
-from dectool._utils._batched import Batched
-from dectool._utils._code import globals_in
 from dectool.algorithms import Algorithm
 
 _Variable = tuple[Callable[[], Any], Callable[[Any], None]]

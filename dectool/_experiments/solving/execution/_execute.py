@@ -14,11 +14,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 from weakref import WeakKeyDictionary
 
+from dectool._batched._values import PER_RANK, NotVectorized
 from dectool._experiments.solving._streams import name_saved
 from dectool._experiments.solving.arguments._device import DeviceError, is_out_of_memory
 from dectool._experiments.solving.arguments._offload import describe_full_gpu
 from dectool._experiments.solving.execution._attributes import SharedVariables, watch_attributes
 from dectool._experiments.solving.execution._by_rank import ArraysByRank
+from dectool._experiments.solving.execution._fallbacks import note_hidden
 from dectool._experiments.solving.execution._rank_axis import (
     may_lack_rank_axis,
     note_rank_axis,
@@ -34,8 +36,6 @@ from dectool._user_code._effects import is_stateless, protect_arrays
 from dectool._user_code._generators import USE_RNG
 from dectool._user_code._undo import can_undo, prepare_undo
 from dectool._user_code._walk import find_reachable
-from dectool._utils._batched import PER_RANK, NotVectorized
-from dectool._utils._fallbacks import note_hidden
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool._utils._warnings import Advice, warn
 from dectool.communicator._generators import global_states, set_global_states

@@ -19,10 +19,10 @@ from typing import Any, Self, cast, final
 import greenlet
 import numpy as np
 
+from dectool._batched._values import RANKS, Batched, NotVectorized, combine
+from dectool._experiments.solving.execution._fallbacks import note_hidden
 from dectool._experiments.solving.execution._vectorize import VectorizedCommunicator
 from dectool._user_code._generators import OwnGenerators
-from dectool._utils._batched import RANKS, Batched, NotVectorized, combine
-from dectool._utils._fallbacks import note_hidden
 from dectool._utils._greenlets import create_greenlet
 from dectool.algorithms._states import _like, _parts
 from dectool.communicator import Communicator

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._batched._values import NotVectorized
 from dectool._experiments.solving._streams import UNUSED, Draws, save_streams
 from dectool._experiments.solving.arguments._start import select_start
 from dectool._experiments.solving.execution._lockstep import Lockstep
 from dectool._experiments.solving.execution._lockstep_rank import RankCommunicator, RankOracle
 from dectool._experiments.solving.execution._program import Program, bind_hyperparameters
 from dectool._experiments.solving.execution._reporter import Reporter
-from dectool._utils._batched import NotVectorized
 from dectool.algorithms._states import gather
 from dectool.communicator import _ambient
 from dectool.communicator._exchanges import ExchangeLog

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._batched._values import NotVectorized
 from dectool._device_arrays._placement import leave_device
 from dectool._experiments.solving._streams import Draws, name_saved, restore_streams, save_streams
 from dectool._experiments.solving.arguments._device import (
@@ -50,7 +51,6 @@ from dectool._experiments.solving.execution._vectorize import (
 from dectool._experiments.solving.records._shard_meter import Measurement, create_side_communicator
 from dectool._user_code._caches import hold_caches
 from dectool._user_code._generators import OwnGenerators
-from dectool._utils._batched import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import snapshot

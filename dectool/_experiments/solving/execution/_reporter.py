@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
 
+from dectool._batched._values import Batched, NotVectorized, stacked
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._experiments.solving._inputs import InputFiles, list_files, merge_files
 from dectool._experiments.solving._streams import Draws
@@ -21,7 +22,6 @@ from dectool._experiments.solving.execution._handles import WindowTracker, name_
 from dectool._experiments.solving.execution._vectorize import draws_outside, gather_state
 from dectool._experiments.solving.records._report import Report
 from dectool._user_code._files import ReadFiles
-from dectool._utils._batched import Batched, NotVectorized, stacked
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import State
 from dectool.algorithms._states import snapshot

@@ -18,10 +18,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._device_arrays._placement import current_device, is_device_array, to_host
-from dectool._user_code._generators import USE_RNG, find_creators
-from dectool._user_code._walk import find_reachable, list_names
-from dectool._utils._batched import (
+from dectool._batched._rules import is_dense
+from dectool._batched._values import (
     RANKS,
     STOPS,
     Batched,
@@ -29,9 +27,11 @@ from dectool._utils._batched import (
     combine,
     stacked,
 )
-from dectool._utils._batched_rules import is_dense
-from dectool._utils._code import globals_in, is_user_module
-from dectool._utils._fallbacks import note_hidden
+from dectool._device_arrays._placement import current_device, is_device_array, to_host
+from dectool._experiments.solving.execution._fallbacks import note_hidden
+from dectool._user_code._code import globals_in, is_user_module
+from dectool._user_code._generators import USE_RNG, find_creators
+from dectool._user_code._walk import find_reachable, list_names
 from dectool.algorithms._states import ByRank, gather, map_leaves
 from dectool.communicator import Communicator
 from dectool.communicator._request import LazyRequest

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, final
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
+from dectool._experiments.solving.execution._fallbacks import note_hidden
 from dectool._experiments.solving.pilot._trend import Trend
-from dectool._utils._fallbacks import note_hidden
 from dectool._utils._origin import is_builtin
 from dectool._utils._warnings import warn
 from dectool.problems import Problem, Quadratic

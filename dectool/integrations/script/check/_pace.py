@@ -8,7 +8,7 @@ import time
 from statistics import median_low
 from typing import Any, final
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 from dectool.integrations.script import _curve, _state
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch.utils.weak import WeakIdKeyDictionary
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 from dectool.optim._engine._fsdp import is_sharded, local
 
 BINS = 1021

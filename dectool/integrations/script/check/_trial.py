@@ -17,8 +17,9 @@ from typing import Any, NamedTuple, cast, final
 
 import torch
 
+from dectool._training import _torch_compat
 from dectool._training._training_events import StepArguments, subscribe_to_steps
-from dectool._utils import _torch_compat
+from dectool._utils._torch_compat import graph_task_id
 from dectool.integrations.script import _state
 from dectool.integrations.script.check._pace import PaceRecorder
 from dectool.integrations.script.check._shards import ShardLayout, Sketch, is_fsdp1
@@ -160,7 +161,7 @@ class _Recorder:
             return
         # A new iteration begins, unless activation checkpointing repeats this within a backward
         # pass.
-        if module.training and torch.is_grad_enabled() and _torch_compat.graph_task_id() == -1:
+        if module.training and torch.is_grad_enabled() and graph_task_id() == -1:
             self._stop_if_done()
         if module not in self._modules:
             with _clock.pause_timing(), torch.no_grad():

@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from types import CodeType, FrameType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast, final
 
-from dectool._utils._script_patches import CLOCKS
+from dectool._training._script_patches import CLOCKS
 from dectool.communicator import _stop
 from dectool.errors import ArgumentError
 from dectool.integrations.script._lines import package

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any, final
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 from dectool.communicator._timeline import Number, maximum
 from dectool.integrations.script._children import CallOnLoad
 from dectool.integrations.script._stopping import run_loader_worker

@@ -13,10 +13,10 @@ from typing import Any, final
 
 import torch
 
+from dectool._training import _torch_compat
+from dectool._training._script_patches import COMPILED_CODE, LOADER_OPERATORS
 from dectool._training._training_events import StepArguments, subscribe_to_steps
 from dectool._training.cost._meter import Meter
-from dectool._utils import _torch_compat
-from dectool._utils._script_patches import COMPILED_CODE, LOADER_OPERATORS
 from dectool._utils._work import Operator, StepLaunches
 from dectool.communicator import Communicator
 from dectool.integrations.script.clock import _readings

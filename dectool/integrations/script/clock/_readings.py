@@ -16,7 +16,7 @@ from typing import NamedTuple, final
 
 from dectool._utils._installed import is_installed
 from dectool.communicator import Clock
-from dectool.comparison._bandwidths import LIBRARY_CLOCK
+from dectool.comparison.verdict._bandwidths import LIBRARY_CLOCK
 from dectool.integrations.script._lines import is_scripts
 from dectool.integrations.script.clock._flow import find_printed
 

@@ -17,7 +17,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from dectool._training._tensors import find_tensors
-from dectool._utils._torch_compat import at_end_of_backward, in_backward_node, in_ddp_optimizer_hook
+from dectool._training._torch_compat import (
+    at_end_of_backward,
+    in_backward_node,
+    in_ddp_optimizer_hook,
+)
 from dectool.communicator import Communicator, Request, _stop
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _state

@@ -16,8 +16,8 @@ from typing import Any, cast
 import torch
 import torch.distributed as dist
 
+from dectool._training._script_patches import FUTURES, OBJECT_COLLECTIVES, PROCESS_GROUPS
 from dectool._utils._patches import Patch
-from dectool._utils._script_patches import FUTURES, OBJECT_COLLECTIVES, PROCESS_GROUPS
 from dectool.backends.devices import has_device
 from dectool.communicator import _ambient
 from dectool.errors import ArgumentError

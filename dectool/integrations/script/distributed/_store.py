@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 
 from dectool._runtime._init import TIMEOUT
-from dectool._utils._script_patches import STORES
+from dectool._training._script_patches import STORES
 from dectool.integrations.script import _state
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store_server

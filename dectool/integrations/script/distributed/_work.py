@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
-from dectool._utils._torch_compat import in_backward_node
+from dectool._training._torch_compat import in_backward_node
 from dectool.communicator import Communicator, _ambient, _stop
 from dectool.communicator._timeline import Number
 from dectool.communicator.operations._survivors import Fallible

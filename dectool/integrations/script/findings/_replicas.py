@@ -20,7 +20,7 @@ import torch
 from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 from dectool.communicator import Communicator, when_imported
 from dectool.communicator.operations._group import GroupMember
 from dectool.integrations.script import _state

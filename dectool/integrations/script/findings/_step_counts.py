@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Any, final
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
+from dectool._training import _torch_compat
 from dectool._training._training_events import (
     BackwardPass,
     StepArguments,
     subscribe_to_backward,
     subscribe_to_steps,
 )
-from dectool._utils import _torch_compat
+from dectool._utils._torch_compat import graph_task_id
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.clock import _clock
@@ -263,7 +264,7 @@ class StepCounter:
                 info.resumed_at,
                 # A fused optimizer under a GradScaler may skip the step by itself, and a step
                 # within a backward pass may be repeated after it.
-                is_optional="found_inf" in vars(optimizer) or _torch_compat.graph_task_id() != -1,
+                is_optional="found_inf" in vars(optimizer) or graph_task_id() != -1,
             )
         self._calls[key].count += 1
         # The step count of a loaded checkpoint applies only to the first call after it.

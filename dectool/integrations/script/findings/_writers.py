@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from dectool._utils._script_patches import MODEL_WRITERS, PLANNERS
+from dectool._training._script_patches import MODEL_WRITERS, PLANNERS
 from dectool.communicator import when_imported
 from dectool.integrations.script import _state, _workspace
 from dectool.integrations.script.findings import _saving

@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 
 from dectool._training._batch_norm import sync_batch_norm
-from dectool._utils._script_patches import GPU_AMP, GPU_OPTIONS, GPU_PARALLEL, GPU_UNSUPPORTED
-from dectool._utils._torch_compat import (
+from dectool._training._script_patches import GPU_AMP, GPU_OPTIONS, GPU_PARALLEL, GPU_UNSUPPORTED
+from dectool._training._torch_compat import (
     allow_sync_on_cpu,
     keep_empty_shards_on_cpu,
     keep_flat_parameters_in_place,

@@ -14,9 +14,9 @@ from typing import Any
 
 import torch
 
+from dectool._training._script_patches import GPU_DEVICES, GPU_QUERIES
+from dectool._training._torch_compat import alias_in_torchscript
 from dectool._utils._patches import Patch
-from dectool._utils._script_patches import GPU_DEVICES, GPU_QUERIES
-from dectool._utils._torch_compat import alias_in_torchscript
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import package

@@ -17,7 +17,7 @@ from typing import Any, final
 import torch
 import torch.distributed as dist
 
-from dectool._utils._torch_compat import replace_rng_tracker
+from dectool._training._torch_compat import replace_rng_tracker
 from dectool.communicator import when_imported
 
 _REMEMBERED = 2**16

@@ -17,8 +17,8 @@ from typing import Self
 
 import torch
 
+from dectool._training._script_patches import GPU_QUERIES, GPU_RUNTIME
 from dectool._utils._memory import resident_bytes
-from dectool._utils._script_patches import GPU_QUERIES, GPU_RUNTIME
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import serve_by_caller

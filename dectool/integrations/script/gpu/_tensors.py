@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dectool._utils._script_patches import GPU_CONSTRUCTORS, GPU_DEVICES, GPU_LOADING, GPU_MOVES
-from dectool._utils._torch_compat import map_default_devices, operators_with_device
+from dectool._training._script_patches import GPU_CONSTRUCTORS, GPU_DEVICES, GPU_LOADING, GPU_MOVES
+from dectool._training._torch_compat import map_default_devices, operators_with_device
 from dectool.communicator import when_imported
 from dectool.integrations.script._lines import serve_by_caller
 from dectool.integrations.script.gpu._patching import is_outside, on_host, place, redirect, replace

@@ -15,7 +15,7 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils._script_patches import LOGGED_SCALARS, PARSED_OPTIONS
+from dectool._training._script_patches import LOGGED_SCALARS, PARSED_OPTIONS
 from dectool.communicator import when_imported
 from dectool.integrations.script import _losses, _state
 from dectool.integrations.script._curve import CurveRecorder

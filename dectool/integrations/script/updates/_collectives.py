@@ -14,8 +14,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dectool._training._script_patches import UPDATE_COLLECTIVES
 from dectool._training._tensors import find_tensors
-from dectool._utils._script_patches import UPDATE_COLLECTIVES
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line, package, read_marker

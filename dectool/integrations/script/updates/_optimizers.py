@@ -21,9 +21,9 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from dectool._utils._annotations import read_signature
-from dectool._utils._code import names_in
-from dectool._utils._script_patches import OPTIMIZER_SUBCLASSES
+from dectool._training._script_patches import OPTIMIZER_SUBCLASSES
+from dectool._user_code._annotations import read_signature
+from dectool._user_code._code import names_in
 from dectool._utils._text import format_count
 from dectool.errors import DectoolError, UnsupportedOperation
 from dectool.integrations.script import _state

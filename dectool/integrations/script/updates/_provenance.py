@@ -14,7 +14,7 @@ from typing import Any, final
 import torch
 from torch.overrides import TorchFunctionMode
 
-from dectool._utils import _torch_compat
+from dectool._training import _torch_compat
 
 _GET_GRADIENT = torch.Tensor.grad.__get__  # type: ignore[union-attr]
 _NOTHING: frozenset[int] = frozenset()

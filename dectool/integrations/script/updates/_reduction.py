@@ -15,13 +15,13 @@ from typing import Any, final
 import torch
 import torch.distributed as dist
 
+from dectool._training import _torch_compat
 from dectool._training._training_events import (
     BackwardPass,
     StepArguments,
     subscribe_to_backward,
     subscribe_to_steps,
 )
-from dectool._utils import _torch_compat
 from dectool.communicator import _ambient
 from dectool.errors import ContractError, UnsupportedOperation
 from dectool.integrations.script import _state

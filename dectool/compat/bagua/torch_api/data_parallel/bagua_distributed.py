@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from dectool._utils._torch_compat import at_end_of_backward
+from dectool._training._torch_compat import at_end_of_backward
 from dectool.compat.bagua.torch_api.bucket import BaguaBucket
 from dectool.compat.bagua.torch_api.env import get_default_bucket_size
 

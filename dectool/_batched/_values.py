@@ -1,0 +1,536 @@
+"""Values that behave as one rank's array, but hold those of all ranks, as under ``jax.vmap``.
+
+Invariant: an operation on :class:`Batched` values gives every rank exactly what it would compute
+alone, or raises :class:`NotVectorized`. The general rule, :func:`for_each_rank`, repeats the
+operation for each rank. Elementwise operations and those in ``_batched_rules.py`` take one NumPy
+call instead.
+
+A value can reach plain Python, as in ``if`` or ``float``, only if all ranks agree on it.
+
+The rows may be on a GPU. They then round as the device does, which depends on the shape of a call.
+"""
+
+from __future__ import annotations
+
+import copy
+import operator
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, final
+
+import numpy as np
+
+from dectool._batched import _rules as rules
+from dectool._utils._device_base import is_device_array
+
+RANKS: ContextVar[int] = ContextVar("ranks", default=0)
+"""Number of ranks of the running algorithm; 0 outside, where a value is an array (n, ...)."""
+RUNNING_RANK: ContextVar[int | None] = ContextVar("running_rank", default=None)
+"""The rank for which ``comm.per_rank`` is calling its function on "stacked", if any."""
+STOPS: ContextVar[list[NotVectorized] | None] = ContextVar("stops", default=None)
+"""Collects what the running algorithm has raised, in case it catches that."""
+
+PER_RANK = "comm.per_rank(lambda i: a[i]) in place of a[comm.rank]"
+"""The end of the advice for code that may have stopped at an index."""
+
+_NUMBERS = (bool, int, float, complex, np.generic)
+_USUAL_NUMBERS = frozenset({int, float, np.float64, np.float32})
+_SHAREABLE = (type(None), bool, int, str, np.dtype, np.random.Generator)
+_ELEMENTWISE = {np.where: 3, np.clip: 3, np.nan_to_num: 1}
+"""Elementwise functions that are not ufuncs, and their number of arguments."""
+_CREATING = (np.array, np.asarray, np.empty, np.full, np.ones, np.zeros)
+"""Functions that reach a value through their argument ``like``."""
+
+
+class NotVectorized(BaseException):
+    """The code must run rank by rank. It is no ``Exception``, so that handlers let it pass.
+
+    The arguments are what the code does, and how to avoid that.
+    """
+
+    def __init__(self, what: str, fix: str) -> None:
+        super().__init__(what, fix)
+        if (stops := STOPS.get()) is not None:
+            stops.append(self)
+
+
+@final
+class Batched:
+    """One value per rank.
+
+    Args:
+        rows: An array with a leading rank axis, or a list of any objects. A list keeps what an
+            array cannot: Python numbers, different shapes, and views that alias other arrays.
+    """
+
+    __slots__ = ("_rows",)
+
+    def __init__(self, rows: Any) -> None:
+        self._rows = rows
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """The type of a rank's value, so that ``isinstance`` answers as it would on a rank."""
+        kind: type = (self._rows[0] if RANKS.get() else self._rows).__class__
+        return kind
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # NumPy looks for buffer interfaces
+            raise AttributeError(name)
+        rows = self._rows
+        if not RANKS.get():
+            return getattr(np.asarray(rows), name)
+        first = getattr(rows[0], name)
+        if isinstance(rows, np.ndarray):
+            if name in ("shape", "dtype", "ndim", "size"):
+                return first
+            if name == "T" and rows.ndim == 3:
+                return Batched(rows.swapaxes(1, 2))
+            if name in rules.METHODS and rows.ndim > 1:
+                return partial(_call_view_method, name, self)
+            if name in ("sum", "mean", "max", "min", "dot"):
+                return partial(call_function, getattr(np, name), self)
+            if name == "copy" and rules.is_dense(rows):
+                return lambda order="C": (
+                    _call_method("copy", self, order) if order != "C" else (Batched(rows.copy()))
+                )
+        if callable(first):
+            return partial(_call_method, name, self)
+        return for_each_rank(getattr, self, name)
+
+    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
+        if method == "__call__" and ufunc.signature is None and ufunc.nout == 1 and not options:
+            if ufunc is np.power:
+                return for_each_rank(ufunc, *inputs)
+            return _elementwise(ufunc, inputs)
+        if method == "__call__" and ufunc is np.matmul and not options:
+            return _multiply_matrices(ufunc, *inputs)
+        if method == "at" and type(inputs[0]) is not Batched:  # ufunc.at ignores read-only flags
+            raise _shared_target()
+        return for_each_rank(getattr(ufunc, method), *inputs, **options)
+
+    def __array_function__(self, function: Any, types: Any, args: Any, options: Any) -> Any:
+        if function in _CREATING and RANKS.get() and is_device_array(self._rows[0]):
+            return for_each_rank(function, *args, **options, like=self)
+        if _ELEMENTWISE.get(function) == len(args) and not options:
+            if any(map(_count_axes, args)):
+                return _elementwise(function, args)
+            return for_each_rank(function, *args)
+        if function is np.concatenate and len(args) == 1 and not options:
+            is_plain = type(args[0]) in (tuple, list)
+            result = _apply_rule(rules.concatenate, args[0]) if is_plain else None
+            if result is not None:
+                return result
+        rows = args[0]._rows if len(args) == 1 and args[0] is self and RANKS.get() else None
+        if function in rules.PER_MATRIX and isinstance(rows, np.ndarray) and rows.ndim == 3:
+            is_plain = all(type(option) in (bool, str) for option in options.values())
+            result = _apply_rule(partial(function, **options), args) if is_plain else None
+            if result is not None:
+                return result
+        return call_function(function, *args, **options)
+
+    def __getitem__(self, index: Any) -> Any:
+        rows, parts = self._rows, index if type(index) is tuple else (index,)
+        if isinstance(rows, np.ndarray) and RANKS.get() and all(map(_is_basic, parts)):
+            # The result is a view, as on a rank, unless it is a scalar.
+            first = rows[0][index]
+            if first.ndim or isinstance(first, np.generic):
+                result = rows[(slice(None), *parts)]
+                return Batched(result if first.ndim and rows.ndim > 1 else result.copy())
+        if isinstance(rows, np.ndarray) and type(index) is Batched:
+            is_python = type(index._rows) is list and {*map(type, index._rows)} == {int}
+            numbers = Batched(np.array(index._rows)) if is_python else index
+            if (item := _apply_rule(rules.take_item, (self, numbers))) is not None:
+                return item
+        entries = _apply_rule(rules.take_entries, (self, *parts))
+        return for_each_rank(operator.getitem, self, index) if entries is None else entries
+
+    def __setitem__(self, index: Any, value: Any) -> None:
+        parts = index if type(index) is tuple else (index,)
+        if _apply_rule(rules.put_entries, (self, value, *parts)) is None:
+            for_each_rank(operator.setitem, self, index, value)
+
+    def __iter__(self) -> Iterator[Any]:
+        if isinstance(self._rows, np.ndarray):
+            return (self[i] for i in range(len(self)))
+        items = for_each_rank(list, self)
+        if type(items) is Batched:
+            raise NotVectorized("loops over a different number of items on each rank", _USE_AXES)
+        return iter(items)
+
+    def __contains__(self, item: Any) -> bool:
+        return bool(for_each_rank(operator.contains, self, item))
+
+    def __len__(self) -> int:
+        if isinstance(self._rows, np.ndarray) and RANKS.get():
+            return len(self._rows[0])
+        return int(self._common(len, "takes a length that differs between ranks", "use x.shape[0]"))
+
+    def __bool__(self) -> bool:
+        what = "branches on a value that differs between ranks"
+        fix = "use np.where, np.minimum or np.maximum in place of if, min and max"
+        return bool(self._common(bool, what, fix))
+
+    def __array__(self, dtype: Any = None, copy: Any = None) -> Any:
+        if not RANKS.get():
+            return np.array(self._rows, dtype, copy=copy)
+        raise NotVectorized(
+            "converts a rank's value to a plain array, or stores it in one",
+            "use np.copy and np.stack in place of np.array, np.zeros_like(x) in place of np.zeros, "
+            f"and {PER_RANK}",
+        )
+
+    def __repr__(self) -> str:
+        return f"Batched({self._rows!r})"
+
+    def __copy__(self) -> Any:
+        return for_each_rank(copy.copy, self)
+
+    def __deepcopy__(self, memo: Any) -> Any:
+        return for_each_rank(copy.deepcopy, self)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return np.asarray(self).__reduce_ex__(protocol)
+
+    def __round__(self, *digits: int) -> Any:
+        return for_each_rank(round, self, *digits)
+
+    def _common(self, convert: Callable[..., Any], what: str, fix: str, *more: Any) -> Any:
+        """Return a Python value on which all ranks agree."""
+        if not RANKS.get():
+            return convert(np.asarray(self._rows), *more)
+        try:
+            first, *others = (convert(row, *more) for row in self._rows)
+        except Exception as error:
+            raise NotVectorized(what, fix) from error
+        if any(other != first for other in others):
+            raise NotVectorized(what, fix)
+        return first
+
+
+_USE_AXES = "use NumPy functions with axis=0"
+_DIFFERENT_TYPES = "computes values of different types on different ranks"
+
+
+def for_each_rank(function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Call a function with the arguments of each rank in turn; return the combined results."""
+    n = RANKS.get()
+    if not n:
+        whole = _of_all_ranks((args, options))
+        return function(*whole[0], **whole[1])
+    try:
+        for argument in () if options else args:
+            # Rows that repeat a few numbers, as in a sweep, know shorter ways.
+            apply = getattr(argument._rows, "apply", None) if type(argument) is Batched else None
+            if apply is not None and (result := apply(function, args)) is not None:
+                return result
+        columns = [_split(argument, n) for argument in args]
+        if options or not args:
+            given = zip(_split(options, n), *columns, strict=True)
+            results = [function(*positional, **named) for named, *positional in given]
+        else:
+            results = [*map(function, *columns)]
+    except Exception as error:
+        if "read-only" in str(error):
+            raise _shared_target() from error
+        # The error may be that of a single rank, so the code's own handler must not see it.
+        raise _failed(error) from error
+    return combine(results)
+
+
+def call_function(function: Any, /, *args: Any, **options: Any) -> Any:
+    """Call a function of NumPy or SciPy by its rule, or else for each rank in turn."""
+    count, rule = rules.find_rule(function)
+    settings = (*args[count:], *options.values())
+    if rule is not None and len(args) >= count and Batched not in map(type, settings):
+        result = _apply_rule(
+            lambda *rows: rule(function, *rows, *args[count:], **options), args[:count]
+        )
+        if result is not None:
+            return result
+    return for_each_rank(function, *args, **options)
+
+
+def combine(results: Sequence[Any]) -> Any:
+    """Return the values of all ranks as one value, or as a tuple or list of them."""
+    first = results[0]
+    kind = type(first)
+    if kind is Batched or len({*map(type, results)}) > 1:
+        raise NotVectorized(_DIFFERENT_TYPES, "")
+    if is_device_array(first):
+        return _combine_on_device(results)
+    if isinstance(first, _SHAREABLE) and all(result == first for result in results):
+        return first
+    if isinstance(first, (tuple, list)) and all(len(result) == len(first) for result in results):
+        items = [combine(column) for column in zip(*results, strict=True)]
+        return kind(*items) if hasattr(first, "_fields") else kind(items)
+    if isinstance(first, (np.number, np.bool_)):
+        return Batched(np.array(results))
+    if kind is np.ndarray and first.ndim and first.dtype.kind in "biufc":
+        same = all(a.shape == first.shape and a.dtype == first.dtype for a in results)
+        # Stacking copies, which would cut a view off from the array that it aliases.
+        if same and all(a.base is None and a.flags.c_contiguous for a in results):
+            return Batched(np.array(results))
+    return Batched(list(results))
+
+
+def _combine_on_device(results: Sequence[Any]) -> Batched:
+    """Do :func:`combine` for arrays and scalars on a device."""
+    if len({a.__class__ for a in results}) > 1:
+        raise NotVectorized(_DIFFERENT_TYPES, "")
+    first = results[0]
+    same = all(a.shape == first.shape and a.dtype == first.dtype for a in results)
+    are_new = first.ndim and all(a.is_dense and not a.is_view for a in results)
+    return Batched(np.stack(results) if first.is_scalar or (same and are_new) else list(results))
+
+
+def stacked(value: Any) -> Any:
+    """Return an array (n, ...) of a value that has the same shape on all ranks.
+
+    Raises:
+        NotVectorized: The shapes or dtypes differ.
+    """
+    if type(value) is not Batched:
+        if isinstance(value, (list, tuple)):
+            return stacked(for_each_rank(np.array, value))
+        return np.repeat(np.asarray(value)[None], RANKS.get(), axis=0)
+    rows = value._rows
+    if type(rows) is np.ndarray or is_device_array(rows):
+        return rows
+    if len({(np.shape(a), np.result_type(a)) for a in rows}) > 1:
+        raise NotVectorized("passes on arrays whose shapes differ between ranks", "")
+    return np.stack(rows) if is_device_array(rows[0]) else np.asarray(rows)
+
+
+def _of_all_ranks(value: Any) -> Any:
+    """Return arguments with the array (n, ...) in place of each batched value."""
+    kind = type(value)
+    if kind is Batched:
+        return np.asarray(value._rows)
+    if kind is tuple or kind is list:
+        return kind(map(_of_all_ranks, value))
+    if kind is dict:
+        return {key: _of_all_ranks(item) for key, item in value.items()}
+    if kind is slice:
+        return slice(*_of_all_ranks((value.start, value.stop, value.step)))
+    return value
+
+
+def _split(value: Any, n: int) -> list[Any]:
+    """Return an argument as each rank has it."""
+    kind = type(value)
+    if kind is Batched:
+        if isinstance(value._rows, np.ndarray):
+            return list(value._rows)
+        # A function that returns its argument thereby returns a view, which `combine` keeps.
+        return [a[...] if _owns_memory(a) else a for a in value._rows]
+    if kind is tuple or kind is list:
+        items = zip(*(_split(item, n) for item in value), strict=True) if value else [()] * n
+        return [*map(kind, items)]
+    if kind is dict:
+        return [dict(zip(value, items, strict=True)) for items in _split([*value.values()], n)]
+    if kind is slice:
+        return [slice(*ends) for ends in _split((value.start, value.stop, value.step), n)]
+    if isinstance(value, np.ndarray):
+        # All ranks share a plain array, so none may write to it.
+        value = value.view()
+        value.flags.writeable = False
+    return [value] * n
+
+
+def _owns_memory(value: Any) -> bool:
+    if is_device_array(value):
+        return not (value.is_scalar or value.is_view)
+    return type(value) is np.ndarray and value.base is None
+
+
+def _apply_rule(rule: Callable[..., Any], operands: Sequence[Any]) -> Any:
+    """Return the result of a rule on the operands' rows; ``None`` if they must go rank by rank."""
+    if not (n := RANKS.get()):
+        return None
+    arrays = []
+    for operand in operands:
+        if type(operand) is np.ndarray:
+            arrays.append(np.broadcast_to(operand, (n, *operand.shape)))
+        elif type(operand) is Batched and isinstance(operand._rows, np.ndarray):
+            arrays.append(operand._rows)
+        else:
+            return None
+        if not arrays[-1].size:
+            return None
+    try:
+        result = rule(*arrays)
+    except Exception:  # a single rank raises it again, in its own terms
+        return None
+    if isinstance(result, tuple):
+        kind: Any = type(result)
+        return kind(*map(Batched, result)) if hasattr(result, "_fields") else None
+    return None if result is None else Batched(result)
+
+
+def _multiply_matrices(op: Any, a: Any, b: Any) -> Any:
+    result = _apply_rule(rules.multiply_matrices, (a, b))
+    return for_each_rank(op, a, b) if result is None else result
+
+
+def _call_view_method(name: str, target: Batched, /, *args: Any, **options: Any) -> Any:
+    rule = rules.METHODS[name]
+    result = None if options else _apply_rule(lambda rows: rule(rows, *args), (target,))
+    return _call_method(name, target, *args, **options) if result is None else result
+
+
+def _failed(error: Exception) -> NotVectorized:
+    return NotVectorized(f"raises {error!r} on some rank", "")
+
+
+def _shared_target() -> NotVectorized:
+    return NotVectorized(
+        "writes a rank's value into a plain array",
+        "create the array with np.zeros_like(x), or write a = a + b in place of a += b",
+    )
+
+
+def _call_method(name: str, target: Batched, /, *args: Any, **options: Any) -> Any:
+    if (rank := RUNNING_RANK.get()) is not None and type(target._rows) is list:
+        return getattr(target._rows[rank], name)(*args, **options)  # such as a generator's draw
+    if name == "shuffle" and not any(
+        type(operand) is Batched for operand in (*args, *options.values())
+    ):
+        raise NotVectorized("shuffles a plain sequence in place", "use rng.permutation")
+    if all(map(_is_literal, (*args, *options.values()))):
+        return for_each_rank(operator.methodcaller(name, *args, **options), target)
+    return for_each_rank(
+        lambda own, /, *a, **k: getattr(own, name)(*a, **k), target, *args, **options
+    )
+
+
+def _is_literal(value: Any) -> bool:
+    """Return whether a value is a number or a shape that all ranks can share."""
+    return all(map(_is_literal, value)) if type(value) is tuple else type(value) in _USUAL_NUMBERS
+
+
+def _is_basic(index: Any) -> bool:
+    if type(index) is slice:
+        return all(type(end) is not Batched for end in (index.start, index.stop, index.step))
+    return index is None or index is ... or type(index) is int
+
+
+def _count_axes(value: Any) -> int:
+    """Return ``np.ndim`` of a rank's value."""
+    if type(value) is Batched and isinstance(value._rows, np.ndarray) and RANKS.get():
+        return value._rows.ndim - 1
+    return 0 if type(value) in _USUAL_NUMBERS else np.ndim(value)
+
+
+def _elementwise(function: Any, args: Sequence[Any]) -> Any:
+    """Apply an elementwise function, in one call if all arguments are arrays or numbers."""
+    if not RANKS.get():
+        return for_each_rank(function, *args)
+    ndim = 1
+    for operand in args:
+        kind = type(operand)
+        if kind is Batched and isinstance(operand._rows, np.ndarray):
+            ndim = max(ndim, operand._rows.ndim)
+        elif kind is np.ndarray:
+            ndim = max(ndim, operand.ndim + 1)
+        elif not issubclass(kind, _NUMBERS):
+            return for_each_rank(function, *args)
+    aligned = []
+    for operand in args:
+        if type(operand) is not Batched:
+            aligned.append(operand)
+        elif missing := ndim - operand._rows.ndim:
+            # Broadcasting aligns trailing axes, so new axes go between the rank axis and the rest.
+            aligned.append(operand._rows[(slice(None), *[None] * missing)])
+        else:
+            aligned.append(operand._rows)
+    try:
+        return Batched(function(*aligned))
+    except Exception as error:
+        raise _failed(error) from error
+
+
+def _raise_to_power(op: Any, base: Any, exponent: Any) -> Any:
+    # Powers of scalars, and powers by each rank's scalar, take other code paths in NumPy.
+    if isinstance(base, np.ndarray) and type(exponent) is not Batched:  # a batched array, too
+        return _elementwise(op, (base, exponent))
+    return for_each_rank(op, base, exponent)
+
+
+def _define_binary(op: Any, *, reflected: bool = False) -> Any:
+    """Return the method of a binary operator."""
+    special: dict[Any, Callable[..., Any]] = {
+        operator.matmul: _multiply_matrices,
+        operator.pow: _raise_to_power,
+        divmod: for_each_rank,
+    }
+    if op in special:
+        apply = special[op]
+        return lambda self, other: apply(op, other, self) if reflected else apply(op, self, other)
+    ndarray = np.ndarray
+
+    def method(self: Batched, other: Any) -> Any:
+        # Most of a step's operations have operands that need no alignment.
+        rows = self._rows
+        if type(rows) is ndarray and RANKS.get():
+            if type(other) is Batched:
+                operand = other._rows
+                is_aligned = type(operand) is ndarray and operand.ndim == rows.ndim
+            else:
+                operand = other
+                is_aligned = type(other) in _USUAL_NUMBERS
+            if is_aligned:
+                try:
+                    return Batched(op(operand, rows) if reflected else op(rows, operand))
+                except Exception as error:
+                    raise _failed(error) from error
+        return _elementwise(op, (other, self) if reflected else (self, other))
+
+    return method
+
+
+def _define_in_place(op: Any, plain: Any) -> Any:
+    """Return the method of an augmented assignment; ``plain`` is that of its operator."""
+    is_elementwise = op not in (operator.ipow, operator.imatmul)
+
+    def method(self: Batched, other: Any) -> Any:
+        if issubclass(self.__class__, _NUMBERS):
+            return plain(self, other)
+        if is_elementwise and _count_axes(other) <= _count_axes(self):
+            _elementwise(op, (self, other))
+        else:
+            for_each_rank(op, self, other)
+        return self
+
+    return method
+
+
+def _define_operators() -> None:
+    def unary(op: Any) -> Any:
+        return lambda self: _elementwise(op, (self,))
+
+    def conversion(convert: Any) -> Any:
+        what = "converts a value that differs between ranks to a Python number or string"
+        fix = f"use NumPy functions in place of float, int and math, and {PER_RANK}"
+        return lambda self, *more: self._common(convert, what, fix, *more)
+
+    methods: dict[str, Any] = {}
+    arithmetic = "add sub mul truediv floordiv mod pow matmul and or xor lshift rshift"
+    for name in arithmetic.split():
+        op = getattr(operator, f"__{name}__")
+        methods[name] = _define_binary(op)
+        methods[f"r{name}"] = _define_binary(op, reflected=True)
+        methods[f"i{name}"] = _define_in_place(getattr(operator, f"__i{name}__"), methods[name])
+    for name in ("lt", "le", "gt", "ge", "eq", "ne"):
+        methods[name] = _define_binary(getattr(operator, name))
+    for name in ("neg", "pos", "abs", "invert"):
+        methods[name] = unary(getattr(operator, name))
+    methods |= {"divmod": _define_binary(divmod), "rdivmod": _define_binary(divmod, reflected=True)}
+    for convert in (float, int, complex, operator.index, hash, str, format):
+        methods[convert.__name__] = conversion(convert)
+    for name, method in methods.items():
+        setattr(Batched, f"__{name}__", method)
+
+
+_define_operators()

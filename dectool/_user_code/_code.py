@@ -1,0 +1,149 @@
+"""Analysis of bytecode: names that functions refer to or assign, and possible side effects."""
+
+from __future__ import annotations
+
+import dis
+import sys
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from types import CodeType
+
+from dectool._utils._installed import is_installed
+from dectool._utils._origin import is_dectool
+
+_HARMLESS = {
+    "rank", "size", "local_rank", "local_size", "now", "elapse", "barrier", "allreduce",
+    "allgather", "broadcast", "reduce_scatter", "neighbor_allreduce", "neighbor_allgather",
+    "pair_gossip", "send", "recv", "recv_any",
+    "range", "len", "enumerate", "zip", "reversed", "abs", "min", "max", "sum", "int", "float",
+    "bool", "round",
+}  # fmt: skip
+"""Functions and methods that never change their arguments."""
+
+_LOADS = ("LOAD_FAST", "LOAD_GLOBAL", "LOAD_DEREF", "LOAD_CONST", "LOAD_SMALL_INT")
+_EXPRESSIONS = ("LOAD_", "BINARY_", "UNARY_", "BUILD_", "FORMAT_", "PUSH_NULL", "PRECALL", "CALL")
+"""Prefixes of the instructions that only push values, and of those that can compute a key."""
+
+
+def may_change(codes: Iterable[CodeType]) -> bool:
+    """Return whether code assigns anything but local names, or calls a function that might.
+
+    Example:
+        >>> may_change([(lambda comm, x: comm.allreduce(x[comm.rank])).__code__])
+        False
+        >>> may_change([(lambda comm, x: x.sort()).__code__])
+        True
+    """
+    return not all(map(_is_harmless, codes))
+
+
+@lru_cache(4096)
+def _is_harmless(code: CodeType) -> bool:
+    if not _HARMLESS.issuperset(code.co_names):
+        return False
+    for one in dis.get_instructions(code):
+        name = one.opname
+        if name.startswith(("STORE_", "DELETE_")) and not name.startswith("STORE_FAST"):
+            return False
+        if name == "BINARY_OP" and one.argrepr.endswith("="):
+            return False
+    return all(_is_harmless(part) for part in code.co_consts if isinstance(part, CodeType))
+
+
+@lru_cache(4096)
+def is_only_indexed(code: CodeType, name: str) -> bool:
+    """Return whether code uses a variable in no other way than ``name[key]`` and ``len(name)``.
+
+    Example:
+        >>> is_only_indexed((lambda xs, i: xs[i % len(xs)].sort()).__code__, "xs")
+        True
+        >>> is_only_indexed((lambda xs, i: xs.sort()[i]).__code__, "xs")
+        False
+    """
+    if not {"eval", "exec", "globals", "locals"}.isdisjoint(globals_in(code)):
+        return False
+    instructions = [*dis.get_instructions(code)]
+    for index, instruction in enumerate(instructions):
+        # Since Python 3.13, one instruction can have two variables.
+        names = instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
+        if instruction.opname in ("LOAD_CONST", "LOAD_CLOSURE", "MAKE_CELL") or name not in names:
+            continue
+        opname = instruction.opname
+        if opname == "STORE_FAST_LOAD_FAST" and names[0] != name:
+            opname = "LOAD_FAST"
+        if names.count(name) > 1 or not opname.startswith(_LOADS):
+            return False
+        before = instructions[index - 1]
+        after = instructions[index + 1 :]
+        is_length = (before.opname, before.argval) == ("LOAD_GLOBAL", "len") and len(names) == 1
+        if is_length and after[0].opname in ("PRECALL", "CALL") and after[0].arg == 1:
+            continue
+        if not _is_subscript(after, len(names) - 1 - names.index(name)):
+            return False
+    return all(is_only_indexed(part, name) for part in code.co_consts if isinstance(part, CodeType))
+
+
+def _is_subscript(instructions: Sequence[dis.Instruction], depth: int) -> bool:
+    """Return whether instructions read an item of the value that lies below ``depth`` others."""
+    for instruction in instructions:
+        if depth == 1 and (instruction.opname == "BINARY_SUBSCR" or instruction.argrepr == "[]"):
+            return True
+        if not instruction.opname.startswith(_EXPRESSIONS if depth else _LOADS):
+            return False
+        depth += dis.stack_effect(instruction.opcode, instruction.arg)
+        if depth < 1:
+            return False
+    return False
+
+
+@lru_cache(4096)
+def is_user_module(name: str | None) -> bool:
+    """Return whether a module is user code: a script, a notebook, or a module next to them."""
+    if name is None or name == "__main__":
+        return True
+    if is_dectool(name):
+        return False
+    file = getattr(sys.modules.get(name), "__file__", None)
+    return file is not None and not is_installed(file)
+
+
+@lru_cache(4096)
+def names_in(code: CodeType) -> tuple[str, ...]:
+    """Return the names of globals and attributes in code, nested functions included."""
+    found = dict.fromkeys(code.co_names)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            found.update(dict.fromkeys(names_in(constant)))
+    return tuple(found)
+
+
+@lru_cache(4096)
+def globals_in(code: CodeType) -> tuple[str, ...]:
+    """Return the names of globals in code, nested functions included."""
+    found: dict[str, None] = {}
+    for one in dis.get_instructions(code):
+        if one.opcode in dis.hasname and not any(
+            kind in one.opname for kind in ("ATTR", "METHOD", "IMPORT")
+        ):
+            found[one.argval] = None
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            found.update(dict.fromkeys(globals_in(constant)))
+    return tuple(found)
+
+
+@lru_cache(4096)
+def assigned_in(code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the globals that code assigns, and the nonlocal names that it assigns."""
+    names: tuple[set[str], set[str]] = (set(), set())
+    for one in dis.get_instructions(code):
+        if one.opname in ("STORE_GLOBAL", "DELETE_GLOBAL"):
+            names[0].add(one.argval)
+        elif one.opname in ("STORE_DEREF", "DELETE_DEREF") and one.argval in code.co_freevars:
+            names[1].add(one.argval)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            inner = assigned_in(constant)
+            names[0].update(inner[0])
+            names[1].update(inner[1] & set(code.co_freevars))
+    return frozenset(names[0]), frozenset(names[1])

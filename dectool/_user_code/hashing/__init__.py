@@ -1,0 +1,3 @@
+"""Hashes of a user's code and values, which are the keys of stored runs and checkpoints."""
+
+__all__: list[str] = []

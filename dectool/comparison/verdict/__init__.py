@@ -1,0 +1,3 @@
+"""The ranking of training strategies against a baseline, and its verdict."""
+
+__all__: list[str] = []

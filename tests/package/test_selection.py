@@ -1,0 +1,103 @@
+"""Sampling of test matrices and deselection, on a small project of its own."""
+
+import functools
+import itertools
+import os
+import random
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from tests.selection import choose_cases, pytest_make_parametrize_id
+
+PROJECT = '''
+import pytest
+
+def shown():
+    """
+    >>> 1 / 0  # doctest: +SKIP
+    """
+
+@pytest.mark.etcd
+def test_server(): ...
+
+@pytest.mark.sample(3)
+@pytest.mark.parametrize("x", range(50))
+def test_matrix(x): ...
+'''
+
+
+def collect(folder, *arguments):
+    """Return the ids of the tests that the plugin selects in a project."""
+    env = {"PATH": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    env["PYTHONPATH"] = str(Path(__file__).parents[2])
+    command = [sys.executable, "-m", "pytest", "-p", "tests.selection", "--doctest-modules"]
+    command += ["--collect-only", "-q", "--disable-warnings", *arguments]
+    printed = subprocess.check_output(command, cwd=folder, env=env, text=True)
+    return [line for line in printed.splitlines() if "::" in line]
+
+
+@pytest.mark.parametrize(("count", "expected"), [(None, 12), (24, 24), (1000, 72)])
+def test_a_sample_uses_all_values_equally_often(count, expected):
+    cases = [dict(zip("abc", v, strict=True)) for v in itertools.product(range(12), "xy", "uvw")]
+    kept = choose_cases(cases, random.Random(0), count)
+    assert len(kept) == expected
+    for name, size in {"a": 12, "b": 2, "c": 3}.items():
+        assert list(Counter(cases[k][name] for k in kept).values()) == [expected // size] * size
+
+
+def test_ids_contain_no_file_contents_or_paths():
+    for value in ["# GMT 12:00:01\n0 1", b"\x1f\x8b", __file__, "long " * 9]:
+        assert pytest_make_parametrize_id(value, "text") == "text"
+    for value in ["topk:0.1", "", 7]:
+        assert pytest_make_parametrize_id(value, "text") is None
+
+
+@pytest.mark.slow
+def test_the_seed_decides_and_a_named_test_runs(tmp_path):
+    (tmp_path / "test_a.py").write_text(PROJECT)
+    select = functools.partial(collect, tmp_path)
+    first, second = select("--sample=0"), select("--sample=1")
+    assert len(first) == len(second) == 3
+    assert first == select("--sample=0") != second
+    everything = select()
+    assert len(everything) == 50
+    assert select("--sample=0", "test_a.py::test_matrix") == everything
+    assert select("--sample=0", *everything[:5]) == everything[:5]
+
+
+@pytest.mark.slow
+def test_shards_have_each_case_once_and_files_can_be_reversed(tmp_path):
+    for name in ("test_a.py", "test_b.py"):
+        (tmp_path / name).write_text(PROJECT)
+    everything = collect(tmp_path)
+    shards = [collect(tmp_path, f"--shard={k}/3") for k in (1, 2, 3)]
+    assert all(shards)
+    assert sorted(itertools.chain(*shards)) == sorted(everything)
+    assert collect(tmp_path, "--reverse") == everything[50:] + everything[:50]
+
+
+@pytest.mark.slow
+def test_the_nightly_workflow_runs_every_part():
+    root = Path(__file__).parents[2]
+    parts = subprocess.check_output(["bash", root / ".ci/run", "--parts"], text=True).split()
+    workflow = (root / ".github/workflows/nightly.yml").read_text(encoding="utf-8")
+    assert workflow.partition("part: [")[2].partition("]")[0].replace(",", "").split() == parts
+
+
+@pytest.mark.nightly
+def test_all_ids_are_short_and_independent_of_the_clock_the_hash_seed_and_the_directory():
+    root = Path(__file__).parents[2]
+
+    def list_ids(hash_seed):
+        command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", ""]
+        env = {**os.environ, "PYTHONHASHSEED": hash_seed}
+        printed = subprocess.check_output(command, cwd=root, env=env, text=True)
+        return [line for line in printed.splitlines() if "::" in line]
+
+    ids = list_ids("1")
+    assert ids == list_ids("2")
+    assert [name for name in ids if len(name.partition("[")[2]) > 100 or f"{root}/" in name] == []

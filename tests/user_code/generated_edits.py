@@ -1,0 +1,198 @@
+"""Generated edits between calls on objects that live on, against objects that were never used.
+
+``python -m tests.user_code.generated_edits FIRST COUNT`` runs the sessions of these seeds.
+"""
+
+import random
+import sys
+import tempfile
+import warnings
+from pathlib import Path
+
+import numpy as np
+
+import dectool
+from dectool import algorithms, problems, theory, topology
+
+CELLS = """
+RIDGE = 0.5
+CENTER = np.ones(2)
+MATRIX = np.full((4, 4), 0.25)
+DATA = np.arange(16.0).reshape(4, 2, 2)
+
+
+def create_gain(value=1.0):
+    def assign(new):
+        nonlocal value
+        value = new
+
+    return lambda: value, assign
+
+
+gain, set_gain = create_gain()
+
+
+class Model:
+    def pull(self):
+        return 1.0
+
+
+model = Model()
+
+
+def loss(x, a):
+    fit = np.mean(np.sum((x - a) ** 2, axis=1))
+    return (gain() * fit + RIDGE * np.sum((x - model.pull() * CENTER) ** 2)) / 2
+
+
+def gradient(x, a):
+    return gain() * (x - a.mean(axis=0)) + RIDGE * (x - model.pull() * CENTER)
+
+
+def load(rank):
+    return DATA[rank] + np.load(FILE)
+
+
+class Own(problems.Problem):
+    def value(self, x, rank):
+        return loss(x, DATA[rank])
+
+    def grad(self, x, rank):
+        return gradient(x, DATA[rank])
+
+
+def make(k):
+    return topology.from_matrix((MATRIX + k * np.eye(4)) / (1 + k))
+
+
+def experiment(method, seed):
+    return dectool.solve(method(0.1), problem, topology=schedule, steps=4, optimum=True)
+
+
+schedule = topology.Schedule(make, size=4, period=2, name="own")
+"""
+PROBLEMS = {
+    "loader": "problem = problems.from_functions(loss, load, n=4, shape=2, grad=gradient)",
+    "arrays": "problem = problems.from_functions(loss, DATA, shape=2, grad=gradient)",
+    "subclass": "problem = Own(4, (2,), 'own')",
+}
+EDITS = {
+    "global": "RIDGE = {0}",
+    "closure": "set_gain({0})",
+    "method": "Model.pull = lambda self: {0}",
+    "array": "CENTER[1] = {0}",
+    "data": "DATA[2, 0, 0] = {0}",
+    "file": "np.save(FILE, {0})",
+    "matrix": "MATRIX[:] = (1 - {0}) * np.eye(4) + {0} / 4",
+}
+CALLS = ("solve", "study", "compare", "resume", "theory", "read")
+
+
+class Notebook:
+    """The variables and files of a kernel that has run some cells."""
+
+    def __init__(self, root, cells, processes=1):
+        self.folder = Path(tempfile.mkdtemp(dir=root))
+        self.processes = processes
+        self.scope = {"__name__": "__main__", "FILE": str(self.folder / "offset.npy")}
+        self.scope.update(np=np, dectool=dectool, problems=problems, topology=topology)
+        np.save(self.scope["FILE"], 0.0)
+        for cell in cells:
+            exec(cell, self.scope)
+        self.problem = self.scope["problem"]
+        self.schedule = self.scope["schedule"]
+
+    def solve(self, **options):
+        options.update(topology=self.schedule, steps=4, optimum=True)
+        return summarize(dectool.solve(algorithms.ATC(0.1), self.problem, **options))
+
+    def resume(self):
+        path = self.folder / "run.npz"
+        return self.solve(checkpoint=path, checkpoint_every=4, resume=path)
+
+    def study(self):
+        options = {"seeds": 1, "processes": self.processes, "directory": self.folder / "study"}
+        result = dectool.study(self.scope["experiment"], {algorithms.ATC: {}}, **options)
+        return summarize(result.runs[0])
+
+    def compare(self):
+        result = dectool.compare(
+            [algorithms.ATC(0.1), algorithms.ATC(0.2)],
+            self.problem,
+            topologies=[self.schedule],
+            steps=4,
+            optimum=True,
+            processes=self.processes,
+            directory=self.folder / "compare",
+        )
+        return [*map(summarize, result.runs)]
+
+    def theory(self):
+        return theory.rate(algorithms.ATC(0.1), theory.linearize(self.problem), self.schedule)
+
+    def read(self):
+        return self.problem.heterogeneity, self.problem.optimum, self.schedule.contraction()
+
+    def list_stored(self):
+        """Return the time at which each stored run was written."""
+        files = self.folder.rglob("result.json")
+        return {file: file.stat().st_mtime_ns for file in files}
+
+
+def summarize(run):
+    return [run.records[name] for name in ("objective", "gap", "distance")]
+
+
+def check_repetition(notebook, call, expected):
+    """Check that a call without an edit computes no cache and stores no run again."""
+    optimum = notebook.problem.optimum
+    graph = notebook.schedule.at(0)
+    stored = notebook.list_stored()
+    assert stored or call not in ("study", "compare")
+    np.testing.assert_equal(getattr(notebook, call)(), expected)
+    assert notebook.problem.optimum is optimum
+    assert notebook.schedule.at(0) is graph
+    assert notebook.list_stored() == stored
+
+
+def check_warning(notebook, parts):
+    """Check that a resume names the edited parts and no other, and delete its checkpoint."""
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        notebook.resume()
+    (text,) = (str(warning.message) for warning in caught)
+    assert {part for part in ("problem", "topology") if part in text} == parts, text
+    (notebook.folder / "run.npz").unlink()
+
+
+def run_session(seed, processes=1):
+    """Make each call twice, in a random order and after random edits."""
+    rng = random.Random(seed)
+    kind = [*PROBLEMS][seed % len(PROBLEMS)]
+    edits = [edit for edit in EDITS if edit != "file" or kind == "loader"]
+    cells = [CELLS, PROBLEMS[kind]]
+    with tempfile.TemporaryDirectory() as root, warnings.catch_warnings(action="error"):
+        notebook = Notebook(root, cells, processes)
+        notebook.resume()
+        edited = set()
+        for call in rng.sample(2 * CALLS, 2 * len(CALLS)):
+            for edit in rng.sample(edits, rng.choice([0, 1, 1, 2])):
+                cells.append(EDITS[edit].format(rng.uniform(0.3, 0.9)))
+                exec(cells[-1], notebook.scope)
+                edited.add("topology" if edit == "matrix" else "problem")
+            try:
+                if call == "resume" and edited:
+                    check_warning(notebook, edited)
+                    edited.clear()
+                expected = getattr(Notebook(root, cells), call)()
+                np.testing.assert_equal(getattr(notebook, call)(), expected)
+                check_repetition(notebook, call, expected)
+            except Exception as error:
+                error.add_note(f"seed {seed}, {call} after {cells[1:]}")
+                raise
+
+
+if __name__ == "__main__":
+    first, count = map(int, sys.argv[1:])
+    for seed in range(first, first + count):
+        run_session(seed, processes=2 if seed % 4 == 3 else 1)
+    print(f"{2 * len(CALLS) * count} calls equal those on new objects")
