@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -55,6 +56,14 @@ def assert_same_bits(got: Any, expected: Any, where: str = "") -> None:
         assert got == expected, f"{where}: {got!r}, not {expected!r}"
     else:
         _assert_same_array(got, expected, where)
+
+
+def assert_same_on_ranks(got: Sequence[Any], expected: Sequence[Any], where: str) -> None:
+    """Raise unless each rank's value has the expected bits; both have one value per rank."""
+    n = len(expected)
+    assert len(got) == n, f"{where}: values of {len(got)} ranks, not {n}"
+    for rank in range(n):
+        assert_same_bits(got[rank], expected[rank], f"{where} on rank {rank} of {n}")
 
 
 def _assert_same_array(got: Any, expected: Any, where: str) -> None:

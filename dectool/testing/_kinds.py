@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -102,3 +102,11 @@ def small_whole_numbers(kind: Kind, n: int, shape: tuple[int, ...], seed: int) -
     """Return arrays of integers from 1 to 4, which every dtype adds and multiplies exactly."""
     rng = np.random.default_rng([seed, n])
     return [kind.make(rng.integers(1, 5, shape).astype(np.float64)) for _ in range(n)]
+
+
+def stack(kind: Kind, rows: Sequence[Any], row_shape: tuple[int, ...]) -> Any:
+    """Return an array of the kind with these rows, of which there may be none."""
+    stacked = kind.make(np.zeros((len(rows), *row_shape)))
+    for index, row in enumerate(rows):
+        stacked[index] = row
+    return stacked

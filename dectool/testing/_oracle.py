@@ -64,6 +64,12 @@ def neighbor_average(W: Array, xs: Sequence[Any], rank: int) -> Array:
     return weighted_sum([float(W[rank, j]) for j in sources], [xs[j] for j in sources])
 
 
+def node_means(xs: Sequence[Any], group: int) -> list[Array]:
+    """Return the mean within each node of ``group`` ranks: ascending, with weights 1/group."""
+    weights = [1.0 / group] * group
+    return [weighted_sum(weights, xs[first : first + group]) for first in range(0, len(xs), group)]
+
+
 def in_neighbors(W: Array, rank: int) -> list[int]:
     """Return the ranks that send to ``rank``, ascending, without itself."""
     return [j for j in range(len(W)) if j != rank and W[rank, j] != 0.0]
@@ -72,6 +78,11 @@ def in_neighbors(W: Array, rank: int) -> list[int]:
 def out_neighbors(W: Array, rank: int) -> list[int]:
     """Return the ranks that receive from ``rank``, ascending, without itself."""
     return in_neighbors(W.T, rank)
+
+
+def received_rows(W: Array, sent: Sequence[Any], rank: int) -> list[Any]:
+    """Return the rows that reach ``rank`` if ``sent[j][k]`` goes to the k-th out-neighbor of j."""
+    return [sent[j][out_neighbors(W, j).index(rank)] for j in in_neighbors(W, rank)]
 
 
 REDUCTIONS: dict[str, Callable[[Any, Any], Any]] = {

@@ -10,7 +10,7 @@ import numpy as np
 from dectool import compression, topology
 from dectool.testing._arrays import BY_ROWS, FLOAT64, OPERATIONS, N
 from dectool.testing._check import check
-from dectool.testing._compare import assert_same_bits
+from dectool.testing._compare import assert_same_on_ranks
 from dectool.testing._kinds import Kind, averageable, values
 from dectool.testing._runner import Runner
 
@@ -115,8 +115,7 @@ def _check_calls(runner: Runner, kind: Kind, width: int, operations: dict[str, O
 
     got = runner(lambda comm: program(comm, False), N, topology=RING, ranks_per_node=2)
     expected = runner(lambda comm: program(comm, True), N, topology=RING, ranks_per_node=2)
-    for rank in range(N):
-        assert_same_bits(got[rank], expected[rank], f"{kind.name} on rank {rank}: ")
+    assert_same_on_ranks(got, expected, kind.name)
 
 
 def _kinds(*names: str) -> list[Kind]:
