@@ -19,7 +19,6 @@ from dectool.comparison._quality import list_finals
 from dectool.comparison._run import Run
 from dectool.comparison._significance import select_finite
 from dectool.comparison._tuning import Tuning
-from dectool.comparison.verdict import _tables
 from dectool.plotting._sweeps import format_values
 
 if TYPE_CHECKING:
@@ -106,7 +105,7 @@ class Grid:
         }
         if same := [method for method in self._methods if method not in varying]:
             notes.append(f"All seeds of {listing(same)} give the same run.")
-        return [*notes, *self._tuning.describe_limits(), *_tables.list_failures(self._runs)]
+        return [*notes, *self._tuning.describe_limits(), *_run.list_failures(self._runs)]
 
     def to_pandas(self) -> pd.DataFrame:
         """Return the table, without the underscores in names, which LaTeX does not accept."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
@@ -15,6 +15,7 @@ import numpy as np
 
 from dectool._utils._columns import KEYS, read_error
 from dectool._utils._fields import OPTIONAL
+from dectool._utils._text import listing
 from dectool.errors import DataError
 from dectool.metrics import COLUMNS
 
@@ -329,3 +330,13 @@ def from_json(value: Any) -> Any:
     if isinstance(value, list):
         return np.array([from_json(part) for part in value])
     return value
+
+
+def list_failures(runs: Sequence[Run]) -> Iterator[str]:
+    """Yield a note for the diverged runs, and one for each error."""
+    labels: dict[tuple[str, str], list[str]] = {}
+    for run in runs:
+        if run.error or run.status == "diverged":
+            labels.setdefault((run.status, run.error), []).append(f"({label(run)})")
+    for (status, error), names in labels.items():
+        yield f"{status.capitalize()}: {listing(names, most=4)}{f': {error}' if error else '.'}"

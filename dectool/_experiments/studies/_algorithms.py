@@ -39,7 +39,7 @@ from dectool._experiments.studies._arguments import (
 )
 from dectool._experiments.studies._checkpoints import CheckpointFinder, with_files
 from dectool._experiments.studies._compare_arguments import CompareArguments, refuse
-from dectool._experiments.studies._execution import Execution, Group, Outcome, Trial
+from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._groups import name_group, solve_group
 from dectool._experiments.studies._solves import (
     describe_sources,
@@ -47,6 +47,7 @@ from dectool._experiments.studies._solves import (
     run_solves,
     summarize,
 )
+from dectool._experiments.studies._trial import Group, Outcome, Trial
 from dectool._io._lookup import UnreadableError, create_directory, is_directory
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._pool import BaseCluster

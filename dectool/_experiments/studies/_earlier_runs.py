@@ -34,7 +34,8 @@ from dectool.comparison._run import Run
 from dectool.problems._samplers import LEGACY
 
 if TYPE_CHECKING:
-    from dectool._experiments.studies._execution import Execution, Outcome, Trial
+    from dectool._experiments.studies._execution import Execution
+    from dectool._experiments.studies._trial import Outcome, Trial
 
 _SOLVE = {
     "0.4": (
@@ -144,7 +145,7 @@ class EarlierRuns:
 
     def _measure_model(self, match: Match, trial: Trial) -> Outcome:
         """Return the "bytes" and "shapes" of a model from the start of a run, or nothing."""
-        from dectool._experiments.studies._execution import Trial
+        from dectool._experiments.studies._trial import Trial
 
         assert trial.measure_model is not None
         _, values, _ = match.job.args

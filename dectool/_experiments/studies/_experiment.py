@@ -19,7 +19,7 @@ from dectool._display._progress import hide_progress
 from dectool._experiments.solving._inputs import collect_sources
 from dectool._experiments.solving.arguments._device import DeviceError
 from dectool._experiments.studies._dispatch import DOUBT
-from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._grids import Method, Setting
 from dectool._experiments.studies._solves import (
     describe_sources,
@@ -28,6 +28,7 @@ from dectool._experiments.studies._solves import (
     summarize,
 )
 from dectool._experiments.studies._storage import load_iterates
+from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._user_code._annotations import read_signature
 from dectool._user_code._code import is_user_module
 from dectool._user_code.hashing._fingerprint import Variable, fingerprint, list_own_parts

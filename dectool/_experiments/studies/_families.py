@@ -13,7 +13,7 @@ from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.backends._jobs._workers import Job
 
 if TYPE_CHECKING:
-    from dectool._experiments.studies._execution import Outcome, Trial
+    from dectool._experiments.studies._trial import Outcome, Trial
 
 
 class Retiming(NamedTuple):

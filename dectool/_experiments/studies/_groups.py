@@ -21,9 +21,9 @@ from dectool._experiments.solving.arguments._shards import loads_shards
 from dectool._experiments.solving.execution._fallbacks import note_hidden
 from dectool._experiments.solving.records._records import Records
 from dectool._experiments.studies._effects import watch_effects
-from dectool._experiments.studies._execution import Outcome
 from dectool._experiments.studies._joint_run import JointRun, Member
 from dectool._experiments.studies._solves import read_warnings, record_warnings, summarize
+from dectool._experiments.studies._trial import Outcome
 from dectool._utils._columns import has_negative_gap
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms._states import WIDENED

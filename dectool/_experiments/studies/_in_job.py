@@ -23,7 +23,8 @@ from dectool.communicator import Settings
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
-    from dectool._experiments.studies._execution import Execution, Outcome, Stored, Trial
+    from dectool._experiments.studies._execution import Execution
+    from dectool._experiments.studies._trial import Outcome, Stored, Trial
     from dectool.comparison import Run
 
 

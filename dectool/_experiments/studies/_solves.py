@@ -13,8 +13,9 @@ import numpy as np
 
 from dectool._experiments.solving._inputs import Sources
 from dectool._experiments.solving.records._interrupt import attach_comparison, expect_errors
-from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._storage import FOREIGN, UNCHECKED
+from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, advise_once, warn
 from dectool.backends._jobs._workers import record_runtime_warnings

@@ -41,7 +41,7 @@ from dectool.errors import ArgumentError, DataError
 
 if TYPE_CHECKING:
     from dectool._experiments.studies._earlier_runs import EarlierRuns
-    from dectool._experiments.studies._execution import Outcome, Trial
+    from dectool._experiments.studies._trial import Outcome, Trial
 
 RESULTS = 1
 """Rises when a run with the same key would give another result; see tests/released/README.md."""

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from dectool import optim
-from dectool._experiments.studies._execution import Outcome
+from dectool._experiments.studies._trial import Outcome
 from dectool._experiments.training._logs import RankLog, curves_of, records_of, since_start
 from dectool._experiments.training._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.training._training import Trainable

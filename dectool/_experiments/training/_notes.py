@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dectool._experiments.studies._arguments import format_swept
-from dectool._experiments.studies._execution import Outcome
+from dectool._experiments.studies._trial import Outcome
 from dectool._utils._text import duration, listing, nearest
 from dectool.comparison import Run, _run
 from dectool.comparison._tuning import Tuning

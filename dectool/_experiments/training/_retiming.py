@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._experiments.studies._execution import Outcome
+from dectool._experiments.studies._trial import Outcome
 from dectool._runtime._arguments import checked_local_size
 from dectool._runtime._nodes import Nodes
 from dectool._user_code.hashing._fingerprint import fingerprint

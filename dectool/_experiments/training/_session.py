@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._experiments.studies._execution import Execution, Outcome
+from dectool._experiments.studies._execution import Execution
+from dectool._experiments.studies._trial import Outcome
 from dectool._experiments.training import _notes
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.comparison import Comparison, Run, _run

@@ -14,8 +14,9 @@ from typing import Any, NamedTuple, final
 from dectool import optim
 from dectool._experiments.solving.records._interrupt import attach_comparison
 from dectool._experiments.studies._arguments import format_swept
-from dectool._experiments.studies._execution import Execution, Outcome, Trial
+from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._families import Retiming
+from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._experiments.training._retiming import Stamps, find_obstacle
 from dectool._experiments.training._search import make_runs
 from dectool._experiments.training._session import StudySession

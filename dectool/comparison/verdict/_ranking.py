@@ -201,7 +201,7 @@ class Ranking:
 
         self._rows = sorted(map(self._standing, best), key=order)
         self._other_lengths = sorted(map(self._standing, self._group(other_lengths)), key=order)
-        self.notes = [*self._definitions(), *self._caveats(), *_tables.list_failures(runs)]
+        self.notes = [*self._definitions(), *self._caveats(), *_run.list_failures(runs)]
         self._judges = self._create_judges() if runs[0].training else {}
         decisions = {judge.decide().decision for judge in self._judges.values()}
         self.decision = decisions.pop() if len(decisions) == 1 else UNCLEAR

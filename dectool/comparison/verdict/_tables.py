@@ -11,7 +11,7 @@ from statistics import mean
 from typing import TYPE_CHECKING, Any
 
 from dectool._display._html import format_html_table
-from dectool._utils._text import duration, format_size, format_table, listing
+from dectool._utils._text import duration, format_size, format_table
 from dectool.comparison import _run
 from dectool.comparison._significance import NOISE, select_finite
 from dectool.comparison.verdict._verdict import SWITCH, Judge, describe
@@ -214,13 +214,3 @@ def _final_cell(standing: Standing) -> str:
     if len(finals) > 1:
         cells[0] += f" ({min(finals):#.4g} to {max(finals):#.4g})"
     return ", ".join([*cells, *_count_lost(standing)]) or "-"
-
-
-def list_failures(runs: Sequence[_run.Run]) -> Iterator[str]:
-    """Yield a note for the diverged runs, and one for each error."""
-    labels: dict[tuple[str, str], list[str]] = {}
-    for run in runs:
-        if run.error or run.status == "diverged":
-            labels.setdefault((run.status, run.error), []).append(f"({_run.label(run)})")
-    for (status, error), names in labels.items():
-        yield f"{status.capitalize()}: {listing(names, most=4)}{f': {error}' if error else '.'}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from itertools import islice, pairwise
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from dectool.problems._oracle import Oracle
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology
+from dectool.theory.claims._trajectories import take_steps
 from dectool.topology import Topology, ring
 
 
@@ -206,11 +208,10 @@ def _measure_errors(
     """Return e_0, ..., e_steps of a run of the library's code."""
 
     def program(comm: Communicator) -> None:
-        oracle = Oracle(comm, Averaging(start))
-        state = algorithm.init(comm, start, oracle)
-        for _ in range(steps + 1):
-            x, state = state.x, algorithm.step(comm, state, oracle)
-            found.append(np.sum((x - x.mean(axis=0)) ** 2) + np.sum((x - state.x_hat) ** 2))
+        states = take_steps(algorithm, comm, start, Oracle(comm, Averaging(start)))
+        for before, after in islice(pairwise(states), steps + 1):
+            x = before.x
+            found.append(np.sum((x - x.mean(axis=0)) ** 2) + np.sum((x - after.x_hat) ** 2))
 
     found: list[Any] = []
     run(program, graph.size, backend="stacked", topology=graph, seed=seed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._noise import steady_state
 from dectool.theory.claims._given import resolve_topologies, resolve_topology
 from dectool.theory.claims._samples import DEVIATIONS
+from dectool.theory.claims._trajectories import take_steps
 from dectool.topology import Topology, complete, exponential, ring
 
 _FLOORS: dict[str, Callable[[float, float, Floats], tuple[Floats, Floats]]] = {
@@ -241,16 +243,12 @@ def _noisy_iterates(
     found: list[Any] = []
     total = burn + check_count("steps", steps, 2)
 
-    def disturbed(comm: Communicator) -> Any:
-        return lambda x: problem.grad(x, comm.rank) + noise * rng.normal(size=x.shape)
-
     def program(comm: Communicator) -> None:
-        grad = disturbed(comm)
-        state = algorithm.init(comm, np.zeros((problem.size, problem.dim)), grad)
-        for k in range(total):
-            state = algorithm.at(k).step(comm, state, grad)
-            if k >= burn:
-                found.append(state.x)
+        def grad(x: Floats) -> Any:
+            return problem.grad(x, comm.rank) + noise * rng.normal(size=x.shape)
+
+        states = take_steps(algorithm, comm, np.zeros((problem.size, problem.dim)), grad)
+        found.extend(state.x for state in islice(states, burn + 1, total + 1))
 
     run(program, graph.size, backend="stacked", topology=graph)
     return np.array(found)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import count, islice
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,14 @@ from dectool.problems import Averaging, Problem
 from dectool.problems._oracle import Oracle
 from dectool.theory._arguments import Floats
 from dectool.topology import Schedule, Topology
+
+
+def take_steps(algorithm: Algorithm, comm: Communicator, x0: Floats, grad: Any) -> Iterator[State]:
+    """Yield the states after 0, 1, 2, ... steps; ``grad`` is an oracle or a plain function."""
+    state = algorithm.at(0).init(comm, x0, grad)
+    for k in count():
+        yield state
+        state = algorithm.at(k).step(comm, state, grad)
 
 
 def states(
@@ -33,10 +43,7 @@ def states(
     found: list[State] = []
 
     def program(comm: Communicator) -> None:
-        grad = Oracle(comm, problem)
-        found.append(algorithm.at(0).init(comm, flat, grad))
-        for k in range(steps):
-            found.append(algorithm.at(k).step(comm, found[-1], grad))
+        found.extend(islice(take_steps(algorithm, comm, flat, Oracle(comm, problem)), steps + 1))
 
     run(program, problem.size, backend="stacked", topology=graph)
     return found

@@ -11,7 +11,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.studies._execution import Outcome
+from dectool._experiments.studies._trial import Outcome
 from dectool._experiments.training._logs import RankLog, curves_of, records_of
 from dectool._utils._columns import KEYS
 from dectool.comparison._run import COSTS

@@ -18,7 +18,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._experiments.studies._arguments import filled, placeholders
-from dectool._experiments.studies._execution import Outcome
+from dectool._experiments.studies._trial import Outcome
 from dectool._experiments.training._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.training._training import StrategyEntry, Trainable
 from dectool._user_code._files import digest
