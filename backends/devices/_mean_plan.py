@@ -6,7 +6,10 @@ A vector z is cut into one block for each of n ranks. With ē and the errors onl
 2. *reduce:* y = ē + Σ c / n, and C(y). An all-gather sends that to all ranks.
 3. *decompress:* the result is C(y) of all blocks, and ē = y - C(y).
 
-The bits are those of the communicator's loops over blocks on the host.
+Each kernel takes the blocks of all ranks in one launch, by a table of their offsets and sizes
+(``kernels/cuda_batches.h``). Over NCCL, the same tables let adjacent buckets of ``AllReduce`` share
+their launches and transfers (``GroupedMean``). The bits are those of the communicator's loops over
+blocks on the host, which serve any compressor.
 """
 
 from __future__ import annotations

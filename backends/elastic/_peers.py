@@ -158,7 +158,19 @@ class Status(TypedDict, total=False):
 
 
 class WorkerPhase(enum.Enum):
-    """Where a worker is in its life; the manual's page on the architecture draws the changes."""
+    """Where a worker is in its life, which the others derive from the ``Status`` that it sends.
+
+    ::
+
+                     founds a generation
+        WAITING ------------------------------------------------.
+           |                                                    v
+           | finds members   a donor admits it   ends its last dry step   its program returns
+           '---> CATCHING_UP --------------> ADMITTED ------> TRAINING --------------> FINISHED
+
+    From any phase, a worker is LOST if it dies, raises, leaves early, or is silent while needed.
+    The slot's next worker begins in WAITING.
+    """
 
     WAITING = "has not entered a generation"
     CATCHING_UP = "runs dry, and no member waits for it"

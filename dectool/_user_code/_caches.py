@@ -2,6 +2,17 @@
 
 An object is checked at its first use in a :class:`hold_caches` block, and trusted until the
 outermost block ends. What has changed by then was changed by its own functions, and is no edit.
+It is also checked before pickling. Generators' states are no edits, and given values stay.
+
+The owners, and what they cache:
+
+- ``Problem``, also with a penalty, regularizer or ``Among``: optimum, optimal value, heterogeneity,
+  curvature and overrides.
+- ``from_functions``: batched functions, columns, tensors and the check for a mean.
+- ``Loader``: shards, and their problems.
+- ``Schedule``: graphs, law and positions; a run gets a frozen copy.
+
+Caches in ``theory`` and on devices belong to one result or run.
 """
 
 from __future__ import annotations

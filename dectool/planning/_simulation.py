@@ -1,4 +1,13 @@
-"""Times a candidate by running its strategy on meta tensors in the simulator."""
+"""Times a candidate by running its strategy on meta tensors in the simulator.
+
+- On a symmetric cluster, one node stands for all (``_mirror``). If the number of nodes is not a
+  power of two, this is an approximation, which is used only where small collectives are negligible.
+- Compressed all-reduces send between all pairs of nodes at once, which can beat a ring by itself.
+  For a fair baseline, the default candidates get the fastest exact collective (``_defaults``).
+- ``_ranges`` are not simulated: exposed time and the busy time of the bottleneck scale with
+  communication, and the rest with computation.
+- ``_sharding`` times FSDP's collectives, and ``_goodput`` single failures on at most 8 nodes.
+"""
 
 from __future__ import annotations
 

@@ -1,3 +1,16 @@
-"""Runs a strategy on a set of parameters, for both wrappers; start reading at ``_step``."""
+"""Runs a strategy on a set of parameters, for both wrappers; start reading at ``_step``.
+
+The parts of ``optim``:
+
+- ``_strategy``, ``_replica``: the contract of a strategy, and the operations that it is written in.
+- ``_optimizer``, ``_ddp``: the two wrappers. The second suspends the strategy in a greenlet while
+  the script's optimizer steps.
+- ``_engine/_step``: the order of backward pass, gradient averaging, loss scaling and step.
+- ``_engine/_lifecycle``: loaded weights, new parameters, ``state_dict`` and another world size.
+- ``_params``: parameters in flat buffers, and the hooks that report their gradients.
+- ``_pipeline``: buckets, and what happens to each.
+- ``_recovery``: a rank's roles after a restart: ``Joiner``, ``Donor`` and ``Checkpointer``.
+- ``_checkpoint``, ``_data``: ``optim.save`` and ``optim.load``; ``optim.loader``.
+"""
 
 __all__: list[str] = []

@@ -1,3 +1,14 @@
-"""PyTorch models and datasets as problems."""
+"""PyTorch models and datasets as problems.
+
+The general form is a loop's (``_loop``): a working copy, which shares the frozen weights, takes an
+ordinary pass for each rank (``_replica``). ``_checks`` compares it with the user's own model. Pairs
+with a mean loss stay in two tensors (``_pairs``), and share one traced ``vmap`` (``_copies``) if
+that gives the same gradient. Running statistics are computed for each evaluation. A function of the
+rank uses the ``Loader`` of ``from_functions``.
+
+A dataset that draws random numbers is read for each batch (``_reader``). ``_seeding`` seeds the
+global generators and those that the model or the dataset holds, from the run's seed, the rank and
+the minibatch.
+"""
 
 __all__: list[str] = []
