@@ -88,7 +88,7 @@ def checked_model(name: str, model: Any, kind: str) -> Any:
     if model is not None and not isinstance(model, getattr(sim, kind)):
         examples = {
             "network": "AlphaBeta(latency=1e-5, bandwidth=1e9)",
-            "compute": "Exponential(1e-3)",
+            "compute": "Exponential(1e-3), or dectool.sim.PerRank([0.1, 0.4]) for a time per rank",
         }
         raise ArgumentTypeError(
             f"{name} is {model!r}; expected a {kind}, such as dectool.sim.{examples[name]}"

@@ -1,4 +1,16 @@
-"""How child processes start and end, on every backend."""
+"""How child processes start and end, on every backend.
+
+Who creates a child depends on what it must inherit:
+
+- An elastic worker, or a job of ``compare``, ``plan`` or ``run_script``: the fork server, since
+  imports then happen once, and the caller may have threads or a GPU.
+- A job on Windows: the caller (``backends/_jobs/_workers``), since there are no forks or signals.
+  ``_system`` has the other differences.
+- A rank of "sim-processes": a fork of the simulator, since it inherits a script's patches and a
+  program that need not be picklable.
+- A rank of "mpi": its guard, which ``mpiexec`` starts (``backends/mpi/job/_guard``), since it may
+  be on another host, and needs the connection to MPI's process manager.
+"""
 
 from __future__ import annotations
 

@@ -36,6 +36,26 @@ def solve(algorithm=None, **options):
     return dectool.solve(algorithm, **{"problem": PROBLEM, "topology": RING, **options})
 
 
+class Free(Alone):
+    waits = False
+
+
+@pytest.mark.parametrize("backend", [None, "stacked"])
+def test_ranks_that_never_wait_keep_their_own_pace_without_being_asynchronous(backend):
+    options = {"duration": 3.5, "compute": sim.PerRank([0.5, 1.0]), "backend": backend}
+    history = solve(Free(), **PAIR, **options)
+    assert (history.about["backend"], history.last["gradients"]) == ("sim", 7 + 3)
+    comparison = dectool.compare(
+        [Free()],
+        PAIR["problem"],
+        topologies=[PAIR["topology"]],
+        seeds=[0, 1],
+        processes=1,
+        **options,
+    )
+    assert [run.records["gradients"][-1] for run in comparison] == [7 + 3] * 2
+
+
 def test_records_are_of_equal_times():
     history = solve(record_interval=4.0)
     assert history.records["time"].tolist() == [0.0, 4.0, 8.0, 12.0, 16.0, 20.0]

@@ -125,6 +125,9 @@ class Request:
         backend = options.backend
         if backend is None:
             backend = "sim" if self.algorithm.asynchronous else default_backend(options.network)
+        has_own_pace = self.duration is not None and not self.algorithm.waits
+        if backend == "stacked" and has_own_pace and not self.algorithm.asynchronous:
+            backend = "sim"  # "stacked" cannot give its ranks different numbers of steps
         self.backend = backend
         tasks = None
         if backend == "mpi" and not options.hosts:

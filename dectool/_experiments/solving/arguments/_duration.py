@@ -70,8 +70,9 @@ class Standstill:
         self._time = time
         if self._steps > self._most:
             raise LivelockError(
-                f"{self._who} took {self._steps} steps at t = {time:.4g} s: without compute= or "
-                "network= steps take no time, and duration= never elapses"
+                f"{self._who} took {self._steps} steps at t = {time:.4g} s: its steps take no "
+                "time, and duration= never elapses; pass compute=, or network= if a step waits for "
+                "messages"
             )
 
 

@@ -3,8 +3,8 @@
 A simulated clock runs ahead of the event loop, so a rank may already be past the time of the next
 record. Holding it back would change the order of simultaneous events, and so the iterates. Instead,
 each change is filed under the first record that shows it, and a record applies its changes once the
-event loop has passed its time. No rank does any work for a record, and a task whose clock passes the
-end is never resumed.
+event loop has passed its time. No rank does any work for a record, and a task whose clock passes
+the end is never resumed.
 """
 
 from __future__ import annotations
