@@ -22,11 +22,14 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar, cast, final
+from weakref import WeakValueDictionary
 
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._inputs import ABSENT, Change, Contents, Inputs, Variable
 from dectool._utils._origin import is_dectool
+from dectool._utils._warnings import advise
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _ALL_ITEMS = object()
@@ -71,6 +74,23 @@ class CacheOwner:
         """Return whether one of the files that it watches itself has changed."""
         return False
 
+    def _keep_results(self) -> str:
+        """Replace its function by :class:`KeptResults`; return what they are, or "" for none."""
+        raise NotImplementedError
+
+
+@final
+class KeptResults:
+    """A function of an index that returns its earlier results, where it has any."""
+
+    def __init__(self, function: Callable[[int], Any], results: dict[int, Any]) -> None:
+        self._function = function
+        self._results = dict(results)
+
+    def __call__(self, index: int) -> Any:
+        """Return the result for an index."""
+        return self._results[index] if index in self._results else self._function(index)
+
 
 @final
 class _Watch:
@@ -82,9 +102,10 @@ class _Watch:
         tallies: The counters and logs that the functions keep, with the objects that have them.
         written: All variables that the functions have changed themselves.
         is_held: Whether an open block has checked the object.
+        kept: What the object has kept in spite of an edit, until the user has been told.
     """
 
-    __slots__ = ("files", "inputs", "is_held", "owner", "tallies", "version", "written")
+    __slots__ = ("files", "inputs", "is_held", "kept", "owner", "tallies", "version", "written")
 
     def __init__(self, owner: CacheOwner) -> None:
         self.owner = id(owner)
@@ -94,6 +115,7 @@ class _Watch:
         self.tallies: dict[Variable, Any] = {}
         self.written: set[Variable] = set()
         self.is_held = False
+        self.kept = ""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(None), ()  # a user's __getstate__ may pass it on
@@ -128,6 +150,8 @@ class _Thread(threading.local):  # unlike a context variable, it is shared by si
 
 
 _thread = _Thread()
+_newest: WeakValueDictionary[int, CacheOwner] = WeakValueDictionary()
+"""The latest object that was built on a function, by the id of that function's code."""
 
 
 @final
@@ -218,6 +242,14 @@ def check_caches(owner: CacheOwner) -> None:
     with hold_caches(runs_code=False):
         is_unknown = owner._edit_watch is None
         watch = _hold(owner)
+        if kept := watch.kept:
+            watch.kept = ""
+            advise(
+                f"{kept} stay as they were, although a variable of their function has changed, "
+                "because another object was then built from that function, as in a loop. To follow "
+                "the change, build this one again; to hide this warning, bind the variable, as in "
+                "lambda i, size=size: ..."
+            )
         if (
             watch.update(owner)
             or is_unknown
@@ -225,6 +257,25 @@ def check_caches(owner: CacheOwner) -> None:
             or owner._has_edited_files()
         ):
             watch.drop_caches(owner)
+
+
+def supersede(owner: CacheOwner, function: Callable[[int], Any]) -> None:
+    """Note a new object; its predecessor keeps its results if their variables have changed.
+
+    Objects that are built in a loop share the loop's variable, whose next value is meant for the
+    next object, and is no edit of the earlier ones.
+    """
+    key = id(function.__code__ if type(function) is FunctionType else function)
+    earlier = _newest.get(key)
+    _newest[key] = owner
+    if earlier is None or earlier._edit_watch is None or not needs_check(earlier):
+        return
+    with hold_caches(runs_code=False):
+        watch = _hold(earlier)
+        if watch.update(earlier):
+            watch.kept = earlier._keep_results()
+            watch.drop_caches(earlier)
+        watch.is_held = False  # its files are not checked yet
 
 
 def accept_caches(owner: CacheOwner) -> None:

@@ -147,7 +147,7 @@ class Inputs:
                     if (pair := (id(old), id(new))) not in seen:
                         seen.add(pair)
                         left.append((*pair, None if old is new else origin))
-                elif not _is_equal(old, new):
+                elif not (_is_equal(old, new) or _is_deleted(holder, new)):
                     yield Change(variable, origin, holder, old, new)
 
     def _has_read(self, value: Any) -> bool:
@@ -262,7 +262,7 @@ def _read_function(function: FunctionType) -> Contents:
     found: Contents = {name: getattr(function, name) for name in parts}
     if not _is_users(scope.get("__name__")):
         return found
-    found |= {name: scope.get(name) for name in globals_in(code)}
+    found |= {name: scope[name] for name in globals_in(code) if name in scope}
     names = names_in(code)
     modules = [*found.values(), *map(sys.modules.get, names), *(function.__defaults__ or ())]
     modules += [cell.cell_contents for cell in function.__closure__ or () if cell != CellType()]
@@ -286,6 +286,11 @@ def _sum_bytes(array: np.ndarray[Any, Any], checksum: int) -> int:
 
 
 _describe_code = operator.attrgetter("co_code", "co_names", "co_varnames", "co_freevars")
+
+
+def _is_deleted(holder: Any, new: Any) -> bool:
+    """Return whether a function's global is gone, as after ``del`` of data that are loaded."""
+    return new is ABSENT and type(holder) is FunctionType
 
 
 def _is_equal(old: Any, new: Any) -> bool:

@@ -14,6 +14,7 @@ import numpy as np
 
 from dectool._user_code._caches import (
     CacheOwner,
+    KeptResults,
     accept_caches,
     check_caches,
     drop_properties,
@@ -22,6 +23,7 @@ from dectool._user_code._caches import (
     hold_caches,
     note_files,
     remembered,
+    supersede,
 )
 from dectool._utils._checks import check_index
 from dectool._utils._origin import is_builtin
@@ -36,6 +38,8 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+    from dectool.communicator._draw_log import DrawLog
+
 _CACHED = 64
 
 
@@ -47,7 +51,8 @@ class Schedule(CacheOwner):
     creation, so open it on a connected graph.
 
     Graphs and the law are cached until ``make`` or ``law``, or a variable or file that they read,
-    is edited. A run checks that when it starts.
+    is edited. A run checks that when it starts. The graphs are kept if you build another schedule
+    from the same function after the edit, as in a loop.
 
     ``solve`` and the training wrappers warn if the graphs that a run has used do not connect its
     ranks. They do not judge a run whose steps also use collectives or explicit peers, or that is
@@ -105,9 +110,13 @@ class Schedule(CacheOwner):
         self._law = law if law is None or callable(law) else self._check_law(law)
         self._cache: dict[int, Topology] = {}
         self._base = None if base is None else convert_step(base, "base")
+        if self._is_editable:
+            supersede(self, make)
 
     def __getstate__(self) -> dict[str, Any]:
-        return export_state(self)
+        state = export_state(self)
+        state.pop("_draws", None)
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -123,22 +132,37 @@ class Schedule(CacheOwner):
         """The argument ``law``; it is set when the computed law replaces that."""
         return self._law
 
+    @cached_property
+    def _draws(self) -> DrawLog:
+        from dectool.communicator._draw_log import DrawLog  # it imports the compressors
+
+        return DrawLog()
+
     @property
     def _is_editable(self) -> bool:
-        return not (is_builtin(type(self._make)) or "_is_frozen" in vars(self))
+        is_users = type(self._make) is KeptResults or not is_builtin(type(self._make))
+        return is_users and "_is_frozen" not in vars(self)
 
     def _list_cache_inputs(self) -> dict[str, Any]:
         return {"make": self._make, "law": vars(self).get("_given_law", self._law)}
 
+    def _keep_results(self) -> str:
+        if not self._cache:
+            return ""
+        self._make = KeptResults(self._make, self._cache)
+        return f"the graphs of the schedule {self.name}"
+
     def _drop_caches(self) -> None:
         self._cache = {}
+        if "_draws" in vars(self):
+            self._draws.note_edit()
         self._law = vars(self).pop("_given_law", self._law)
         drop_properties(self, "positions")
 
     def _freeze(self) -> Schedule:
         """Return a copy with the present graphs, which never checks for edits."""
         other = object.__new__(Schedule)
-        vars(other).update(export_state(self))
+        vars(other).update(self.__getstate__())
         other._cache = dict(self._cache)
         other._is_frozen = True
         return other
@@ -226,8 +250,9 @@ class Schedule(CacheOwner):
         """
         if not self._is_editable:
             return self._find_step(k)
-        with hold_caches():
+        with hold_caches(runs_code=False) as block:
             check_caches(self)
+            block.runs_code = self._find_position(k) not in self._cache
             with note_files(self):
                 return self._find_step(k)
 
@@ -235,12 +260,16 @@ class Schedule(CacheOwner):
         """Return ``at(k)`` for a loop from 0, which checks for edits only when it starts."""
         return self._find_step(k) if k else self.at(0)
 
-    def _find_step(self, k: int) -> Topology:
+    def _find_position(self, k: int) -> int:
         step = check_index("step k", k, 0)
-        step = step if self.period is None else step % self.period
+        return step if self.period is None else step % self.period
+
+    def _find_step(self, k: int) -> Topology:
+        step = self._find_position(k)
         found = self._cache.get(step)
         if found is None:
-            found = self._make_step(step)
+            stays = self._is_editable and self.period is not None and self.period <= _CACHED
+            found = self._draws.call(self._make_step, step) if stays else self._make_step(step)
             if len(self._cache) >= _CACHED:
                 self._cache.pop(next(iter(self._cache)), None)
             self._cache[step] = found

@@ -88,7 +88,7 @@ def test_what_a_run_changes_itself_is_no_edit(tmp_path):
     config["scale"] = 2.0
     with pytest.warns(RuntimeWarning, match="the metric 'own'"):
         history = requeue(tmp_path, metrics=metrics, steps=10)
-    np.testing.assert_array_equal(history["own"], [np.nan] * 9 + [2.0] * 2)
+    np.testing.assert_array_equal(history["own"], [1.0] * 9 + [2.0] * 2)
 
 
 def test_data_that_cannot_be_hashed_hide_no_edit(tmp_path):
@@ -124,6 +124,22 @@ def test_a_study_does_not_store_the_run_of_another_checkpoint(steps, tmp_path):
     assert len([*tmp_path.glob("runs/*/result.json")]) == 1
 
 
+@pytest.mark.parametrize("is_file", [False, True])
+def test_a_study_stores_a_run_that_starts_from_another(is_file, tmp_path):
+    requeue(tmp_path)
+    (path,) = tmp_path.glob("*.npz")
+
+    def experiment(method, seed):
+        start = path if is_file else dectool.solve(algorithms.DGD(0.1), create(), steps=4)
+        graph = topology.star(3)
+        return dectool.solve(algorithms.DGD(0.1), create(), topology=graph, steps=6, resume=start)
+
+    with pytest.warns(RuntimeWarning, match="topology") as caught:
+        study(experiment, tmp_path / "study")
+    assert not any("not stored" in str(warning.message) for warning in caught)
+    assert len([*tmp_path.glob("study/runs/*/result.json")]) == 1
+
+
 @pytest.fixture
 def load(tmp_path):
     for rank in range(3):
@@ -147,6 +163,15 @@ def test_only_an_edit_of_a_shard_repeats_its_runs(hashed, load, tmp_path, monkey
     assert compare(create(load), tmp_path) == stored
     np.save(tmp_path / "2.npy", 2 * shard(2))
     assert compare(problem, tmp_path).isdisjoint(stored)
+
+
+def test_stored_runs_outlive_their_data(load, tmp_path):
+    def experiment(method, seed):
+        return dectool.solve(algorithms.DGD(0.1), create(load), steps=2)
+
+    first = study(experiment, tmp_path / "study")
+    (tmp_path / "1.npy").unlink()
+    np.testing.assert_array_equal(study(experiment, tmp_path / "study").runs[0].x, first.runs[0].x)
 
 
 def test_a_resume_names_an_edited_shard(load, tmp_path):

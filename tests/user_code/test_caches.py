@@ -16,6 +16,7 @@ import dectool
 from dectool import algorithms, problems, theory, topology
 from dectool._user_code import _caches, _inputs
 from dectool._user_code.hashing._fingerprint import fingerprint
+from dectool.errors import AdviceWarning
 from tests.user_code import generated_edits
 
 
@@ -178,6 +179,49 @@ def test_counters_logs_and_generators_are_no_edit():
     calls = shared.calls
     assert problem.optimum is first
     assert (shared.loaded, shared.calls) == ([], calls)
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+def test_an_edit_repeats_the_draws_of_shards_and_graphs(is_global):
+    rng = np.random if is_global else np.random.default_rng(0)
+    config = {"scale": 0.5, "lr": 0.1}
+    problem = from_shards(lambda rank: config["scale"] * rng.random(2))
+    schedule = own_schedule(lambda: config["scale"] * rng.random())
+    optimum, weight = problem.optimum, schedule.at(1).weight(0, 1)
+    drawn = rng.random()
+    config["lr"] = 0.2
+    assert (problem.optimum, schedule.at(1).weight(0, 1)) == (optimum, weight)
+    config["scale"] = 1.0
+    solve(problem)  # it would seed the generator for shards that are new
+    assert problem.optimum == pytest.approx(2 * optimum)
+    assert schedule.at(1).weight(0, 1) == 2 * weight
+    assert rng.random() != drawn  # the generator has not been set back
+
+
+def test_objects_that_are_built_in_a_loop_keep_their_own_data():
+    built = []
+    for value in (0.25, 0.5):
+        problem = from_shards(lambda rank: np.full(2, value))  # noqa: B023
+        schedule = own_schedule(lambda: value)  # noqa: B023
+        solve(problem, topology=schedule, check=False)
+        built.append((problem, schedule))
+    problem, schedule = built[0]
+    with pytest.warns(AdviceWarning, match="loaded shards.*as in a loop"):
+        assert problem.optimum == pytest.approx([0.25])
+    with pytest.warns(AdviceWarning, match="graphs of the schedule own"):
+        assert schedule.at(1).weight(0, 1) == 0.25 / 4
+    assert pickle.loads(cloudpickle.dumps(problem)).grad(np.zeros(1), 3) == -0.25
+    assert all(fingerprint(old) != fingerprint(new) for old, new in zip(*built, strict=True))
+    value = 1.0
+    assert [problem.optimum[0] for problem, _ in built] == pytest.approx([0.25, 1.0])
+
+
+def test_the_source_of_loaded_shards_may_be_deleted():
+    scope = {"__name__": "__main__", "raw": np.ones((4, 2))}
+    problem = from_shards(eval("lambda rank: raw[rank].copy()", scope))
+    first = problem.optimum
+    del scope["raw"]
+    assert problem.optimum is first
 
 
 def test_change_by_a_callback_is_an_edit():

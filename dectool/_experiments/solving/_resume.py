@@ -47,7 +47,7 @@ class Resumption:
         about: The ``about`` of its own history.
 
     Attributes:
-        history: The history, with NaN in the columns of edited metrics.
+        history: The history, with NaN in the columns of metrics that ``compare`` finds edited.
         about: The entries that the run's own ``about`` keeps from it.
         expected: An objective that the ranks are to check, since this process cannot.
     """
@@ -85,7 +85,7 @@ class Resumption:
         self._parts = {name: where for name, where in parts.items() if not name.startswith(METRIC)}
         if keys:
             self._metrics = list_edited_metrics(history, keys)
-        self.history = blank_columns(history, self._metrics)
+            self.history = blank_columns(history, self._metrics)
         is_unchecked = checks_objective and request.is_spread
         if "problem" in parts and request.place.tasks is None:  # tasks must all decide alike
             is_unchecked = False
@@ -128,9 +128,11 @@ class Resumption:
             )
         if self._objective:
             found.append(self._objective)
+        is_blanked = bool(get_keys(self._request.options.resume))
+        values = "are NaN" if is_blanked else "may have another meaning"
         found += [
             f"the metric {name!r}, or code that it uses, has changed since the checkpoint, so its "
-            "earlier values are NaN; omit resume= to record it from step 0"
+            f"earlier values {values}; omit resume= to record it from step 0"
             for name in self._metrics
         ]
         if found:
@@ -148,9 +150,11 @@ class Resumption:
         names = {*self._settings, *self._parts}
         if self._objective:
             names.add("problem")
+        # A history may have been loaded from the run's own checkpoint.
+        may_be_own = isinstance(given, History) and request.checkpoint is not None
         if request.resumes_own or self._is_finished:
             names.update(self._numbers)
-        elif not request.options.check:  # a deliberate start from another run
+        elif not (may_be_own and request.options.check):  # a deliberate start from another run
             return
         if not get_keys(given):  # compare continues a run whose records have changed
             names.update(METRIC + name for name in self._metrics)

@@ -246,8 +246,8 @@ def solve(
     Note:
         A checkpoint stores fingerprints of the run's arguments, of your code and variables, and of
         the files that its loader or dataset reads. A resume continues in any case, and warns once
-        of the parts that differ; of ``x0`` and numeric hyperparameters only if no step remains. The
-        earlier values of an edited metric become NaN. Generators' states and variables that the run
+        of the parts that differ; of ``x0`` and numeric hyperparameters only if no step remains. An
+        edited metric keeps its earlier values. Generators' states and variables that the run
         changes itself do not count, and large data count by a sample.
 
     Note:

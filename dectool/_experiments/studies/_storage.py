@@ -269,7 +269,9 @@ class Reader:
             inputs = content["outcome"].get("inputs", {})
             inputs = {move_path(path, origin, here): known for path, known in inputs.items()}
             for path, expected in inputs.items():
-                if self._has_changed(path, expected):
+                # Data may be deleted once a solve is stored; a script's files are its code too.
+                is_gone = trial and not trial.run.training and not is_readable(path)
+                if not is_gone and self._has_changed(path, expected):
                     with suppress(ValueError):  # it is on another drive
                         path = os.path.relpath(path)
                     return f"{path} has changed"

@@ -14,7 +14,7 @@ from scipy import sparse
 
 from dectool._device_arrays._placement import is_device_array, zeros_on
 from dectool._user_code._annotations import read_signature
-from dectool._user_code._caches import accept_caches, drop_properties, export_state
+from dectool._user_code._caches import accept_caches, drop_properties, export_state, supersede
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array
@@ -75,7 +75,9 @@ def from_functions(
 
     The optimum and the loaded shards follow edits of the functions, and of the variables and files
     that they read; see `Problem`. Methods that take a rank, such as ``grad``, do not check for
-    edits, and use the shards and tensors of the latest run or other access.
+    edits, and use the shards and tensors of the latest run or other access. Shards that are loaded
+    again draw the same random numbers, unless the function creates a generator without a seed.
+    They are kept if you build another problem from the same function after the edit, as in a loop.
 
     Args:
         loss: Function ``loss(x, shard)``. It may instead take the items of a tuple as separate
@@ -130,6 +132,7 @@ def from_functions(
         Differentiable("loss", loss, grad)  # checks them before any process starts
         create = partial(_from_loaded, loss, grad, hessian, sizes, name)
         loader = Loader(data, check_int("seed", seed, 0))
+        supersede(loader, data)
         return OnDemand(create, loader, n, sizes, minimizer, curvature, name)
     shards = _check_shards(data, n, partition, seed)
     return FromFunctions(loss, grad, hessian, shards, sizes, minimizer, curvature, name)

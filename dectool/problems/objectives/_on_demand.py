@@ -11,9 +11,9 @@ from typing import Any, final
 import numpy as np
 from numpy.typing import NDArray
 
-from dectool._user_code._caches import CacheOwner, export_state, follows_edits
+from dectool._user_code._caches import CacheOwner, KeptResults, export_state, follows_edits
 from dectool._user_code._files import ReadFiles
-from dectool.communicator._generators import changed_since, global_states
+from dectool.communicator._draw_log import DrawLog
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
@@ -55,6 +55,8 @@ class Loader(CacheOwner):
     """
 
     __slots__ = (
+        "__weakref__",
+        "_draws",
         "_edit_watch",
         "common",
         "drawn",
@@ -79,6 +81,7 @@ class Loader(CacheOwner):
         self.sharers: int | None = None
         self.common: list[Any] | None = None
         self.drawn: set[int] = set()
+        self._draws = DrawLog()
         self._edit_watch = None
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -87,12 +90,18 @@ class Loader(CacheOwner):
     def _list_cache_inputs(self) -> dict[str, Any]:
         return {"function": self.function}
 
+    def _keep_results(self) -> str:
+        if not self.shards:
+            return ""
+        self.function = KeptResults(self.function, self.shards)
+        return "the loaded shards of a problem"
+
     def _drop_caches(self) -> None:
+        self._draws.note_edit()
         if self.shards:
             self.shards.clear()
             self.files.clear()
             self.single.clear()
-            self.drawn.clear()
             self.whole = None
             self.largest = None
             self.common = None
@@ -104,15 +113,11 @@ class Loader(CacheOwner):
     @follows_edits
     def load_unseeded(self, ranks: Sequence[int]) -> dict[int, Any]:
         """Return the shards of some ranks, and note those whose loading draws random numbers."""
-        if missing := [rank for rank in ranks if rank not in self.shards]:
-            from dectool._user_code._generators import OwnGenerators  # it imports the compressors
-
-            own = OwnGenerators(self.function, self.seed)
-            for rank in missing:
-                own_states = own.read()
-                states = global_states()
+        for rank in ranks:
+            if rank not in self.shards:
+                is_repeated = rank in self._draws
                 self.load(rank)
-                if changed_since(states) or own.read() != own_states:
+                if rank in self._draws and not is_repeated:
                     self.drawn.add(rank)
         return {rank: self.shards[rank] for rank in ranks}
 
@@ -124,7 +129,7 @@ class Loader(CacheOwner):
             files = ReadFiles()
             try:
                 with files.watch():
-                    shard = self.function(rank)
+                    shard = self._draws.call(self.function, rank)
             except Exception as error:
                 error.add_note(f"in data({rank}), which loads the shard of rank {rank}")
                 raise
@@ -132,6 +137,8 @@ class Loader(CacheOwner):
                 raise ArgumentError(f"data({rank}) returned None; it must return the rank's shard")
             self.shards[rank] = shard
             self.files[rank] = files
+            if rank not in self._draws:
+                self.drawn.discard(rank)
         return self.shards[rank]
 
 

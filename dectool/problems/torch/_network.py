@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dectool._device_arrays._placement import metric_device
-from dectool._user_code._caches import follows_edits
+from dectool._user_code._caches import follows_edits, supersede
 from dectool._user_code._files import ReadFiles
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
@@ -114,7 +114,7 @@ class Network(LoadsShards):
 
     Raises:
         ArgumentError: An argument is invalid, the model keeps a state besides its parameters, or
-            the loss reads the original model; the message names the fix.
+            the loss has a gradient to the original model; the message names the fix.
         ArgumentTypeError: ``model`` or ``dataset`` has an unsupported type.
         MissingDependencyError: PyTorch is not installed.
 
@@ -174,6 +174,7 @@ class Network(LoadsShards):
             n = _check_own_shards(n, partition)
             partition = "given"
             self._loader = Loader(dataset, check_int("seed", seed, 0))
+            supersede(self._loader, dataset)
             original = find_original(model, copies.template, copies.losses)
             self._data = Loop(copies, n, self._loader, collate_fn, original)
         else:

@@ -268,8 +268,8 @@ def check_windows(argument: str, algorithm: str, fields: Sequence[str]) -> None:
 def describe_unsaved(argument: str, algorithm: str, parts: Sequence[str]) -> str:
     """Return the warning for a checkpoint that lacks some parts of its run."""
     return (
-        f"{argument}= does not include {listing(parts)}, so a resumed run of {algorithm} fails or "
-        "differs from an uninterrupted one. Let each step free its windows and complete its "
+        f"{argument}= does not include {listing(parts)}, so a resumed run of {algorithm} may fail "
+        "or differ from an uninterrupted one. Let each step free its windows and complete its "
         f"messages, or omit {argument}"
     )
 
