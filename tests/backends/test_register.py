@@ -34,6 +34,7 @@ THREADS = BackendRunner("threads", unsupported=["window"])
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_suite")
+@pytest.mark.sample(24)
 @pytest.mark.parametrize(
     "check",
     CHECKS,

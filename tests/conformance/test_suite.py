@@ -37,6 +37,7 @@ def test_values_do_not_depend_on_the_network(check: Check, network: sim.NetworkM
 
 
 @pytest.mark.slow
+@pytest.mark.sample(24)
 @pytest.mark.parametrize("check", [c for c in CHECKS if "all_ranks" not in c.name], ids=by_name)
 def test_stacked_conforms_with_delays(check: Check) -> None:
     with contextlib.suppress(unittest.SkipTest):

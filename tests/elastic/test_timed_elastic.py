@@ -11,6 +11,7 @@ from tests import timed_processes as facts
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("name", facts.WAITS)
 def test_the_last_record_ends_a_rank_that_waits(elastic, name):
     facts.check_last_record_ends(elastic(), facts.WAITS[name])

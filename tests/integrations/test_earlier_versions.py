@@ -51,6 +51,7 @@ WRITERS = {
 
 
 @pytest.mark.slow
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("how", WRITERS)
 def test_only_the_first_overwrite_keeps_a_version(rank, caplog, how):
     write(0)

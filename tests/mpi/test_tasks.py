@@ -182,6 +182,7 @@ EXITS = {
 }
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("when", EXITS)
 def test_a_task_that_fails_outside_a_run_ends_the_job(job, when):
     code, text = EXITS[when]

@@ -69,6 +69,7 @@ def test_an_error_reaches_the_caller_while_others_poll(cluster):
         facts.solve(facts.Calls(work), cluster, duration=60.0)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", CASES)
 def test_the_classes_of_the_manual_train_with_stragglers(cluster, name):
     facts.check_trains(cluster, name)

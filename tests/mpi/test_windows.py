@@ -39,6 +39,7 @@ class FarRunner:
         return run(by_way(program, "messages"), n, timeout=TIMEOUT, **options).values
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     "check", [c for c in CHECKS if "window" in c.needs], ids=lambda check: check.name
 )

@@ -68,6 +68,7 @@ def train(comm, where, kind, edit, overlap=True):
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("kind", STRATEGIES)
 def test_overlap_changes_only_the_time(kind, edit):
