@@ -252,8 +252,8 @@ def test_large_tables_have_the_same_faults(tmp_path, monkeypatch, module, line, 
 @pytest.mark.parametrize(
     ("text", "label", "samples"),
     [
-        ("kind,1,2\ncat,5,3\ndog,4,4\n", 0, 2),
-        ("1;2;3;kind\n5;3;1;cat\n4;4;2;unkind\n", -1, 2),
+        ("kind,1,2,3,4,5,6\n" + "cat,5,3,0,0,1,2\ndog,4,4,1,1,0,0\n" * 2, 0, 4),
+        ("1;2;3;4;5;6;kind\n" + "5;3;1;0;0;2;cat\n4;4;2;1;1;0;unkind\n" * 2, -1, 4),
         ("y,1,2\n0,5,3\n1,4,4\n", 0, 2),
         ("cat,1,2\ndog,5,3\ncat ,4,4\n", 0, 3),
         ("cat,1,2\n" + "dog,5,3\n" * 200 + "cat,4,4\n", 0, 202),
@@ -265,6 +265,24 @@ def test_large_tables_have_the_same_faults(tmp_path, monkeypatch, module, line, 
 )
 def test_a_line_that_counts_from_1_is_a_header_beside_a_unique_name(tmp_path, text, label, samples):
     assert len(load(tmp_path, text, label).y) == samples
+
+
+@pytest.mark.parametrize(
+    ("text", "reading", "samples"),
+    [
+        ("rare,1,2\n" + "a,3,4\nb,5,1\n" * 10, "sample", 21),
+        ("rare,1,2,3\n" + "a,3.5,4,0.5\nb,5,1.5,2\n" * 10, "sample", 21),
+        ("s0,1,2\ns1,0,1\ns2,2,0\n", "sample", 3),
+        ("kind,1,2\n" + "a,0.3,0.4\nb,0.5,0.1\n" * 10, "header", 20),
+        ("gene,1,2,3,4,5,6\na,5,3,0,0,1,2\nb,4,4,1,1,0,0\n", "header", 2),
+    ],
+)
+def test_a_doubtful_line_that_counts_from_1_is_read_with_a_warning(
+    tmp_path, text, reading, samples
+):
+    with pytest.warns(RuntimeWarning, match=f"line 1 .* read as a {reading}; .*header="):
+        assert len(load(tmp_path, text, 0).y) == samples
+    assert len(load(tmp_path, text, 0, header=reading == "header").y) == samples
 
 
 LEAF = {"users": ["u"], "num_samples": [1], "user_data": {"u": {"x": [[0.5, 2]], "y": [1]}}}

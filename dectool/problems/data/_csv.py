@@ -56,7 +56,8 @@ def load_csv(
             and warns unless it is the last.
         header: Whether the first line contains column names; ``None`` to detect it. A line that
             counts from 1, such as ``kind,1,2,3``, is a header only if it has a name that does not
-            recur in its column.
+            recur in its column, and if it counts to 6 or more or the columns have no integers. A
+            doubtful line warns.
         delimiter: The character between values; " " for any number of spaces and tabs.
         decimal: The decimal mark, "." or ",".
         encoding: Text encoding, such as "latin-1"; ``None`` to detect it.
