@@ -8,11 +8,13 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.nn.functional import cross_entropy
+from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import Subset, default_collate
 
+import dectool
 from dectool._user_code.hashing._fingerprint import fingerprint
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.algorithms import AllReduceGD
+from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from dectool.problems import Network
 from dectool.problems.torch import _pairs, _reader
 from tests.problems import models
@@ -145,13 +147,12 @@ def test_a_model_may_change_its_batch_in_place(layer):
 
 
 @pytest.mark.parametrize("dataset", [(INPUTS, LABELS), load_shard], ids=["one", "own"])
-@pytest.mark.parametrize("way", ["penalty", "detached", "closure", "hook", "compute_loss"])
+@pytest.mark.parametrize("way", ["penalty", "closure", "hook", "compute_loss"])
 def test_code_that_reads_the_original_model_is_refused_and_leaves_it_alone(way, dataset):
     model = create_model("batch norm", "dropout")
     weight = model[0].weight
     options = {
         "penalty": {"loss": lambda a, y: cross_entropy(a, y) + 1e-9 * weight.sum()},
-        "detached": {"loss": lambda a, y: cross_entropy(a, y) / weight.detach().norm()},
         "compute_loss": {"compute_loss": lambda _, batch: add_up(model, batch)},
     }
     if way == "closure":
@@ -170,13 +171,41 @@ def test_code_that_reads_the_original_model_is_refused_and_leaves_it_alone(way, 
     assert torch.equal(torch.get_rng_state(), generator)
 
 
+@pytest.mark.parametrize("own", [False, True])
+@pytest.mark.parametrize("way", ["teacher", "detached"])
+def test_the_original_model_without_gradients_is_a_constant_with_advice(way, own):
+    torch.manual_seed(0)
+    model = nn.Linear(4, 4).double()
+    inputs = MANY[:8, 0]
+
+    def loss(outputs, targets):
+        if way == "detached":
+            return mse_loss(outputs, targets) / model.weight.detach().norm()
+        with torch.no_grad():
+            taught = model(targets)
+        return mse_loss(outputs, targets) + mse_loss(outputs, taught)
+
+    student = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(student.parameters(), 0.1)
+    for _ in range(5):
+        optimizer.zero_grad()
+        loss(student(inputs), inputs).backward()
+        optimizer.step()
+    dataset = (lambda rank: (inputs, inputs)) if own else (inputs, inputs)
+    with pytest.warns(AdviceWarning, match="original model.*compute_loss.*deepcopy"):
+        history = dectool.solve(AllReduceGD(0.1), Network(model, dataset, loss, n=2), steps=5)
+    expected = nn.utils.parameters_to_vector(student.parameters()).detach()
+    np.testing.assert_allclose(history.x[0], expected, rtol=1e-12)
+
+
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.bool])
 def test_a_cast_that_changes_the_outputs_warns_and_a_collator_avoids_it(dtype):
     data = (INPUTS > 0).to(dtype), LABELS
     Network(nn.Sequential(Apply(torch.Tensor.double), create_model()), data, n=1)
     model = nn.Sequential(Apply(lambda x: (~x).double() / 255), create_model())
-    with pytest.warns(RuntimeWarning, match=f"{dtype}.*int64.*collate_fn"):
+    with pytest.warns(RuntimeWarning, match=f"{dtype}.*int64.*collate_fn.*pass int64 values"):
         Network(model, data, n=1)
+    Network(model, (data[0].long(), LABELS), n=1)
     problem = Network(model, data, n=1, collate_fn=default_collate)
     check_whole_shard(problem, model, cross_entropy(model(data[0]), LABELS))
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from dectool._utils._warnings import warn
+from dectool._utils._warnings import advise, warn
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray
 from dectool.problems.torch._batches import are_equal, is_pair
@@ -102,7 +102,10 @@ def check_casts(copies: Copies, batch: Samples, dtypes: Any, name: str) -> None:
     except Exception as error:
         raise ArgumentError(f"{cast}, and then the model or the loss fails; {fix}") from error
     if not all(map(partial(torch.allclose, equal_nan=True), found, expected)):
-        warn(f"{cast}, and that changes the outputs or the loss; {fix}")
+        warn(
+            f"{cast}, and that changes the outputs or the loss; {fix}, or pass int64 values to "
+            "confirm the conversion"
+        )
 
 
 def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None) -> None:
@@ -116,8 +119,7 @@ def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None)
     if original is not None:
         with _borrow(original, copies, x), translate_errors(copies, batch):
             expected = _differentiate_original(original, copies, batch)
-    # compute_loss gets the rank's model, so it may mean the original as a constant teacher.
-    with _borrow(original, copies, x if copies.forward.compute_loss else copies.start):
+    with _borrow(original, copies, x):
         with translate_errors(copies, batch):
             found = _check_stateless(copies, x, batch)
         if original is None or expected is None:
@@ -129,6 +131,16 @@ def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None)
             f"the loss, or a closure in the model, uses {what} of the original model, but each "
             f"rank trains a copy; {USE_COMPUTE_LOSS}, use only the model that it gets, and replace "
             "closures in the model by methods"
+        )
+    if copies.forward.compute_loss is not None:  # it can tell the rank's model from the original
+        return
+    with _borrow(original, copies, copies.start), translate_errors(copies, batch):
+        with_constant_original = _differentiate(copies, x, batch)
+    if not _is_close(with_constant_original, found):
+        advise(
+            "the loss, or a closure in the model, reads the original model without gradients, and "
+            "that model stays constant, since each rank trains a copy; to read the trained one, "
+            f"{USE_COMPUTE_LOSS}, or to confirm a frozen teacher, use copy.deepcopy(model)"
         )
 
 
