@@ -80,8 +80,8 @@ def certify(
     ``grad.prox``, push-sum, random graphs, a second topology and weight decay are not covered. For
     μ = 0, a biased compressor must not move the mean of the iterates. Variance reduction gets no
     credit, since nothing relates the noise at two points. Minibatches must be drawn with
-    replacement, which excludes ``sampler="epochs"``. A step that depends on ``grad.batch_size``
-    gets a bound only for full gradients.
+    replacement, which excludes ``sampler="epochs"``. A step that changes with ``grad.batch_size``
+    gets a bound only for full gradients; it may test whether there is one, and pass it on.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.

@@ -90,6 +90,7 @@ class LinearSystem:
             mean over the ranks is subtracted, because it affects no iterate; usually empty.
         regularized: Whether the problem has a regularizer.
         strides: By how much the ``number=`` of each random stream grows in a period.
+        reads_batch_size: Whether the steps may be others for another ``grad.batch_size``.
     """
 
     warm_up: tuple[LinearStep, ...]
@@ -100,6 +101,7 @@ class LinearSystem:
     centered: tuple[Floats, ...] = ()
     regularized: bool = False
     strides: dict[Stream, int] = field(default_factory=dict)
+    reads_batch_size: bool = False
 
     @property
     def operators(self) -> list[Operator]:

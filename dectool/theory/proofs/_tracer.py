@@ -56,6 +56,7 @@ class Features(NamedTuple):
         noisy: Whether gradients have noise.
         minibatches: Whether the noise of one batch may differ from point to point.
         counts_warm_up: Whether the claim depends on the first steps, which a rate forgets.
+        batch_size: What the step gets as ``grad.batch_size``.
     """
 
     dim: int | None = None
@@ -63,6 +64,7 @@ class Features(NamedTuple):
     noisy: bool = False
     minibatches: bool = False
     counts_warm_up: bool = False
+    batch_size: int | UnknownSize | None = None
 
 
 @final
@@ -404,10 +406,11 @@ def refuse_batch_size(*args: Any) -> NoReturn:
 
 
 @final
-class _BatchSize:
-    """An unknown ``grad.batch_size``, which can only be passed to ``grad.sample``."""
+class UnknownSize:
+    """A positive ``grad.batch_size``, which is true and can be passed to ``grad.sample``."""
 
-    __bool__ = __eq__ = __ne__ = __hash__ = __repr__ = refuse_batch_size
+    __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = refuse_batch_size
+    __index__ = __hash__ = __repr__ = refuse_batch_size
     __class__ = property(refuse_batch_size)  # isinstance reads it
 
 
@@ -429,8 +432,7 @@ class TracingOracle:
     Attributes:
         step: The step number.
         has_prox: Whether the algorithm has asked for the proximal step of a regularizer.
-        unused_sizes: The reads of ``batch_size`` that were not passed to ``sample``, by their id.
-            The step may have tested them with ``is None``, which no object can notice.
+        reads_batch_size: Whether it has read ``batch_size``.
     """
 
     def __init__(self, comm: TracingCommunicator, features: Features) -> None:
@@ -438,7 +440,8 @@ class TracingOracle:
         self._features = features
         self.step = comm.clock
         self.has_prox = False
-        self.unused_sizes: dict[int, _BatchSize] = {}
+        self.reads_batch_size = False
+        self._batch_size = features.batch_size
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_") or not hasattr(Oracle, name):
@@ -446,22 +449,23 @@ class TracingOracle:
         raise Refusal("not linear", f"the step uses grad.{name}")
 
     @property
-    def batch_size(self) -> _BatchSize | None:
-        """``None`` for full gradients, or else an unknown size."""
-        if not self._features.minibatches:
-            return None
-        size = _BatchSize()
-        self.unused_sizes[id(size)] = size
-        return size
+    def batch_size(self) -> int | UnknownSize | None:
+        """The size of the minibatches, or ``None`` for full gradients."""
+        self.reads_batch_size = True
+        return self._batch_size
 
     @batch_size.setter
-    def batch_size(self, size: int | _BatchSize | None) -> None:
-        self._accept_size(size)
+    def batch_size(self, size: int | UnknownSize | None) -> None:
+        self._check_size(size)
+        self._batch_size = size
 
-    def _accept_size(self, size: int | _BatchSize | None) -> None:
-        if type(size) is _BatchSize:
-            self.unused_sizes.pop(id(size), None)
-        elif size is not None:
+    @property
+    def has_given_size(self) -> bool:
+        """Whether ``batch_size`` is that of the run."""
+        return self._batch_size is self._features.batch_size
+
+    def _check_size(self, size: int | UnknownSize | None) -> None:
+        if size is not None and size is not self._features.batch_size:
             self.per_sample()
 
     def __call__(self, x: Any, batch: Any = None) -> Any:
@@ -515,9 +519,9 @@ class TracingOracle:
             raise Refusal("not linear", "the step of grad.prox_regularizer is no positive number")
         return self._comm.recording.apply(Operator("prox", 0.5, 0.5, step=float(step)), v)
 
-    def sample(self, size: int | _BatchSize | None = None) -> _Batch | None:
+    def sample(self, size: int | UnknownSize | None = None) -> _Batch | None:
         """Return the batch of all samples."""
-        self._accept_size(size)
+        self._check_size(size)
         return _Batch() if self._features.noisy else None
 
     def _check_smooth(self) -> None:

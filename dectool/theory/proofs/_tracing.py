@@ -163,6 +163,7 @@ class _Trace:
         self._skeletons: list[_Skeleton] = []
         self._sources: list[set[Source]] = []
         self._calls = 0
+        self._changes_batch_size = False
 
     def find_period(self) -> LinearSystem:
         """Take steps until they repeat."""
@@ -187,8 +188,8 @@ class _Trace:
             self._advance()
         if self._features.counts_warm_up:
             check_distinct(self._sources)
-        if self._grad.unused_sizes:
-            refuse_batch_size()
+        if self._grad.reads_batch_size and self._changes_batch_size:
+            refuse_batch_size()  # no skeleton has that part of the state
         return LinearSystem(
             tuple(self._steps[:first]),
             period,
@@ -196,6 +197,7 @@ class _Trace:
             has_prox=self._grad.has_prox,
             regularized=self._features.regularized,
             strides=find_strides(self._sources, first, len(period)),
+            reads_batch_size=self._grad.reads_batch_size,
         )
 
     def _advance(self) -> None:
@@ -209,6 +211,7 @@ class _Trace:
             recordings.append(Recording(k, scripts.pop(0)))
             results.append(self._run(k, recordings[-1]))
             outside.append(self._read_outside())
+            self._changes_batch_size |= not self._grad.has_given_size
             scripts = sorted(scripts + recordings[-1].draws.untried)
             check_outcomes(len(recordings) + len(scripts))
         skeletons = self._take_apart(results)

@@ -44,6 +44,25 @@ def descend(direction):
     return Own(lambda comm, s, grad: {"x": comm.allreduce(s.x - 0.1 * direction(comm, s.x, grad))})
 
 
+def scale_by_type(grad):
+    size = grad.batch_size
+    grad.sample(size)
+    return size if size and type(size) is int else 1
+
+
+def scale_if_comparable(grad):
+    try:
+        return 3 if 8 < grad.batch_size < 64 else 1
+    except TypeError:
+        return 1
+
+
+def scale_if_dropped(grad):
+    before = bool(grad.batch_size)
+    grad.batch_size = None
+    return 1 if before == bool(grad.batch_size) else 3
+
+
 @pytest.mark.parametrize(
     "factor",
     [
@@ -51,6 +70,10 @@ def descend(direction):
         lambda grad: 1 if grad.batch_size is None else 3,
         lambda grad: 3 if isinstance(grad.batch_size, int) else 1,
         lambda grad: getattr(grad.sample(), "size", None) or 1,
+        lambda grad: 3 if grad.batch_size else 1,
+        scale_by_type,
+        scale_if_comparable,
+        scale_if_dropped,
     ],
 )
 def test_a_step_that_depends_on_the_batch_size_needs_full_gradients(factor):
@@ -61,6 +84,36 @@ def test_a_step_that_depends_on_the_batch_size_needs_full_gradients(factor):
 def test_a_step_may_pass_the_batch_size_on():
     proof = certify(descend(lambda comm, x, grad: grad(x, grad.sample(grad.batch_size))), PAIR)
     assert "sigma^2 / n" in proof.terms
+
+
+def suspend_minibatches(comm, x, grad):
+    size = grad.batch_size
+    grad.batch_size = None
+    grad.batch_size = size
+    return grad(x)
+
+
+@pytest.mark.parametrize(
+    "direction",
+    [
+        lambda comm, x, grad: grad(x, grad.sample()) if grad.batch_size else grad(x),
+        lambda comm, x, grad: grad(x) if grad.batch_size is None else grad(x, grad.sample()),
+        suspend_minibatches,
+    ],
+)
+def test_a_step_that_is_the_same_with_and_without_minibatches_keeps_its_bound(direction):
+    expected = certify(descend(lambda comm, x, grad: grad(x)), PAIR).terms
+    assert "sigma^2 / n" in expected
+    assert certify(descend(direction), PAIR).terms == expected
+
+
+def test_the_noise_of_a_step_without_minibatches_counts_too():
+    # A problem may have noise without a batch size, and a run with exact gradients cannot tell.
+    def direction(comm, x, grad):
+        return grad(x) if grad.batch_size else 9 * grad(x) - 8 * grad(x)
+
+    proof = certify(descend(direction), PAIR)
+    assert proof.bound(9, **VALUES | {"noise": 0}) < proof.bound(9, **VALUES) == np.inf
 
 
 def test_a_default_does_not_hide_a_counter_of_the_oracle():

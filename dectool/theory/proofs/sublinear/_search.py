@@ -31,7 +31,10 @@ from dectool.theory.proofs._fractions import spell, to_fraction
 from dectool.theory.proofs._operators import Operator
 from dectool.theory.proofs._problem_class import ProblemClass
 from dectool.theory.proofs._symbols import Refusal
+from dectool.theory.proofs._system import LinearSystem
+from dectool.theory.proofs._tracer import UnknownSize, refuse_batch_size
 from dectool.theory.proofs._tracing import extract_system
+from dectool.theory.proofs._transcript import Transcript
 from dectool.theory.proofs.sublinear._describe import list_classes, write_recursion
 from dectool.theory.proofs.sublinear._exact_inequalities import IN_EVERY_STEP, Inequalities
 from dectool.theory.proofs.sublinear._exact_setting import Setting
@@ -49,6 +52,8 @@ _TINY_STEP = 1e-4
 """The product lr L below which the margin and the solver's rounding inflate the constants."""
 _STALLED = 0.1
 """Relative duality gap at which a main constant can be twice its best value."""
+_BATCH_SIZES = (None, 1, 10**6)
+"""What an unknown size cannot stand for: none at all, and the type ``int``."""
 _NEGLIGIBLE = 1e-5
 """A constant this far below its first guess is tried as 0; the exact check decides."""
 _MAIN_TERMS = {
@@ -102,12 +107,7 @@ def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: boo
             "no proof found",
             "a bound for mu <= 0 needs doubly stochastic matrices, and covers no random graphs",
         )
-    features = given.features._replace(noisy=noisy, minibatches=noisy, counts_warm_up=True)
-    # The curvatures only scale the signals, and choose the problem of a short real run.
-    system = extract_system(algorithm, given.mixing, given.L / 10, given.L, features)
-    if not system.uses_gradient:
-        raise Refusal("no proof found", "the step has no gradient; pass mu > 0 for its rate")
-    text, compressors = write_recursion(system, given.mixing, list_hints(algorithm))
+    system, text, compressors = _transcribe(algorithm, given, noisy=noisy)
     graphs = given.mixing.graphs
     assumed: Data = {"mu": spell(to_fraction(given.mu)), "L": spell(to_fraction(given.L))}
     assumed |= {} if graphs is None else {"ranks": graphs.size}
@@ -143,6 +143,28 @@ def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: boo
         delays = "; a rank's own draw counts as a delay, unless it is a coin for one vector"
         raise type(failure)(failure.obstacle, failure.detail + delays)
     raise failure
+
+
+def _transcribe(
+    algorithm: Algorithm, given: ProblemClass, *, noisy: bool
+) -> tuple[LinearSystem, Transcript, Data]:
+    """Return the system, its text and its compressors; with noise, those of every batch size."""
+    features = given.features._replace(noisy=noisy, minibatches=noisy, counts_warm_up=True)
+
+    def trace(size: int | UnknownSize | None) -> tuple[LinearSystem, Transcript, Data]:
+        sized = features._replace(batch_size=size)
+        # The curvatures only scale the signals, and choose the problem of a short real run.
+        system = extract_system(algorithm, given.mixing, given.L / 10, given.L, sized)
+        if not system.uses_gradient:
+            raise Refusal("no proof found", "the step has no gradient; pass mu > 0 for its rate")
+        return system, *write_recursion(system, given.mixing, list_hints(algorithm))
+
+    system, text, compressors = trace(UnknownSize() if noisy else None)
+    if noisy and system.reads_batch_size:
+        for _, other, used in map(trace, _BATCH_SIZES):
+            if (other.start, other.period, used) != (text.start, text.period, compressors):
+                refuse_batch_size()
+    return system, text, compressors
 
 
 def _solve(setting: Setting, *, quick: bool) -> tuple[list[Data], _Solution]:
