@@ -14,6 +14,7 @@ import pytest
 import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool._experiments.studies import _earlier_runs, _execution, _storage
+from dectool._user_code import _modules
 from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool._user_code.hashing._hashing import Hasher
 
@@ -187,3 +188,9 @@ def test_a_revision_changes_the_keys_of_its_class(monkeypatch, digest):
     revised = digest(algorithm)
     monkeypatch.delattr(type(algorithm), "_revision")
     assert digest(algorithm) != revised
+
+
+def test_definitions_have_the_keys_of_version_0_7_in_any_package():
+    changed_function = _modules._FunctionSpec(b"", "f", None, None)
+    keys = [fingerprint(one)[:12] for one in (dectool.plan, dectool.calibrate, changed_function)]
+    assert keys == ["170b879bfb48", "5a5afe038d6e", "b4420bff4492"]
