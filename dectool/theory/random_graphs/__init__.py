@@ -24,3 +24,5 @@ References:
 """
 
 from __future__ import annotations
+
+__all__: list[str] = []
