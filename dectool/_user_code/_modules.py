@@ -7,7 +7,7 @@ comparing the module with its source, for names to which the file assigns plain 
 and for functions without decorators. Values that a module computes on import, such as a device
 name, may be meant to differ between processes, so they are not among the changes. Under MPI,
 rank 0 reports its values, and a warning lists those that differ from the driver's. Studies and
-elastic runs check the values that their jobs use; see ``_manifest.py``.
+elastic runs check the values that their jobs use; see ``backends/_jobs/_manifest.py``.
 
 After ``importlib.reload``, a cluster starts new processes, since a rank cannot distinguish
 references to the old classes from references to the new ones.

@@ -165,6 +165,14 @@ def test_only_an_edit_of_a_shard_repeats_its_runs(hashed, load, tmp_path, monkey
     assert compare(problem, tmp_path).isdisjoint(stored)
 
 
+def test_a_comparison_does_not_store_a_run_that_resumes_on_edited_data(load, tmp_path):
+    saving = {"checkpoint": tmp_path / "saved", "checkpoint_every": 2}
+    compare(create(load), tmp_path / "first", **saving)
+    np.save(tmp_path / "2.npy", 2 * shard(2))
+    with pytest.warns(RuntimeWarning, match="not stored|2.npy"):
+        assert not compare(create(load), tmp_path / "second", steps=4, resume=tmp_path / "saved")
+
+
 def test_stored_runs_outlive_their_data(load, tmp_path):
     def experiment(method, seed):
         return dectool.solve(algorithms.DGD(0.1), create(load), steps=2)

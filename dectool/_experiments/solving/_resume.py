@@ -150,8 +150,9 @@ class Resumption:
         names = {*self._settings, *self._parts}
         if self._objective:
             names.add("problem")
-        # A history may have been loaded from the run's own checkpoint.
-        may_be_own = isinstance(given, History) and request.checkpoint is not None
+        # compare finds a run's own checkpoint by its keys, and a user may have loaded it.
+        may_be_loaded = isinstance(given, History) and request.checkpoint is not None
+        may_be_own = may_be_loaded or bool(get_keys(given))
         if request.resumes_own or self._is_finished:
             names.update(self._numbers)
         elif not (may_be_own and request.options.check):  # a deliberate start from another run
