@@ -13,7 +13,6 @@ from numpy.typing import NDArray
 
 from dectool._user_code._caches import CacheOwner, KeptResults, export_state, follows_edits
 from dectool._user_code._files import ReadFiles
-from dectool.communicator._draw_log import DrawLog
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
@@ -71,6 +70,8 @@ class Loader(CacheOwner):
     )
 
     def __init__(self, function: Callable[[int], Any], seed: int) -> None:
+        from dectool.communicator._draw_log import DrawLog  # it imports the compressors
+
         self.function = function
         self.seed = seed
         self.shards: dict[int, Any] = {}
