@@ -50,7 +50,9 @@ def list_tensors(root: torch.nn.Module, kind: Literal["parameters", "buffers"]) 
 
     It is five times faster than the module's methods, which build every name.
     """
-    modules, seen, attribute = [root], {id(root)}, f"_{kind}"
+    modules = [root]
+    seen = {id(root)}
+    attribute = f"_{kind}"
     found: list[Any] = []
     for module in modules:
         found += getattr(module, attribute).values()
@@ -121,7 +123,8 @@ def find_node_numbers(outputs: Iterable[Any]) -> Iterator[int]:
 
 def _find_nodes(outputs: Iterable[Any]) -> Iterator[Any]:
     roots: list[Any] = [x.grad_fn if isinstance(x, torch.Tensor) else x.node for x in outputs]
-    waiting, seen = [node for node in roots if node is not None], {None, *roots}
+    waiting = [node for node in roots if node is not None]
+    seen = {None, *roots}
     while waiting:
         node = waiting.pop()
         yield node
@@ -146,7 +149,9 @@ def may_start_inner_pass(outputs: Iterable[Any]) -> bool:
     """
     kinds = (getattr(node, "_forward_cls", None) for node in _find_nodes(outputs))
     modules = {kind.__module__ for kind in kinds if kind is not None}
-    return any(one == "torch.utils.checkpoint" or not one.startswith("torch.") for one in modules)
+    return any(
+        name == "torch.utils.checkpoint" or not name.startswith("torch.") for name in modules
+    )
 
 
 def wrap_unscaling(wrapper: Callable[[Any, Any, Callable[[], Any]], Any]) -> None:
@@ -195,7 +200,8 @@ def _find_frames(module: str, function: str, limit: int = -1) -> Iterator[FrameT
     while frame is not None and limit:
         if frame.f_code.co_name == function and frame.f_globals.get("__name__") == module:
             yield frame
-        frame, limit = frame.f_back, limit - 1
+        frame = frame.f_back
+        limit -= 1
 
 
 def optimizer_step_frames() -> Iterator[FrameType]:
@@ -312,20 +318,22 @@ def replace_join(kind: type) -> None:
     from torch.distributed.algorithms.join import Join
 
     join: Any = Join
-    construct, enter, leave = join.__init__, join.__enter__, join.__exit__
+    construct = join.__init__
+    enter = join.__enter__
+    leave = join.__exit__
 
     @_patches.JOIN.replace(join, "__init__")
     def __init__(self: Any, joinables: Any, *args: Any, **options: Any) -> None:  # noqa: N807
-        if not any(isinstance(one, kind) for one in joinables):
+        if not any(isinstance(joinable, kind) for joinable in joinables):
             construct(self, joinables, *args, **options)
             return
-        if others := [type(one).__name__ for one in joinables if not isinstance(one, kind)]:
+        if others := [type(other).__name__ for other in joinables if not isinstance(other, kind)]:
             raise UnsupportedOperation(
                 f"Join cannot combine dectool's {kind.__name__} with {others[0]}; give all ranks "
                 "the same number of batches, or use a plain optimizer"
             )
         options.update(zip(("enable", "throw_on_early_termination"), args, strict=False))
-        self._blocks = lambda: [one.join(**options) for one in joinables]
+        self._blocks = lambda: [joinable.join(**options) for joinable in joinables]
 
     @_patches.JOIN.replace(join, "__enter__")
     def __enter__(self: Any) -> Any:  # noqa: N807
