@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import mmap
 import os
 import signal
@@ -325,6 +326,8 @@ def test_nothing_is_left(cluster: dectool.Cluster) -> None:
             comm.neighbor_allreduce(np.zeros(10 << k), topology.ring(2))
         return len(os.listdir("/proc/self/fd"))
 
+    # The garbage of earlier tests on this cluster may hold descriptors.
+    cluster.run(lambda comm: gc.collect(), n=2)
     before = cluster.run(program, n=2, args=(0,)).values
     cluster.run(program, n=2, args=(14,))
     time.sleep(0.01)
