@@ -29,11 +29,13 @@ def read_counters():
 
 def count_races(comm, program) -> int:
     """Run a program on an idle GPU, and return the number of its races."""
-    with torch.cuda.device(own_gpu(comm)):
-        torch.cuda.synchronize()
+    torch.cuda.synchronize(own_gpu(comm))
     before = read_counters().races
     program(comm)
-    return read_counters().races - before
+    races = read_counters().races - before
+    # The pending work of a planted fault would race with the next test that reuses its memory.
+    torch.cuda.synchronize(own_gpu(comm))
+    return races
 
 
 def checked(comm, program, *args):
