@@ -6,7 +6,7 @@ import pytest
 from examples import finetune_lora as example
 from tests.cuda.checks import read_counters
 from tests.cuda.test_networks import run_on_one_gpu
-from tests.problems import lora
+from tests.examples import lora
 
 # Each process takes seconds to import transformers.
 pytestmark = [pytest.mark.cuda_build, pytest.mark.slow, pytest.mark.nightly]

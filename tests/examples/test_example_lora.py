@@ -17,7 +17,7 @@ import dectool
 from dectool import topology
 from dectool.backends.mpi.job import _variables
 from examples import finetune_lora as example
-from tests.problems import lora
+from tests.examples import lora
 from tests.problems.models import list_trained
 from tests.problems.philox import minibatch
 
