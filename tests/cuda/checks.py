@@ -27,15 +27,17 @@ def read_counters():
     return kernels.read_counters()
 
 
+def count_earlier_races(comm) -> int:
+    """Return the races so far, after waiting for the work that planted faults have left behind."""
+    torch.cuda.synchronize(own_gpu(comm))
+    return read_counters().races
+
+
 def count_races(comm, program) -> int:
     """Run a program on an idle GPU, and return the number of its races."""
-    torch.cuda.synchronize(own_gpu(comm))
-    before = read_counters().races
+    before = count_earlier_races(comm)
     program(comm)
-    races = read_counters().races - before
-    # The pending work of a planted fault would race with the next test that reuses its memory.
-    torch.cuda.synchronize(own_gpu(comm))
-    return races
+    return read_counters().races - before
 
 
 def checked(comm, program, *args):

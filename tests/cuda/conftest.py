@@ -52,6 +52,16 @@ def gpus(stub_env: dict[str, str]) -> Iterator[dectool.Cluster]:
         yield cluster
 
 
+@pytest.fixture
+def no_races(gpus: dectool.Cluster) -> Iterator[None]:
+    """Fails a test in which a rank of ``gpus`` races."""
+    from tests.cuda.checks import count_earlier_races  # imports PyTorch
+
+    before = gpus.run(count_earlier_races).values
+    yield
+    assert gpus.run(count_earlier_races).values == before
+
+
 @pytest.fixture(scope="module")
 def cupy_gpus(stub_env: dict[str, str]) -> Iterator[dectool.Cluster]:
     """Like ``gpus``, with CuPy and two GPUs: ranks 0 and 2 share one, and 1 and 3 the other."""

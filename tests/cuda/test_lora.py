@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from examples import finetune_lora as example
-from tests.cuda.checks import read_counters
 from tests.cuda.test_networks import run_on_one_gpu
 from tests.examples import lora
 
@@ -30,13 +29,8 @@ def test_simulated_ranks_have_the_history_of_the_cpu(gpus, folder):
     run_on_one_gpu(gpus, lambda: check_against_cpu(folder, "stacked"))
 
 
-def test_a_process_per_rank_has_the_history_of_the_cpu(gpus, folder):
-    def count_races():
-        return list(gpus.run(lambda comm: read_counters().races).values)
-
-    before = count_races()
+def test_a_process_per_rank_has_the_history_of_the_cpu(gpus, folder, no_races):
     check_against_cpu(folder, gpus)
-    assert count_races() == before
 
 
 def test_the_script_trains_with_dropout(gpus, folder):

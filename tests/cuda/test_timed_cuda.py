@@ -7,16 +7,8 @@ import pytest
 from benchmarks.asynchronous_mpi import CASES
 from dectool.errors import AdviceWarning
 from tests import timed_processes as facts
-from tests.cuda.checks import read_counters
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
-
-
-@pytest.fixture(autouse=True)
-def _no_races(gpus):
-    before = gpus.run(lambda comm: read_counters().races).values
-    yield
-    assert gpus.run(lambda comm: read_counters().races).values == before
+pytestmark = [pytest.mark.cuda_build, pytest.mark.slow, pytest.mark.usefixtures("no_races")]
 
 
 @pytest.mark.parametrize("name", CASES)
