@@ -49,7 +49,8 @@ class CacheOwner:
         return None
 
     @functools.cached_property
-    def _assigned_caches(self) -> frozenset[str]:
+    def _computed_caches(self) -> frozenset[str]:
+        """The :class:`remembered` properties whose values, if any, are not the user's."""
         return frozenset()
 
     @functools.cached_property
@@ -73,6 +74,10 @@ class CacheOwner:
     def _has_edited_files(self) -> bool:
         """Return whether one of the files that it watches itself has changed."""
         return False
+
+    def _outlive_changes(self, changes: list[Change]) -> bool:
+        """Keep the caches if the changes only free their source; return whether they do."""
+        return all(change.is_deletion for change in changes)
 
     def _keep_results(self) -> str:
         """Replace its function by :class:`KeptResults`; return what they are, or "" for none."""
@@ -191,7 +196,8 @@ class hold_caches:  # noqa: N801 (it is used like a function)
     def _accept_changes(self) -> None:
         for owner, watch in self.held[::-1]:  # parts come before the objects built on them
             changes = watch.update(owner, watch.inputs)
-            written = {change.origin for change in changes} - watch.written
+            written = {change.origin for change in changes if not change.is_deletion}
+            written -= watch.written
             if written and self._editors is not None:
                 shared = Inputs(self, {"code": self._editors}, _read_inputs).list_variables()
                 if written & shared or any(key is _Watch for _, key in written):
@@ -250,12 +256,12 @@ def check_caches(owner: CacheOwner) -> None:
                 "the change, build this one again; to hide this warning, bind the variable, as in "
                 "lambda i, size=size: ..."
             )
-        if (
-            watch.update(owner)
-            or is_unknown
-            or watch.files.find_changed()
-            or owner._has_edited_files()
-        ):
+        changes = watch.update(owner)
+        if is_unknown or watch.files.find_changed() or owner._has_edited_files():
+            watch.drop_caches(owner)
+        elif changes and owner._outlive_changes(changes):
+            watch.update(owner, watch.inputs)  # it may have called its function
+        elif changes:
             watch.drop_caches(owner)
 
 
@@ -352,22 +358,23 @@ else:
             if self.attrname not in values:
                 with note_files(owner):
                     values[self.attrname] = self.func(owner)
+                values["_computed_caches"] = owner._computed_caches | {self.attrname}
             return values[self.attrname]
 
         def __set__(self, owner, value):
-            vars(owner)[self.attrname] = value
-            if owner._is_editable:
-                vars(owner)["_assigned_caches"] = list_assigned(owner) | {self.attrname}
+            values = vars(owner)
+            values[self.attrname] = value
+            values["_computed_caches"] = owner._computed_caches - {self.attrname}
 
         def __delete__(self, owner):
             vars(owner).pop(self.attrname, None)
-            if list_assigned(owner):
-                vars(owner)["_assigned_caches"] -= {self.attrname}
 
 
 def list_assigned(owner: CacheOwner) -> frozenset[str]:
     """Return the :class:`remembered` properties to which the user has given values."""
-    return frozenset(vars(owner).get("_assigned_caches", ()))
+    kind = type(owner)
+    present = {name for name in vars(owner) if type(getattr(kind, name, None)) is remembered}
+    return frozenset(present.difference(vars(owner).get("_computed_caches", ())))
 
 
 def drop_properties(owner: CacheOwner, *names: str) -> None:

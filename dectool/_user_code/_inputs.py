@@ -31,6 +31,7 @@ import numpy as np
 from dectool._user_code._code import globals_in, is_user_module, names_in
 from dectool._user_code._walk import read_slots
 from dectool._utils._origin import is_builtin
+from dectool.errors import AdviceWarning
 
 _MOST_OBJECTS = 4000
 _LONG = 64
@@ -80,6 +81,16 @@ class Change(NamedTuple):
     old: Any
     new: Any
 
+    @property
+    def is_deletion(self) -> bool:
+        """Whether a function's global is gone, as after ``del`` of data that are loaded."""
+        return self.new is ABSENT and type(self.holder) is FunctionType
+
+    @property
+    def is_removal(self) -> bool:
+        """Whether any variable or item is gone or ``None``, as when memory is freed."""
+        return self.new is None or self.new is ABSENT
+
 
 @final
 class Inputs:
@@ -112,6 +123,8 @@ class Inputs:
                 continue
             try:
                 contents = read_special(value) or self._read(value)
+            except AdviceWarning:  # the user's filter has made it an error
+                raise
             except Exception:  # such as an empty cell, or a tensor without memory
                 contents = None
             self._objects[id(value)] = value, contents
@@ -147,7 +160,7 @@ class Inputs:
                     if (pair := (id(old), id(new))) not in seen:
                         seen.add(pair)
                         left.append((*pair, None if old is new else origin))
-                elif not (_is_equal(old, new) or _is_deleted(holder, new)):
+                elif not _is_equal(old, new):
                     yield Change(variable, origin, holder, old, new)
 
     def _has_read(self, value: Any) -> bool:
@@ -286,11 +299,6 @@ def _sum_bytes(array: np.ndarray[Any, Any], checksum: int) -> int:
 
 
 _describe_code = operator.attrgetter("co_code", "co_names", "co_varnames", "co_freevars")
-
-
-def _is_deleted(holder: Any, new: Any) -> bool:
-    """Return whether a function's global is gone, as after ``del`` of data that are loaded."""
-    return new is ABSENT and type(holder) is FunctionType
 
 
 def _is_equal(old: Any, new: Any) -> bool:

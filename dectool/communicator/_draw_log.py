@@ -35,6 +35,15 @@ def _read_states(generators: list[Any]) -> _States:
     return _States(global_states(), [(one, _get_state(one)) for one in generators])
 
 
+def call_aside(function: Callable[[int], _T], index: int) -> _T:
+    """Return ``function(index)``, and restore the generators that it has drawn from."""
+    states = _read_states(_select(find_reachable(function)))
+    try:
+        return function(index)
+    finally:
+        states.restore()
+
+
 @final
 class DrawLog:
     """The states of the generators with which a function of an index has computed each result.

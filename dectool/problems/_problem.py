@@ -101,6 +101,7 @@ class Problem(CacheOwner, ABC):
     in place is noticed only if it changes most entries. Outside a run, each access makes this
     check, so read `optimum` or `L` before a loop. It does not see environment variables,
     ``os.path.exists``, ``globals()[name]``, or a file that your own cache has read earlier.
+    A study does not repeat a stored run if you only assign another `optimum`; use a new directory.
 
     On real processes, a subclass is called only with the process's own rank, so it may read its
     shard from a local disk. That holds unless the run needs the optimum, or the class overrides

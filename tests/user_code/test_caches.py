@@ -159,6 +159,20 @@ def test_given_optimum_stays():
     assert [(problem.optimum[0], problem.optimal_value) for problem in given] == [(1.0, 2.0)] * 3
 
 
+def test_optimum_in_the_instance_dictionary_is_given_until_it_is_removed():
+    center = 2.0
+    problem = Centered(lambda: center)
+    vars(problem)["optimum"] = np.ones(1)  # how one presets a cached property
+    assert (problem.optimum[0], problem.optimal_value) == (1.0, 0.5)
+    center = 3.0
+    assert (problem.optimum[0], problem.optimal_value) == (1.0, 2.0)
+    problem.optimum = np.zeros(1)
+    del vars(problem)["optimum"]
+    assert problem.optimum == pytest.approx([3.0])
+    center = 4.0
+    assert problem.optimum == pytest.approx([4.0])
+
+
 def test_counters_logs_and_generators_are_no_edit():
     shared = SimpleNamespace(calls=0, loaded=[], rng=np.random.default_rng(0))
 
@@ -222,6 +236,90 @@ def test_the_source_of_loaded_shards_may_be_deleted():
     first = problem.optimum
     del scope["raw"]
     assert problem.optimum is first
+
+
+@pytest.mark.parametrize(
+    ("load", "free", "failure"),
+    [
+        ("np.array(raw[rank])", "raw = None", "raises TypeError"),
+        ("np.array(raw[rank])", "raw.clear()", "raises IndexError"),
+        ("np.array(raw[rank::4])", "raw = []", "returns no samples"),
+    ],
+)
+def test_shards_whose_source_is_freed_stay_until_the_next_edit(load, free, failure):
+    scope = {"__name__": "__main__", "np": np}
+    problem = from_shards(eval(f"lambda rank: {load}", scope))
+    for value in (1.0, 2.0):
+        scope["raw"] = [[value, value] for _ in range(4)]
+        before = solve(problem).x
+        np.testing.assert_allclose(before, value)
+        exec(free, scope)
+        with pytest.warns(AdviceWarning, match=rf"loaded shards.*data\(0\) {failure}"):
+            np.testing.assert_array_equal(solve(problem).x, before)
+        copied = pickle.loads(cloudpickle.dumps(problem))
+        np.testing.assert_array_equal(solve(copied).x, before)
+
+
+@pytest.mark.filterwarnings("ignore:the loaded shards")
+@pytest.mark.parametrize("free", ["del raw", "raw = None"])
+def test_a_study_tells_apart_shards_whose_source_is_freed(free, tmp_path):
+    scope = {"__name__": "__main__"}
+    problem = from_shards(eval("lambda rank: raw[rank].copy()", scope))
+
+    def experiment(method, seed, lr):
+        return dectool.solve(method(lr), problem, steps=3)
+
+    for value in (1.0, 2.0):
+        scope["raw"] = np.full((4, 2), value)
+        solve(problem)
+        exec(free, scope)
+        grid = {algorithms.NIDS: {"lr": [1.0]}}
+        study = dectool.study(experiment, grid, directory=tmp_path, processes=1)
+        np.testing.assert_allclose(study.runs[0].x, value)
+
+
+def test_shards_whose_source_is_freed_still_follow_their_files(tmp_path):
+    np.save(tmp_path / "shift.npy", 1.0)
+    scope = {"__name__": "__main__", "np": np, "path": tmp_path / "shift.npy", "raw": np.ones(2)}
+    problem = from_shards(eval("lambda rank: np.load(path) + raw", scope))
+    first = problem.optimum
+    scope["raw"] = None
+    with pytest.raises(AdviceWarning, match="set to None"):
+        solve(problem)
+    assert problem.optimum is first
+    np.save(tmp_path / "shift.npy", 2.0)
+    with pytest.raises(TypeError, match="NoneType"):
+        solve(problem)
+
+
+def test_sources_may_be_freed_in_turn():
+    scope = {"__name__": "__main__", "raw": np.ones((4, 2)), "scale": np.full(4, 2.0)}
+    problem = from_shards(eval("lambda rank: scale[rank] * raw[rank]", scope))
+    solve(problem)
+    for name in ("raw", "scale"):
+        scope[name] = None
+        with pytest.warns(AdviceWarning, match="set to None"):
+            assert problem.optimum == pytest.approx([2.0])
+    scope["scale"] = np.ones(4)
+    with pytest.raises(TypeError, match="NoneType"):
+        solve(problem)
+
+
+@pytest.mark.parametrize("is_global", [False, True])
+def test_none_as_a_setting_is_an_edit_that_draws_like_a_new_problem(is_global):
+    rng = np.random if is_global else np.random.default_rng(0)
+    fixed = np.ones(2)
+
+    def load(rank):
+        return rng.normal(size=2) if fixed is None else fixed
+
+    problem = from_shards(load)
+    solve(problem)
+    fixed = None
+    read_state = rng.get_state if is_global else lambda: rng.bit_generator.state
+    state = read_state()
+    np.testing.assert_array_equal(solve(problem).x, solve(from_shards(load)).x)
+    np.testing.assert_equal(read_state(), state)
 
 
 def test_change_by_a_callback_is_an_edit():

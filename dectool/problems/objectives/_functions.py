@@ -77,7 +77,8 @@ def from_functions(
     that they read; see `Problem`. Methods that take a rank, such as ``grad``, do not check for
     edits, and use the shards and tensors of the latest run or other access. Shards that are loaded
     again draw the same random numbers, unless the function creates a generator without a seed.
-    They are kept if you build another problem from the same function after the edit, as in a loop.
+    They are kept if you build another problem from the same function after the edit, as in a loop,
+    or if you free their source, as by ``raw = None``, so that the function fails.
 
     Args:
         loss: Function ``loss(x, shard)``. It may instead take the items of a tuple as separate

@@ -13,6 +13,8 @@ from numpy.typing import NDArray
 
 from dectool._user_code._caches import CacheOwner, KeptResults, export_state, follows_edits
 from dectool._user_code._files import ReadFiles
+from dectool._user_code._inputs import Change
+from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
@@ -33,7 +35,9 @@ def refuse_loading(message: str) -> Iterator[None]:
 
 @final
 class Loader(CacheOwner):
-    """The user's function, and what it has loaded; a pickle or a key has only the function.
+    """The user's function, and what it has loaded.
+
+    A pickle or a key has only the function, unless the source of the shards has been freed.
 
     It has slots so that the search for the generators of a run does not enter it: loading is no
     part of a step.
@@ -57,6 +61,7 @@ class Loader(CacheOwner):
         "__weakref__",
         "_draws",
         "_edit_watch",
+        "_has_source",
         "common",
         "drawn",
         "files",
@@ -84,12 +89,33 @@ class Loader(CacheOwner):
         self.drawn: set[int] = set()
         self._draws = DrawLog()
         self._edit_watch = None
+        self._has_source = True
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Loader, (self.function, self.seed)
+        function = self.function if self._has_source else KeptResults(self.function, self.shards)
+        return Loader, (function, self.seed)
 
     def _list_cache_inputs(self) -> dict[str, Any]:
         return {"function": self.function}
+
+    def _outlive_changes(self, changes: list[Change]) -> bool:
+        if not (self.shards and all(change.is_removal for change in changes)):
+            return False
+        failure = ""
+        if not all(change.is_deletion for change in changes):
+            # None may also be a setting, as in weights = None; only a call tells the two apart.
+            failure = _find_failure(self.function, min(self.shards))
+            if not failure:
+                return False
+        self._has_source = False
+        self.drawn.clear()
+        if failure:
+            advise(
+                "the loaded shards of a problem stay as they were, because a variable of their "
+                f"function was emptied or set to None, and {failure}. To hide this warning, free "
+                "a global variable with del, or pass a list of shards"
+            )
+        return True
 
     def _keep_results(self) -> str:
         if not self.shards:
@@ -99,6 +125,7 @@ class Loader(CacheOwner):
 
     def _drop_caches(self) -> None:
         self._draws.note_edit()
+        self._has_source = True
         if self.shards:
             self.shards.clear()
             self.files.clear()
@@ -141,6 +168,25 @@ class Loader(CacheOwner):
             if rank not in self._draws:
                 self.drawn.discard(rank)
         return self.shards[rank]
+
+
+def _find_failure(function: Callable[[int], Any], rank: int) -> str:
+    """Return why a function cannot load the shard of a rank, or "" if it can."""
+    from dectool.communicator._draw_log import call_aside  # it imports the compressors
+
+    try:
+        shard = call_aside(function, rank)
+    except Exception as error:  # the caller reports it
+        return f"data({rank}) raises {error!r}"
+    return f"data({rank}) returns no samples" if _is_empty(shard) else ""
+
+
+def _is_empty(shard: Any) -> bool:
+    if isinstance(shard, dict):
+        return all(map(_is_empty, shard.values()))
+    if isinstance(shard, tuple | list):
+        return all(map(_is_empty, shard))
+    return shard is None or 0 in getattr(shard, "shape", ())
 
 
 class LoadsShards(FiniteSum):
