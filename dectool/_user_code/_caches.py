@@ -20,14 +20,14 @@ from __future__ import annotations
 import functools
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar, cast, final
 from weakref import WeakValueDictionary
 
 from dectool._user_code._files import ReadFiles
-from dectool._user_code._inputs import ABSENT, Change, Contents, Inputs, Variable
+from dectool._user_code._inputs import ABSENT, Change, Contents, Inputs, Variable, is_equal
 from dectool._utils._origin import is_dectool
 from dectool._utils._warnings import advise
 
@@ -49,9 +49,9 @@ class CacheOwner:
         return None
 
     @functools.cached_property
-    def _computed_caches(self) -> frozenset[str]:
-        """The :class:`remembered` properties whose values, if any, are not the user's."""
-        return frozenset()
+    def _computed_caches(self) -> Mapping[str, Any]:
+        """The values of :class:`remembered` properties that are not the user's; copies share it."""
+        return {}
 
     @functools.cached_property
     def _copied_files(self) -> ReadFiles | None:
@@ -86,15 +86,21 @@ class CacheOwner:
 
 @final
 class KeptResults:
-    """A function of an index that returns its earlier results, where it has any."""
+    """A function of an index that returns its earlier results, where it has any.
 
-    def __init__(self, function: Callable[[int], Any], results: dict[int, Any]) -> None:
-        self._function = function
-        self._results = dict(results)
+    With ``until_edit``, they only stand in for a source that has been freed.
+    """
+
+    def __init__(
+        self, function: Callable[[int], Any], results: dict[int, Any], *, until_edit: bool = False
+    ) -> None:
+        self.function = function
+        self.results = dict(results)
+        self.until_edit = until_edit
 
     def __call__(self, index: int) -> Any:
         """Return the result for an index."""
-        return self._results[index] if index in self._results else self._function(index)
+        return self.results[index] if index in self.results else self.function(index)
 
 
 @final
@@ -357,31 +363,46 @@ else:
             values = vars(owner)
             if self.attrname not in values:
                 with note_files(owner):
-                    values[self.attrname] = self.func(owner)
-                values["_computed_caches"] = owner._computed_caches | {self.attrname}
+                    value = self.func(owner)
+                values["_computed_caches"] = {**owner._computed_caches, self.attrname: value}
+                values[self.attrname] = value
             return values[self.attrname]
 
         def __set__(self, owner, value):
-            values = vars(owner)
-            values[self.attrname] = value
-            values["_computed_caches"] = owner._computed_caches - {self.attrname}
+            _forget(owner, self.attrname)
+            vars(owner)[self.attrname] = value
 
         def __delete__(self, owner):
-            vars(owner).pop(self.attrname, None)
+            _forget(owner, self.attrname)
 
 
-def list_assigned(owner: CacheOwner) -> frozenset[str]:
+def _forget(owner: CacheOwner, name: str) -> None:
+    values = vars(owner)
+    values.pop(name, None)
+    computed = owner._computed_caches
+    values["_computed_caches"] = {key: computed[key] for key in computed if key != name}
+
+
+def _is_computed(owner: CacheOwner, name: str) -> bool:
+    """Return whether an attribute has the value that a :class:`remembered` property computed."""
+    values = vars(owner)
+    computed = values.get("_computed_caches", {})
+    return name in values and name in computed and is_equal(computed[name], values[name])
+
+
+def list_assigned(owner: CacheOwner) -> list[str]:
     """Return the :class:`remembered` properties to which the user has given values."""
     kind = type(owner)
-    present = {name for name in vars(owner) if type(getattr(kind, name, None)) is remembered}
-    return frozenset(present.difference(vars(owner).get("_computed_caches", ())))
+    names = [name for name in vars(owner) if type(getattr(kind, name, None)) is remembered]
+    return [name for name in names if not _is_computed(owner, name)]
 
 
 def drop_properties(owner: CacheOwner, *names: str) -> None:
-    """Forget the values of cached properties, except those that the user has given or defined."""
-    for name in {*names} - list_assigned(owner):
-        function = getattr(getattr(type(owner), name), "func", None)
-        is_ours = function is not None and is_dectool(function.__module__)
-        # An overriding property may have called ours through super().
-        if is_ours or isinstance(getattr(type(owner), name), property):
-            vars(owner).pop(name, None)
+    """Forget the values of cached properties, except those that the user has given or cached."""
+    for name in names:
+        member = getattr(type(owner), name)
+        if type(member) is functools.cached_property:
+            if is_dectool(member.func.__module__):
+                vars(owner).pop(name, None)
+        elif _is_computed(owner, name):  # also through super(), in a property of the user
+            _forget(owner, name)

@@ -160,7 +160,7 @@ class Inputs:
                     if (pair := (id(old), id(new))) not in seen:
                         seen.add(pair)
                         left.append((*pair, None if old is new else origin))
-                elif not _is_equal(old, new):
+                elif not is_equal(old, new):
                     yield Change(variable, origin, holder, old, new)
 
     def _has_read(self, value: Any) -> bool:
@@ -301,13 +301,14 @@ def _sum_bytes(array: np.ndarray[Any, Any], checksum: int) -> int:
 _describe_code = operator.attrgetter("co_code", "co_names", "co_varnames", "co_freevars")
 
 
-def _is_equal(old: Any, new: Any) -> bool:
+def is_equal(old: Any, new: Any) -> bool:
+    """Return whether two values are one object, or equal constants; it runs no code of the user."""
     kind = type(old)
     if old is new or kind is not type(new):
         return old is new
     if kind is CodeType:  # == would also compare the line numbers
         is_same = _describe_code(old) == _describe_code(new)
-        return is_same and _is_equal(old.co_consts, new.co_consts)
+        return is_same and is_equal(old.co_consts, new.co_consts)
     if kind is tuple:
-        return len(old) == len(new) and all(map(_is_equal, old, new))
+        return len(old) == len(new) and all(map(is_equal, old, new))
     return issubclass(kind, _VALUES) and bool(old == new)

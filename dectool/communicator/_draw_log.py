@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar, final
 
 from dectool._user_code._generators import _freeze, _get_state, _select, _set_state
@@ -35,11 +36,12 @@ def _read_states(generators: list[Any]) -> _States:
     return _States(global_states(), [(one, _get_state(one)) for one in generators])
 
 
-def call_aside(function: Callable[[int], _T], index: int) -> _T:
-    """Return ``function(index)``, and restore the generators that it has drawn from."""
+@contextmanager
+def restore_generators(function: Callable[..., Any]) -> Iterator[None]:
+    """Restore the global generators, and those that a function holds, after the block."""
     states = _read_states(_select(find_reachable(function)))
     try:
-        return function(index)
+        yield
     finally:
         states.restore()
 

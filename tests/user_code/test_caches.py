@@ -171,6 +171,40 @@ def test_optimum_in_the_instance_dictionary_is_given_until_it_is_removed():
     assert problem.optimum == pytest.approx([3.0])
     center = 4.0
     assert problem.optimum == pytest.approx([4.0])
+    vars(problem)["optimum"] = np.ones(1)
+    center = 5.0
+    assert problem.optimum[0] == 1.0
+
+
+def test_property_keeps_what_it_stores_and_follows_what_it_inherits():
+    class Stored(Centered):
+        @property
+        def optimal_value(self):
+            return vars(self).get("optimal_value", 0.0)
+
+        @property
+        def optimum(self):
+            return super().optimum
+
+    center = 1.0
+    problem = Stored(lambda: center)
+    vars(problem)["optimal_value"] = -0.25
+    assert solve(problem).last["gap"] == pytest.approx(0.25)
+    center = 2.0
+    assert (problem.optimum[0], problem.optimal_value) == pytest.approx((2.0, -0.25))
+
+
+def test_computed_optimal_value_of_a_pickled_problem_follows_an_edit():
+    class Lifted(Centered):
+        def value(self, x, rank):
+            return super().value(x, rank) + self.height
+
+    problem = Lifted(lambda: 0.0)
+    problem.height = 1.0
+    assert problem.optimal_value == 1.0
+    copied = pickle.loads(cloudpickle.dumps(problem))  # the float becomes another object
+    copied.height = 2.0
+    assert copied.optimal_value == 2.0
 
 
 def test_counters_logs_and_generators_are_no_edit():
@@ -243,6 +277,7 @@ def test_the_source_of_loaded_shards_may_be_deleted():
     [
         ("np.array(raw[rank])", "raw = None", "raises TypeError"),
         ("np.array(raw[rank])", "raw.clear()", "raises IndexError"),
+        ("np.array(raw[rank])", "raw.pop()", "raises IndexError"),
         ("np.array(raw[rank::4])", "raw = []", "returns no samples"),
     ],
 )
@@ -254,10 +289,13 @@ def test_shards_whose_source_is_freed_stay_until_the_next_edit(load, free, failu
         before = solve(problem).x
         np.testing.assert_allclose(before, value)
         exec(free, scope)
-        with pytest.warns(AdviceWarning, match=rf"loaded shards.*data\(0\) {failure}"):
+        with pytest.warns(AdviceWarning, match=rf"loaded shards.*data\(\d\) {failure}"):
             np.testing.assert_array_equal(solve(problem).x, before)
         copied = pickle.loads(cloudpickle.dumps(problem))
         np.testing.assert_array_equal(solve(copied).x, before)
+    copied = copy.deepcopy(problem)
+    scope["raw"] = [[3.0, 3.0]] * 4
+    np.testing.assert_allclose(solve(copied).x, 3.0)
 
 
 @pytest.mark.filterwarnings("ignore:the loaded shards")
@@ -292,17 +330,33 @@ def test_shards_whose_source_is_freed_still_follow_their_files(tmp_path):
         solve(problem)
 
 
-def test_sources_may_be_freed_in_turn():
-    scope = {"__name__": "__main__", "raw": np.ones((4, 2)), "scale": np.full(4, 2.0)}
-    problem = from_shards(eval("lambda rank: scale[rank] * raw[rank]", scope))
-    solve(problem)
-    for name in ("raw", "scale"):
-        scope[name] = None
-        with pytest.warns(AdviceWarning, match="set to None"):
-            assert problem.optimum == pytest.approx([2.0])
-    scope["scale"] = np.ones(4)
+def test_shards_whose_source_is_freed_outlive_other_changes_but_no_new_code():
+    holder = SimpleNamespace(raw=np.ones((4, 2)), read=lambda raw, rank: raw[rank].copy())
+    problem = from_shards(lambda rank: holder.read(holder.raw, rank))
+    holder.first = solve(problem).x
+    holder.raw = None
+    for index in range(2):
+        holder.index = index
+        with pytest.warns(AdviceWarning, match="follow no edit"):
+            np.testing.assert_array_equal(solve(problem).x, holder.first)
+    holder.read = lambda raw, rank: 2 * raw[rank]
     with pytest.raises(TypeError, match="NoneType"):
         solve(problem)
+
+
+def test_resume_after_the_source_is_deleted_warns_only_of_other_shards(tmp_path):
+    scope = {"__name__": "__main__", "raw": np.ones((4, 2))}
+    problem = from_shards(eval("lambda rank: raw[rank].copy()", scope))
+    path = tmp_path / "run.npz"
+    options = {"checkpoint": path, "checkpoint_every": 3}
+    solve(problem, **options)
+    del scope["raw"]
+    assert solve(problem, steps=6, resume=path, **options).last["step"] == 6
+    scope["raw"] = np.zeros((4, 2))
+    solve(problem)
+    del scope["raw"]
+    with pytest.warns(RuntimeWarning, match="differs in problem"):
+        solve(problem, steps=9, resume=path, **options)
 
 
 @pytest.mark.parametrize("is_global", [False, True])

@@ -20,6 +20,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._user_code._caches import KeptResults
 from dectool._user_code._code import assigned_in, globals_in, names_in
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._generators import OwnGenerators
@@ -123,7 +124,11 @@ class _Walk:
             self._count += 1
             if self._count > _PARTS:
                 raise TimeoutError
-            yield self._queue_array(part) if type(part) is Pieces else part
+            if type(part) is KeptResults:  # a checkpoint from before they were kept lacks them
+                self._queue({"results": part.results})
+                yield part.function
+            else:
+                yield self._queue_array(part) if type(part) is Pieces else part
 
     def _describe(self, value: Any) -> Iterator[Any]:
         kind = type(value)

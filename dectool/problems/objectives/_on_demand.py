@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property
+from types import CodeType
 from typing import Any, final
 
 import numpy as np
@@ -61,7 +62,7 @@ class Loader(CacheOwner):
         "__weakref__",
         "_draws",
         "_edit_watch",
-        "_has_source",
+        "_orphans",
         "common",
         "drawn",
         "files",
@@ -89,31 +90,39 @@ class Loader(CacheOwner):
         self.drawn: set[int] = set()
         self._draws = DrawLog()
         self._edit_watch = None
-        self._has_source = True
+        self._orphans: dict[int, Any] = {}  # the shards whose source has been freed
+        if type(function) is KeptResults and function.until_edit:
+            self.function = function.function
+            self._orphans = function.results
 
     def __reduce__(self) -> tuple[Any, ...]:
-        function = self.function if self._has_source else KeptResults(self.function, self.shards)
-        return Loader, (function, self.seed)
+        if self._orphans:
+            return Loader, (KeptResults(self.function, self._orphans, until_edit=True), self.seed)
+        return Loader, (self.function, self.seed)
 
     def _list_cache_inputs(self) -> dict[str, Any]:
         return {"function": self.function}
 
     def _outlive_changes(self, changes: list[Change]) -> bool:
-        if not (self.shards and all(change.is_removal for change in changes)):
+        shards = self._orphans | self.shards
+        may_lack_source = bool(self._orphans) or any(change.is_removal for change in changes)
+        has_new_code = any(type(change.new) is CodeType for change in changes)
+        self._orphans = {}
+        if has_new_code or not (shards and may_lack_source):
             return False
         failure = ""
         if not all(change.is_deletion for change in changes):
             # None may also be a setting, as in weights = None; only a call tells the two apart.
-            failure = _find_failure(self.function, min(self.shards))
+            failure = _find_failure(self.function, sorted(shards))
             if not failure:
                 return False
-        self._has_source = False
+        self._orphans = shards
         self.drawn.clear()
         if failure:
             advise(
-                "the loaded shards of a problem stay as they were, because a variable of their "
-                f"function was emptied or set to None, and {failure}. To hide this warning, free "
-                "a global variable with del, or pass a list of shards"
+                "the loaded shards of a problem stay as they were, and follow no edit, because a "
+                f"variable of their function was deleted, emptied or set to None, and {failure}. "
+                "To hide this warning, pass a list of shards"
             )
         return True
 
@@ -125,8 +134,8 @@ class Loader(CacheOwner):
 
     def _drop_caches(self) -> None:
         self._draws.note_edit()
-        self._has_source = True
         if self.shards:
+            self._orphans = {}
             self.shards.clear()
             self.files.clear()
             self.single.clear()
@@ -157,7 +166,9 @@ class Loader(CacheOwner):
             files = ReadFiles()
             try:
                 with files.watch():
-                    shard = self._draws.call(self.function, rank)
+                    shard = self._orphans.get(rank)
+                    if shard is None:
+                        shard = self._draws.call(self.function, rank)
             except Exception as error:
                 error.add_note(f"in data({rank}), which loads the shard of rank {rank}")
                 raise
@@ -170,15 +181,18 @@ class Loader(CacheOwner):
         return self.shards[rank]
 
 
-def _find_failure(function: Callable[[int], Any], rank: int) -> str:
-    """Return why a function cannot load the shard of a rank, or "" if it can."""
-    from dectool.communicator._draw_log import call_aside  # it imports the compressors
+def _find_failure(function: Callable[[int], Any], ranks: list[int]) -> str:
+    """Return why a function cannot load the shards of some ranks, or "" if it can."""
+    from dectool.communicator._draw_log import restore_generators  # it imports the compressors
 
-    try:
-        shard = call_aside(function, rank)
-    except Exception as error:  # the caller reports it
-        return f"data({rank}) raises {error!r}"
-    return f"data({rank}) returns no samples" if _is_empty(shard) else ""
+    with restore_generators(function):
+        for rank in ranks:
+            try:
+                if _is_empty(function(rank)):
+                    return f"data({rank}) returns no samples"
+            except Exception as error:  # the caller reports it
+                return f"data({rank}) raises {error!r}"
+    return ""
 
 
 def _is_empty(shard: Any) -> bool:
