@@ -119,6 +119,15 @@ def small_suite(monkeypatch: pytest.MonkeyPatch) -> None:
             monkeypatch.setattr(module, "SIZES", (1, 2, 3, 4))
 
 
+@pytest.fixture
+def no_user_modules(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For many short jobs of dectool's own code: do not search the tests' helpers for edits.
+
+    A worker has imported about a hundred of them, and the search takes most of such a job's time.
+    """
+    monkeypatch.setattr("dectool._user_code._modules._own_modules", lambda among=None: iter(()))
+
+
 @pytest.fixture(scope="session")
 def cuda_bodies(tmp_path_factory: pytest.TempPathFactory):
     """The CUDA kernels, compiled for the CPU."""

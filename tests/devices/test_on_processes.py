@@ -25,12 +25,13 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.sample(5)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
-@pytest.mark.usefixtures("small_suite")
+@pytest.mark.usefixtures("small_suite", "no_user_modules")
 def test_the_backend_conforms(check: Check, devices: dectool.Cluster) -> None:
     run_check(check, devices)
 
 
 @pytest.mark.parametrize("devices", ["nccl", "native", "gloo"], indirect=True)
+@pytest.mark.usefixtures("no_user_modules")
 def test_polling_asks_the_device(devices: dectool.Cluster) -> None:
     run_check(_requests.a_request_is_not_complete_before_its_peer_has_started, devices)
 

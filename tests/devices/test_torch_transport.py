@@ -34,7 +34,7 @@ TWO_NODES = {"n": 4, "ranks_per_node": 2}
 @over_gloo
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda one: one.name)
-@pytest.mark.usefixtures("small_suite")
+@pytest.mark.usefixtures("small_suite", "no_user_modules")
 def test_the_backend_conforms(devices, check):
     run_check(check, devices)
 
@@ -50,6 +50,7 @@ def case(request, processes):
 @over_gloo
 @pytest.mark.sample
 @pytest.mark.parametrize("check", STRATEGY_CHECKS)
+@pytest.mark.usefixtures("no_user_modules")
 def test_strategies_conform(devices, case, check):
     STRATEGY_CHECKS[check](case)
 

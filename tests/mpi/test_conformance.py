@@ -17,7 +17,7 @@ from tests.clusters import run_check
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
-@pytest.mark.usefixtures("small_suite")
+@pytest.mark.usefixtures("small_suite", "no_user_modules")
 def test_backend_conforms(check: Check, cluster: dectool.Cluster) -> None:
     run_check(check, cluster)
 
@@ -25,6 +25,7 @@ def test_backend_conforms(check: Check, cluster: dectool.Cluster) -> None:
 @pytest.mark.slow
 @pytest.mark.sample(1)
 @pytest.mark.parametrize("first", [0, 20, 40])
+@pytest.mark.usefixtures("no_user_modules")
 def test_random_programs_have_the_bits_of_sim(first: int, cluster: dectool.Cluster) -> None:
     check_random_programs(ClusterRunner(cluster, timeout=30.0), SIM, examples=20, first=first)
 
@@ -65,6 +66,7 @@ def test_random_programs_find_memory_that_is_used_again(cluster: dectool.Cluster
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_user_modules")
 def test_one_command_compares_for_as_long_as_it_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--programs", "3", "--first", "7", "--ranks", "2"])
     assert "programs 7 to 9 of seed 0: bitwise identical" in capsys.readouterr().out

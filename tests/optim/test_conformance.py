@@ -53,6 +53,7 @@ def case_on_processes(request, cluster):
 @pytest.mark.slow
 @pytest.mark.sample
 @pytest.mark.parametrize("check", CHECKS)
+@pytest.mark.usefixtures("no_user_modules")
 def test_strategy_conforms_on_processes(case_on_processes, check):
     CHECKS[check](case_on_processes)
 
