@@ -55,9 +55,7 @@ def study(
         seeds: The seeds, or their number.
         directory: Where to store each finished run, under a fingerprint of its code and values. A
             later call repeats only the runs that are missing there, or whose input files have
-            changed: those that your code has opened, failed to open, listed or globbed. It does not
-            notice environment variables, ``os.path.exists``, ``globals()[name]``, or a file that
-            your own cache has read before the run.
+            changed; see :doc:`/reference/edits`.
         processes: Number of worker processes, or 1 to run in the calling process; default: one per
             core. Pass 1 if ``experiment`` launches MPI processes or uses a GPU. The runs of a
             shared study are always made in the tasks themselves.
@@ -75,11 +73,8 @@ def study(
             notebook, so has a new variable that the message names.
 
     Note:
-        The fingerprint of a run covers its values, and your functions, classes and variables that
-        it refers to. It does not cover data files that ``experiment`` opens, installed packages,
-        environment variables, or modules loaded with ``importlib``. If ``experiment`` changes a
-        variable outside itself, the study warns and stops storing. A ``functools.cache`` is emptied
-        if its function or that function's globals have changed.
+        If ``experiment`` changes a variable outside itself, the study warns and stops storing. To
+        build a problem only once, use ``functools.cache``.
 
         If the final iterates exceed a quarter of the free memory, they stay in ``directory``, with
         a warning. Tables and plots do not read them; ``save`` and a pickle include them. Tasks

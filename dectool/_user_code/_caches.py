@@ -2,7 +2,8 @@
 
 An object is checked at its first use in a :class:`hold_caches` block, and trusted until the
 outermost block ends. What has changed by then was changed by its own functions, and is no edit.
-It is also checked before pickling. Generators' states are no edits, and given values stay.
+It is also checked before pickling. Generators' states, counters and unread fields are no edits,
+and given values stay. A direct call that uses no cache checks only once, to learn that.
 
 The owners, and what they cache:
 
@@ -18,21 +19,34 @@ Caches in ``theory`` and on devices belong to one result or run.
 from __future__ import annotations
 
 import functools
+import itertools
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar, cast, final
 from weakref import WeakValueDictionary
 
 from dectool._user_code._files import ReadFiles
-from dectool._user_code._inputs import ABSENT, Change, Contents, Inputs, Variable, is_equal
+from dectool._user_code._inputs import (
+    ABSENT,
+    CELL,
+    CHECKSUM,
+    Change as Change,
+    Contents,
+    Inputs,
+    Variable,
+    is_equal,
+)
+from dectool._user_code._uses import Uses, list_incremented
 from dectool._utils._origin import is_dectool
-from dectool._utils._warnings import advise
+from dectool._utils._text import listing
+from dectool._utils._warnings import advise, warn
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _ALL_ITEMS = object()
+_versions = itertools.count()
 
 
 class CacheOwner:
@@ -63,6 +77,15 @@ class CacheOwner:
         """Whether it has functions of the user; otherwise it is never checked."""
         return True
 
+    @property
+    def _caches_data(self) -> bool:
+        """Whether its plain values, such as a problem's objective, may come from its caches."""
+        return True
+
+    def _name_caches(self) -> str:
+        """Return the shards, graphs or optimum that it holds, for a message; "" for none."""
+        raise NotImplementedError
+
     def _list_cache_inputs(self) -> Contents:
         """Return the functions and values from which the caches are computed, by name."""
         raise NotImplementedError
@@ -79,8 +102,8 @@ class CacheOwner:
         """Keep the caches if the changes only free their source; return whether they do."""
         return all(change.is_deletion for change in changes)
 
-    def _keep_results(self) -> str:
-        """Replace its function by :class:`KeptResults`; return what they are, or "" for none."""
+    def _keep_results(self) -> None:
+        """Replace its function by :class:`KeptResults`."""
         raise NotImplementedError
 
 
@@ -103,57 +126,146 @@ class KeptResults:
         return self.results[index] if index in self.results else self.function(index)
 
 
+def has_lost_source(
+    owner: CacheOwner, changes: list[Change], find_failure: Callable[[], str], *, had_none: bool
+) -> bool:
+    """Return whether an object's function cannot compute its results again, so that they stay.
+
+    Args:
+        owner: An object that has results.
+        changes: The changes of its inputs.
+        find_failure: Calls the function, and returns how it fails, or "".
+        had_none: Whether the source was gone before these changes.
+    """
+    may_lack_source = had_none or any(change.is_removal for change in changes)
+    if not may_lack_source or any(type(change.new) is CodeType for change in changes):
+        return False
+    if all(change.is_deletion for change in changes):
+        return True
+    # None may also be a setting, as in weights = None; only a call tells the two apart.
+    if failure := find_failure():
+        assert owner._edit_watch is not None
+        owner._edit_watch.advice = (
+            f"{owner._name_caches()} stay as they were, and follow no edit, because a variable of "
+            f"their function was deleted, emptied or set to None, and {failure}. To hide this "
+            "warning, pass them as a list"
+        )
+    return bool(failure)
+
+
 @final
 class _Watch:
     """The inputs for which an object's caches hold.
 
     Attributes:
         owner: The id of the object, since a shallow copy of it must not share the watch.
-        version: Is replaced at each edit; it is the input of objects that are built on this one.
+        version: Rises at each edit; it is the input of objects that are built on this one.
+        parts: The editable objects among the inputs.
         tallies: The counters and logs that the functions keep, with the objects that have them.
         written: All variables that the functions have changed themselves.
+        keeps_state: Whether they overwrite one of those that is no tally.
+        assigned: The names that the user has assigned, each with the version that followed.
+        named: Those of which the user has been warned.
         is_held: Whether an open block has checked the object.
-        kept: What the object has kept in spite of an edit, until the user has been told.
+        advice: Why the object has kept its caches in spite of a change, until the user is told.
     """
 
-    __slots__ = ("files", "inputs", "is_held", "kept", "owner", "tallies", "version", "written")
+    __slots__ = (
+        "advice", "assigned", "files", "inputs", "is_held", "keeps_state", "named", "owner",
+        "parts", "tallies", "version", "written",
+    )  # fmt: skip
 
     def __init__(self, owner: CacheOwner) -> None:
         self.owner = id(owner)
         self.inputs: Inputs | None = None
         self.files = ReadFiles()
-        self.version = object()
+        self.version = next(_versions)
+        self.parts: list[CacheOwner] = []
         self.tallies: dict[Variable, Any] = {}
         self.written: set[Variable] = set()
+        self.keeps_state = False
+        self.assigned: dict[str, int] = {}
+        self.named: set[str] = set()
         self.is_held = False
-        self.kept = ""
+        self.advice = ""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(None), ()  # a user's __getstate__ may pass it on
 
-    def update(self, owner: CacheOwner, recent: Inputs | None = None) -> list[Change]:
-        """Read the inputs again, and return their changes other than in tallies."""
-        now = Inputs(owner, owner._list_cache_inputs(), _read_version, recent)
-        changes = [] if self.inputs is None else self.inputs.list_changes(now)
-        found = [change for change in changes if not self._is_tally(change.variable)]
-        self.inputs = now
-        return found
+    def update(self, owner: CacheOwner, *, is_recent: bool = False) -> list[Change]:
+        """Read the inputs again, and return their changes other than in tallies.
 
-    def _is_tally(self, variable: Variable) -> bool:
+        With ``is_recent``, only the object's own functions have run since the last call.
+        """
+        before = self.inputs
+        roots = owner._list_cache_inputs()
+        if before is not None and before.is_current(roots, is_recent=is_recent):
+            return []
+        self.inputs = now = Inputs(owner, roots, _read_version, before)
+        values = [value for value, _ in now.objects.values() if issubclass(type(value), CacheOwner)]
+        self.parts = [part for part in values if part._is_editable]
+        if before is None:
+            return []
+        changes = [*itertools.filterfalse(self._is_tally, before.list_changes(now))]
+        if changes and not is_recent:
+            read = before.list_changes(now, Uses(owner).is_unread)
+            changes = [*itertools.filterfalse(self._is_tally, read)]
+        return changes
+
+    def _is_tally(self, change: Change) -> bool:
+        variable = change.variable
         return variable in self.tallies or (variable[0], _ALL_ITEMS) in self.tallies
 
-    def note_tally(self, change: Change) -> None:
-        """Ignore a counter or a log from now on: a direct call of the function also changes it."""
-        if change.old is ABSENT and type(change.holder) in (list, set, deque):
-            self.tallies[change.variable[0], _ALL_ITEMS] = change.holder
-        elif type(change.new) is int and (change.old is ABSENT or type(change.old) is int):
-            self.tallies[change.variable] = change.holder
+    def note_own_changes(self, changes: list[Change]) -> None:
+        """Ignore counters and logs from now on: a direct call of a function also changes them."""
+        assert self.inputs is not None
+        incremented = list_incremented(self.inputs)
+        for change in changes:
+            key = change.variable[1]
+            if key is _Watch:
+                continue
+            is_new = change.old is ABSENT
+            is_integer = type(change.new) is int and (is_new or type(change.old) is int)
+            names = [name for _, name in change.path if type(name) is str and name != CELL]
+            if is_new and type(change.holder) in (list, set, deque):
+                self.tallies[change.variable[0], _ALL_ITEMS] = change.holder
+            elif (is_integer and key is not CHECKSUM) or names[-1] in incremented:
+                self.tallies[change.variable] = change.holder
+            elif not (change.old is None or (is_new and type(key) in (str, int))):  # set once
+                self.keeps_state = True
 
     def drop_caches(self, owner: CacheOwner) -> None:
         """Empty the object's caches, and outdate those that are built on it."""
         owner._drop_caches()
         self.files = ReadFiles()
-        self.version = object()
+        self.version = next(_versions)
+
+    def follow_changes(self, owner: CacheOwner, changes: list[Change]) -> None:
+        """Empty the object's caches, and warn once of each assigned name that has cost any."""
+        dropped = owner._name_caches()
+        self.drop_caches(owner)
+        names = set()
+        for change in changes:
+            if not (self.keeps_state and change.origin in self.written):
+                names.add(change.assigned_name)
+            if change.origin[1] is _Watch and (part := change.holder._edit_watch) is not None:
+                names |= {name for name, version in part.assigned.items() if version > change.old}
+                self.named |= part.named
+        names.discard("")
+        self.assigned |= dict.fromkeys(names, self.version)
+        if dropped and (new := sorted(names - self.named)):
+            self.named.update(new)
+            warn(_describe_assignment(dropped, new), always=True)
+
+
+def _describe_assignment(dropped: str, names: list[str]) -> str:
+    name = names[0]
+    parameter = name if name.isidentifier() else "value"
+    return (
+        f"an assignment to {listing(names)} makes dectool compute {dropped} again. To keep the "
+        "old value, bind it where you define the function that reads it, as in "
+        f"`lambda ..., {parameter}={name}: ...`, or use another name"
+    )
 
 
 class _Thread(threading.local):  # unlike a context variable, it is shared by simulated ranks
@@ -201,7 +313,8 @@ class hold_caches:  # noqa: N801 (it is used like a function)
 
     def _accept_changes(self) -> None:
         for owner, watch in self.held[::-1]:  # parts come before the objects built on them
-            changes = watch.update(owner, watch.inputs)
+            if not (changes := watch.update(owner, is_recent=True)):
+                continue
             written = {change.origin for change in changes if not change.is_deletion}
             written -= watch.written
             if written and self._editors is not None:
@@ -210,8 +323,7 @@ class hold_caches:  # noqa: N801 (it is used like a function)
                     watch.drop_caches(owner)
                     continue
             watch.written |= written
-            for change in changes:
-                watch.note_tally(change)
+            watch.note_own_changes(changes)
 
 
 def holds_caches(function: _F) -> _F:
@@ -239,6 +351,31 @@ def follows_edits(method: _F) -> _F:
     return cast(_F, call)
 
 
+def follows_data(method: _F) -> _F:
+    """Return a method like :func:`follows_edits`, which checks only if it may use cached data."""
+
+    @functools.wraps(method)
+    def call(self: CacheOwner, *args: Any, **kwargs: Any) -> Any:
+        if not needs_check(self):
+            return method(self, *args, **kwargs)
+        with hold_caches():
+            if _may_use_caches(self):
+                check_caches(self)
+            return method(self, *args, **kwargs)
+
+    return cast(_F, call)
+
+
+def _may_use_caches(owner: CacheOwner, outer: tuple[int, ...] = ()) -> bool:
+    if id(owner) in outer:
+        return False
+    watch = owner._edit_watch
+    # What an unchecked call overwrites would later be taken for an edit.
+    if watch is None or watch.keeps_state or owner._caches_data:
+        return True
+    return any(_may_use_caches(part, (*outer, id(owner))) for part in watch.parts)
+
+
 def needs_check(owner: CacheOwner) -> bool:
     """Return whether an object may have been edited since it was last checked."""
     if not owner._is_editable or not (_thread.block is None or _thread.block.checks):
@@ -254,21 +391,15 @@ def check_caches(owner: CacheOwner) -> None:
     with hold_caches(runs_code=False):
         is_unknown = owner._edit_watch is None
         watch = _hold(owner)
-        if kept := watch.kept:
-            watch.kept = ""
-            advise(
-                f"{kept} stay as they were, although a variable of their function has changed, "
-                "because another object was then built from that function, as in a loop. To follow "
-                "the change, build this one again; to hide this warning, bind the variable, as in "
-                "lambda i, size=size: ..."
-            )
         changes = watch.update(owner)
-        if is_unknown or watch.files.find_changed() or owner._has_edited_files():
-            watch.drop_caches(owner)
-        elif changes and owner._outlive_changes(changes):
-            watch.update(owner, watch.inputs)  # it may have called its function
-        elif changes:
-            watch.drop_caches(owner)
+        has_new_data = is_unknown or watch.files.find_changed() or owner._has_edited_files()
+        if changes and not has_new_data and owner._outlive_changes(changes):
+            watch.update(owner, is_recent=True)  # it may have called its function
+        elif changes or has_new_data:
+            watch.follow_changes(owner, changes)
+        if advice := watch.advice:
+            watch.advice = ""
+            advise(advice)
 
 
 def supersede(owner: CacheOwner, function: Callable[[int], Any]) -> None:
@@ -285,7 +416,14 @@ def supersede(owner: CacheOwner, function: Callable[[int], Any]) -> None:
     with hold_caches(runs_code=False):
         watch = _hold(earlier)
         if watch.update(earlier):
-            watch.kept = earlier._keep_results()
+            if kept := earlier._name_caches():
+                earlier._keep_results()
+                watch.advice = (
+                    f"{kept} stay as they were, although a variable of their function has changed, "
+                    "because another object was then built from that function, as in a loop. To "
+                    "follow the change, build this one again; to hide this warning, bind the "
+                    "variable, as in lambda i, size=size: ..."
+                )
             watch.drop_caches(earlier)
         watch.is_held = False  # its files are not checked yet
 
@@ -338,7 +476,7 @@ def _read_version(value: Any) -> Contents | None:
     if not issubclass(type(value), CacheOwner):
         return None
     check_caches(value)
-    return {_Watch: value._edit_watch.version if value._is_editable else str(id(value))}
+    return {_Watch: value._edit_watch.version if value._is_editable else -id(value)}
 
 
 def _read_inputs(value: Any) -> Contents | None:
@@ -383,7 +521,7 @@ def _forget(owner: CacheOwner, name: str) -> None:
     values["_computed_caches"] = {key: computed[key] for key in computed if key != name}
 
 
-def _is_computed(owner: CacheOwner, name: str) -> bool:
+def is_computed(owner: CacheOwner, name: str) -> bool:
     """Return whether an attribute has the value that a :class:`remembered` property computed."""
     values = vars(owner)
     computed = values.get("_computed_caches", {})
@@ -394,7 +532,7 @@ def list_assigned(owner: CacheOwner) -> list[str]:
     """Return the :class:`remembered` properties to which the user has given values."""
     kind = type(owner)
     names = [name for name in vars(owner) if type(getattr(kind, name, None)) is remembered]
-    return [name for name in names if not _is_computed(owner, name)]
+    return [name for name in names if not is_computed(owner, name)]
 
 
 def drop_properties(owner: CacheOwner, *names: str) -> None:
@@ -404,5 +542,5 @@ def drop_properties(owner: CacheOwner, *names: str) -> None:
         if type(member) is functools.cached_property:
             if is_dectool(member.func.__module__):
                 vars(owner).pop(name, None)
-        elif _is_computed(owner, name):  # also through super(), in a property of the user
+        elif is_computed(owner, name):  # also through super(), in a property of the user
             _forget(owner, name)

@@ -82,6 +82,7 @@ class ReadFiles:
     def watch(self) -> Iterator[None]:
         """Add the files that this process reads during the block."""
         _install_hook()
+        outer_folder = self._folder
         with suppress(OSError):  # it has been deleted
             self._folder = os.getcwd()
         # Threads that run already do other work, unless they belong to a pool.
@@ -95,6 +96,7 @@ class ReadFiles:
             yield
         finally:
             _watching.remove(self)
+            self._folder = outer_folder  # a pickle must not have it
             self._other_threads = set()
             for path in filter(os.path.exists, self._missing):  # a cache, written outside Python
                 self._note_write(path)
@@ -102,6 +104,8 @@ class ReadFiles:
 
     def find_changed(self) -> str | None:
         """Return a file that has other contents now; one that is gone or unreadable is no edit."""
+        if not self.digests:
+            return None
         with suppress(OSError):
             self._follow_working_directory()
         for path, known in [*self.digests.items()]:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypeVar, final
 
 from dectool._user_code._generators import _freeze, _get_state, _select, _set_state
@@ -36,12 +35,23 @@ def _read_states(generators: list[Any]) -> _States:
     return _States(global_states(), [(one, _get_state(one)) for one in generators])
 
 
-@contextmanager
-def restore_generators(function: Callable[..., Any]) -> Iterator[None]:
-    """Restore the global generators, and those that a function holds, after the block."""
+def find_failure(
+    name: str,
+    function: Callable[[int], Any],
+    indices: list[int],
+    is_empty: Callable[[Any], bool] | None = None,
+) -> str:
+    """Return how a function fails for one of some indices, or ""; no generator advances."""
     states = _read_states(_select(find_reachable(function)))
     try:
-        yield
+        for index in indices:
+            try:
+                result = function(index)
+            except Exception as error:  # the caller reports it
+                return f"{name}({index}) raises {error!r}"
+            if is_empty is not None and is_empty(result):
+                return f"{name}({index}) returns no samples"
+        return ""
     finally:
         states.restore()
 
@@ -50,8 +60,8 @@ def restore_generators(function: Callable[..., Any]) -> Iterator[None]:
 class DrawLog:
     """The states of the generators with which a function of an index has computed each result.
 
-    An edit that the function does not read, such as of another item of its configuration, also
-    empties the caches. With the same draws, the results then stay the same.
+    An edit that has no effect on the function may also empty the caches. With the same draws, the
+    results then stay the same.
 
     It has slots so that the search for the generators of a run does not enter it.
     """

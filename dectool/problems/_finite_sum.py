@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dectool._user_code._caches import follows_edits
+from dectool._user_code._caches import follows_data
 from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import Rows
@@ -21,7 +21,7 @@ class FiniteSum(Problem):
     """A problem with minibatches: it sets ``_shard_sizes``, and implements ``_batch_grads``."""
 
     @property
-    @follows_edits
+    @follows_data
     def samples(self) -> NDArray[np.int64]:
         """Number of samples of each rank, (n,).
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from dectool.problems._problem import Problem
 
 _DEFINED: WeakKeyDictionary[type, frozenset[str]] = WeakKeyDictionary()
+_MEMBERS: WeakKeyDictionary[type, int] = WeakKeyDictionary()
+"""The number of members that each class had when its overrides were looked up."""
 _STEP = float(np.finfo(np.float64).eps) ** (1 / 3)
 """Relative step of central differences, which balances truncation and rounding error."""
 
@@ -33,6 +35,7 @@ def overrides(problem: Problem, name: str) -> bool:
     kind = type(problem)
     names = _DEFINED.get(kind)
     if names is None:
+        _MEMBERS[kind] = _count_members(kind)
         owners = {one: base for base in reversed(kind.__mro__) for one in vars(base)}
         names = _DEFINED[kind] = frozenset(
             one
@@ -40,6 +43,19 @@ def overrides(problem: Problem, name: str) -> bool:
             if not is_builtin(base) and getattr(kind, one, None) is not None
         )
     return name in names or callable(vars(problem).get(name))
+
+
+def has_new_members(problem: Problem) -> bool:
+    """Return whether a problem's class has gained or lost a member; then forget its overrides."""
+    kind = type(problem)
+    if _MEMBERS.get(kind) == _count_members(kind):
+        return False
+    _DEFINED.pop(kind, None)
+    return True
+
+
+def _count_members(kind: type) -> int:
+    return sum(map(len, map(vars, kind.__mro__)))
 
 
 def forget_overrides(problem: Problem) -> None:

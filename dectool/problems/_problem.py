@@ -18,7 +18,9 @@ from dectool._user_code._caches import (
     accept_caches,
     drop_properties,
     export_state,
+    follows_data,
     follows_edits,
+    is_computed,
     list_assigned,
     remembered,
 )
@@ -40,6 +42,7 @@ from dectool.problems._overrides import (
     forget_overrides,
     gradient_of,
     grads_of,
+    has_new_members,
     hessians_of,
     mean_over_ranks,
     objective_of,
@@ -96,12 +99,8 @@ class Problem(CacheOwner, ABC):
     ``super().value`` evaluate only its samples.
 
     The optimum and the constants are computed again after an edit of the problem's methods, its
-    attributes, or the variables and files that they read. A value that you have assigned, or cache
-    yourself, stays. Beyond 128 MiB of arrays, 4,000 objects or 20,000 items of a container, an edit
-    in place is noticed only if it changes most entries. Outside a run, each access makes this
-    check, so read `optimum` or `L` before a loop. It does not see environment variables,
-    ``os.path.exists``, ``globals()[name]``, or a file that your own cache has read earlier.
-    A study does not repeat a stored run if you only assign another `optimum`; use a new directory.
+    attributes, or the variables and files that they read. Outside a run, each access checks for
+    that, so read `optimum` or `L` once, before a loop; see :doc:`/reference/edits`.
 
     On real processes, a subclass is called only with the process's own rank, so it may read its
     shard from a local disk. That holds unless the run needs the optimum, or the class overrides
@@ -367,7 +366,7 @@ class Problem(CacheOwner, ABC):
         starts = self._starts(rows)
         return starts.reshape(self._shape if k is None else (k, *self._shape))
 
-    @follows_edits
+    @follows_data
     def objective(self, x: ArrayLike) -> Any:
         r"""Return f(x), the mean of the local values at one common x.
 
@@ -390,7 +389,7 @@ class Problem(CacheOwner, ABC):
             return call.answer(mean_over_ranks(values_of, self, call.X), ())
         return call.answer(self._objective(call.X), ())
 
-    @follows_edits
+    @follows_data
     def gradient(self, x: ArrayLike) -> Any:
         r"""Return the gradient of f at one common x, in the shape of x.
 
@@ -578,6 +577,17 @@ class Problem(CacheOwner, ABC):
     @property
     def _is_editable(self) -> bool:
         return not (is_builtin(type(self)) and vars(self).keys().isdisjoint(_METHODS))
+
+    @property
+    def _caches_data(self) -> bool:
+        if has_new_members(self):
+            return True
+        # An override of `gradient` may call the inherited one, which asks `_redefined`.
+        return "_redefined" in vars(self) and not self._redefined and overrides(self, "gradient")
+
+    def _name_caches(self) -> str:
+        has_optimum = is_computed(self, "optimum") or is_computed(self, "optimal_value")
+        return f"the optimum of the problem {self.name}" if has_optimum else ""
 
     def _list_cache_inputs(self) -> dict[str, Any]:
         return read_attributes(self) | {name: vars(self).get(name) for name in list_assigned(self)}

@@ -7,19 +7,21 @@ the same step k without communication, in any order, and after a run is resumed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
 from dectool._user_code._caches import (
     CacheOwner,
+    Change,
     KeptResults,
     accept_caches,
     check_caches,
     drop_properties,
     export_state,
     follows_edits,
+    has_lost_source,
     hold_caches,
     note_files,
     remembered,
@@ -51,8 +53,7 @@ class Schedule(CacheOwner):
     creation, so open it on a connected graph.
 
     Graphs and the law are cached until ``make`` or ``law``, or a variable or file that they read,
-    is edited. A run checks that when it starts. The graphs are kept if you build another schedule
-    from the same function after the edit, as in a loop.
+    is edited. Outside a run, each call of `at` checks for that; see :doc:`/reference/edits`.
 
     ``solve`` and the training wrappers warn if the graphs that a run has used do not connect its
     ranks. They do not judge a run whose steps also use collectives or explicit peers, or that is
@@ -116,10 +117,17 @@ class Schedule(CacheOwner):
     def __getstate__(self) -> dict[str, Any]:
         state = export_state(self)
         state.pop("_draws", None)
+        if state.pop("_lacks_source", False):  # so a key has the graphs in place of their source
+            state["_make"] = KeptResults(
+                self._make, dict(sorted(self._cache.items())), until_edit=True
+            )
         return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
+        if type(self._make) is KeptResults and self._make.until_edit and self._is_editable:
+            self._make = self._make.function
+            self._lacks_source = True
         accept_caches(self)
 
     @cached_property  # fingerprints leave out cached properties
@@ -131,6 +139,11 @@ class Schedule(CacheOwner):
     def _given_law(self) -> Law | Callable[[], Law] | None:
         """The argument ``law``; it is set when the computed law replaces that."""
         return self._law
+
+    @cached_property
+    def _lacks_source(self) -> bool:
+        """Whether the cached graphs are all that is left of a freed variable."""
+        return False
 
     @cached_property
     def _draws(self) -> DrawLog:
@@ -146,14 +159,24 @@ class Schedule(CacheOwner):
     def _list_cache_inputs(self) -> dict[str, Any]:
         return {"make": self._make, "law": vars(self).get("_given_law", self._law)}
 
-    def _keep_results(self) -> str:
+    def _outlive_changes(self, changes: list[Change]) -> bool:
+        from dectool.communicator._draw_log import find_failure  # it imports the compressors
+
         if not self._cache:
-            return ""
+            return super()._outlive_changes(changes)
+        trial = partial(find_failure, "make", self._make_step, sorted(self._cache))
+        self._lacks_source = has_lost_source(self, changes, trial, had_none=self._lacks_source)
+        return self._lacks_source
+
+    def _name_caches(self) -> str:
+        return f"the graphs of the schedule {self.name}" if self._cache else ""
+
+    def _keep_results(self) -> None:
         self._make = KeptResults(self._make, self._cache)
-        return f"the graphs of the schedule {self.name}"
 
     def _drop_caches(self) -> None:
         self._cache = {}
+        self._lacks_source = False
         if "_draws" in vars(self):
             self._draws.note_edit()
         self._law = vars(self).pop("_given_law", self._law)
@@ -252,7 +275,9 @@ class Schedule(CacheOwner):
             return self._find_step(k)
         with hold_caches(runs_code=False) as block:
             check_caches(self)
-            block.runs_code = self._find_position(k) not in self._cache
+            if (cached := self._cache.get(self._find_position(k))) is not None:
+                return cached
+            block.runs_code = True
             with note_files(self):
                 return self._find_step(k)
 

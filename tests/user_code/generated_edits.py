@@ -3,7 +3,9 @@
 ``python -m tests.user_code.generated_edits FIRST COUNT`` runs the sessions of these seeds.
 """
 
+import functools
 import random
+import re
 import sys
 import tempfile
 import warnings
@@ -16,6 +18,8 @@ from dectool import algorithms, problems, theory, topology
 
 CELLS = """
 RIDGE = 0.5
+shift = 0.0
+laziness = 1.0
 CENTER = np.ones(2)
 MATRIX = np.full((4, 4), 0.25)
 DATA = np.arange(16.0).reshape(4, 2, 2)
@@ -50,7 +54,7 @@ def gradient(x, a):
 
 
 def load(rank):
-    return DATA[rank] + np.load(FILE)
+    return DATA[rank] + np.load(FILE) + shift
 
 
 class Own(problems.Problem):
@@ -62,11 +66,20 @@ class Own(problems.Problem):
 
 
 def make(k):
-    return topology.from_matrix((MATRIX + k * np.eye(4)) / (1 + k))
+    return topology.from_matrix((MATRIX + k * laziness * np.eye(4)) / (1 + k * laziness))
 
 
 def experiment(method, seed):
     return dectool.solve(method(0.1), problem, topology=schedule, steps=4, optimum=True)
+
+
+@functools.cache
+def build():
+    return problems.Quadratic(np.full((4, 2), RIDGE), DATA[:, 0] + np.load(FILE))
+
+
+def cached_experiment(method, seed):
+    return dectool.solve(method(0.1), build(), topology=schedule, steps=4, x0=np.full(2, seed))
 
 
 schedule = topology.Schedule(make, size=4, period=2, name="own")
@@ -84,8 +97,21 @@ EDITS = {
     "data": "DATA[2, 0, 0] = {0}",
     "file": "np.save(FILE, {0})",
     "matrix": "MATRIX[:] = (1 - {0}) * np.eye(4) + {0} / 4",
+    "reused in the loss": "for RIDGE in (1.0, {0}): pass",
+    "reused in the loader": "shift, other = {0}, None",
+    "reused in the schedule": "for laziness in (2.0, {0}): pass",
 }
-CALLS = ("solve", "study", "compare", "resume", "theory", "read")
+NAMES = {
+    "global": "RIDGE",
+    "closure": "value",
+    "method": "Model.pull",
+    "reused in the loss": "RIDGE",
+    "reused in the loader": "shift",
+    "reused in the schedule": "laziness",
+}
+OF_LOADERS = ("file", "reused in the loader")
+OF_SCHEDULES = ("matrix", "reused in the schedule")
+CALLS = ("solve", "study", "cached_study", "compare", "resume", "theory", "read")
 
 
 class Notebook:
@@ -96,6 +122,7 @@ class Notebook:
         self.processes = processes
         self.scope = {"__name__": "__main__", "FILE": str(self.folder / "offset.npy")}
         self.scope.update(np=np, dectool=dectool, problems=problems, topology=topology)
+        self.scope.update(functools=functools)
         np.save(self.scope["FILE"], 0.0)
         for cell in cells:
             exec(cell, self.scope)
@@ -114,6 +141,11 @@ class Notebook:
         options = {"seeds": 1, "processes": self.processes, "directory": self.folder / "study"}
         result = dectool.study(self.scope["experiment"], {algorithms.ATC: {}}, **options)
         return summarize(result.runs[0])
+
+    def cached_study(self):
+        options = {"seeds": 3, "processes": self.processes, "directory": self.folder / "cached"}
+        result = dectool.study(self.scope["cached_experiment"], {algorithms.ATC: {}}, **options)
+        return [*map(summarize, result.runs)]
 
     def compare(self):
         result = dectool.compare(
@@ -159,33 +191,48 @@ def check_warning(notebook, parts):
     """Check that a resume names the edited parts and no other, and delete its checkpoint."""
     with warnings.catch_warnings(record=True, action="always") as caught:
         notebook.resume()
-    (text,) = (str(warning.message) for warning in caught)
+    named = [warning for warning in caught if list_named([warning])]
+    (text,) = (str(warning.message) for warning in caught if warning not in named)
     assert {part for part in ("problem", "topology") if part in text} == parts, text
     (notebook.folder / "run.npz").unlink()
+    return named
+
+
+def list_named(caught):
+    """Return the variables that some warnings name as assigned."""
+    matches = (re.match("an assignment to (.*) makes", str(warning.message)) for warning in caught)
+    return [name for match in matches if match for name in match[1].split(", ")]
 
 
 def run_session(seed, processes=1):
     """Make each call twice, in a random order and after random edits."""
     rng = random.Random(seed)
     kind = [*PROBLEMS][seed % len(PROBLEMS)]
-    edits = [edit for edit in EDITS if edit != "file" or kind == "loader"]
     cells = [CELLS, PROBLEMS[kind]]
-    with tempfile.TemporaryDirectory() as root, warnings.catch_warnings(action="error"):
+    with (
+        tempfile.TemporaryDirectory() as root,
+        warnings.catch_warnings(record=True, action="error") as caught,
+    ):
+        warnings.filterwarnings("always", "an assignment to")
+        assigned = set()
         notebook = Notebook(root, cells, processes)
         notebook.resume()
         edited = set()
         for call in rng.sample(2 * CALLS, 2 * len(CALLS)):
-            for edit in rng.sample(edits, rng.choice([0, 1, 1, 2])):
+            for edit in rng.sample([*EDITS], rng.choice([0, 1, 1, 2])):
                 cells.append(EDITS[edit].format(rng.uniform(0.3, 0.9)))
                 exec(cells[-1], notebook.scope)
-                edited.add("topology" if edit == "matrix" else "problem")
+                if edit not in OF_LOADERS or kind == "loader":
+                    edited.add("topology" if edit in OF_SCHEDULES else "problem")
+                    assigned.add(NAMES.get(edit))
             try:
                 if call == "resume" and edited:
-                    check_warning(notebook, edited)
+                    caught += check_warning(notebook, edited)
                     edited.clear()
                 expected = getattr(Notebook(root, cells), call)()
                 np.testing.assert_equal(getattr(notebook, call)(), expected)
                 check_repetition(notebook, call, expected)
+                assert sorted(list_named(caught)) == sorted(assigned - {None})
             except Exception as error:
                 error.add_note(f"seed {seed}, {call} after {cells[1:]}")
                 raise

@@ -19,6 +19,8 @@ from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.errors import AdviceWarning
 from tests.user_code import generated_edits
 
+pytestmark = pytest.mark.filterwarnings("ignore:an assignment to")  # see test_assignments.py
+
 
 class Centered(problems.Problem):
     """The squared distance to ``read()``."""

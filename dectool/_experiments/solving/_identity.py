@@ -19,7 +19,13 @@ import numpy as np
 from dectool._runtime._seeded_schedule import _SeededSteps
 from dectool._user_code._files import has_changed
 from dectool._user_code._searches import SEPARATOR
-from dectool._user_code.hashing._variable_keys import EMPTY, hash_variables, list_edited
+from dectool._user_code._uses import Uses
+from dectool._user_code.hashing._variable_keys import (
+    EMPTY,
+    hash_variables,
+    list_edited,
+    list_unread,
+)
 from dectool._utils._origin import is_builtin
 from dectool.problems import Network, Problem
 
@@ -70,11 +76,12 @@ class Identity:
         }
         return {**vars(self), "_parts": {}, "_weights": [], "_keys": keys}
 
-    def _hash(self, name: str) -> dict[str, str]:
+    def _describe_part(self, name: str) -> Any:
         part = self._parts[name]
-        if name == "algorithm":
-            part = _describe_algorithm(part)
-        return hash_variables(part, self._weights)
+        return _describe_algorithm(part) if name == "algorithm" else part
+
+    def _hash(self, name: str) -> dict[str, str]:
+        return hash_variables(self._describe_part(name), self._weights)
 
     def _drop_own_changes(self) -> None:
         for name in self._parts:
@@ -100,6 +107,9 @@ class Identity:
             edited = list_edited(stored["keys"].get(name, {}), keys)
             if name == "algorithm":
                 edited = [path for path in edited if path[1:].partition("/")[0] not in schedules]
+            if edited:
+                unread = list_unread(self._describe_part(name), Uses(self._parts[name]))
+                edited = [path for path in edited if path not in unread]
             if edited:
                 differences[name] = edited[0].rpartition("/")[2].partition("#")[0]
         for path, known in stored["files"].items():

@@ -27,12 +27,15 @@ _NATIVE = frozenset({
     "read_hdf", "read_parquet", "read_image", "decode_image", "read_video", "load_from_disk",
 })  # fmt: skip
 """Packages and functions that read files without Python's ``open``."""
+READERS = _NATIVE - {"ctypes", "cffi", "subprocess"}
+"""Those of them that are mostly used for that."""
 _READING = frozenset({
     "open", "load", "loadtxt", "genfromtxt", "fromfile", "loadmat", "load_npz", "read_csv",
-    "read_pickle", "read_text", "read_bytes",
+    "read_pickle", "read_text", "read_bytes", "load_svmlight_file", "load_libsvm", "load_csv",
+    "load_data",
 })  # fmt: skip
 """Common functions that read a file."""
-_CACHED_FUNCTION = type(functools.cache(len))
+CACHED_FUNCTION = type(functools.cache(len))
 
 
 @final
@@ -81,14 +84,13 @@ current_sources: ContextVar[Sources | None] = ContextVar("current_sources", defa
 
 
 @contextmanager
-def collect_sources(*, is_keyed: bool, is_stored: bool) -> Iterator[Sources]:
-    """Yield what the solves of the block have read; it is complete after the block."""
-    sources = Sources(is_keyed, is_stored)
+def collect_sources(sources: Sources) -> Iterator[None]:
+    """Add what the solves of the block have read; it is complete after the block."""
     files = ReadFiles(only_users=True)
     token = current_sources.set(sources)
     try:
-        with files.watch() if is_stored else nullcontext():
-            yield sources
+        with files.watch() if sources.is_stored else nullcontext():
+            yield
     finally:
         current_sources.reset(token)
         for path in sources.checkpoints:
@@ -128,30 +130,38 @@ def merge_files(blocks: Iterable[ReadFiles]) -> InputFiles:
     return inputs
 
 
-def find_cached_inputs(problem: Problem, code: list[Any], *, has_files: bool) -> InputFiles:
-    """Return the files that a run may have used without opening them.
-
-    Args:
-        problem: The problem.
-        code: The schedule, and the other parts that may have functions of the user.
-        has_files: Whether the problem's loader was seen to read files; it then keeps their digests.
-    """
-    loader = get_loader(problem)
-    loading = None if loader is None or has_files else loader.function
-    inputs = InputFiles()
+def find_cached_inputs(code: Any, *, is_keyed: bool) -> InputFiles:
+    """Return the files from which the problems and schedules in some code have filled caches."""
+    blocks: list[ReadFiles] = []
     with suppress(Exception):  # a check must not fail the run
-        for value in find_reachable([problem, loading, code]):
-            if type(value) is Schedule and (files := get_cache_files(value)):
-                inputs.add(merge_files([files]))
-            elif _caches_a_file(value):
-                inputs.unchecked = f"the cache of {value.__name__} hides what that function reads"
-    return inputs
+        for value in find_reachable(code):
+            if issubclass(type(value), Problem | Schedule) and (files := get_cache_files(value)):
+                blocks.append(files)
+            if issubclass(type(value), Problem):
+                blocks += list_files(value, with_read_once=not is_keyed)
+    return merge_files(blocks)
 
 
-def _caches_a_file(value: Any) -> bool:
-    if type(value) is not _CACHED_FUNCTION or not value.cache_info().hits:
-        return False
-    return any(_READING & list_names(part) for part in find_reachable(value))
+def explain_users_caches(problem: Problem, code: Any, *, has_files: bool) -> str:
+    """Return which ``functools.cache`` may have served a run with a file unseen, or nothing."""
+    loader = get_loader(problem)
+    # A loader that was seen to read files keeps their digests.
+    loading = None if loader is None or has_files else loader.function
+    with suppress(Exception):  # a check must not fail the run
+        for value in find_reachable([loading, code]):
+            if type(value) is CACHED_FUNCTION and value.cache_info().hits and reads_files(value):
+                return describe_hiding(value.__name__)
+    return ""
+
+
+def describe_hiding(function: str) -> str:
+    """Return the reason why the files of a cached function are not checked."""
+    return f"the cache of {function} hides what that function reads"
+
+
+def reads_files(code: Any) -> bool:
+    """Return whether some code names a common function that reads a file."""
+    return any((_READING | READERS) & list_names(part) for part in find_reachable(code))
 
 
 def explain_hidden_reads(problem: Problem) -> str:

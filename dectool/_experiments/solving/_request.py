@@ -27,6 +27,7 @@ from dectool._experiments.solving.arguments._oracle import check_oracle
 from dectool._experiments.solving.arguments._record_interval import (
     advise_interval,
     check_numbers,
+    check_record_count,
     usual_interval,
 )
 from dectool._experiments.solving.arguments._shards import (
@@ -107,6 +108,10 @@ class Request:
         self.record_every = usual_interval(problem, steps) if every is None else every
         schedule = _check_schedule(self.algorithm, problem, topology)
         check_numbers(problem, steps, self.record_every, options.batch_size)
+        if options.stop is None:
+            interval = None if self.duration is None else self.duration.interval
+            count = steps // self.record_every if interval is None else steps
+            check_record_count(count, self.record_every, interval)
         self.schedule = seed_schedule(schedule, check_int("seed", options.seed, 0))
 
     def _check_measures(self) -> None:

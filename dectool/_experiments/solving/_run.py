@@ -13,6 +13,7 @@ from dectool._experiments.solving._inputs import (
     InputFiles,
     current_sources,
     explain_hidden_reads,
+    explain_users_caches,
     find_cached_inputs,
     find_inputs,
     warn_of_old_samples,
@@ -126,9 +127,13 @@ class PreparedSolve:
             of_all_jobs = conclusion.history._identity["files"]
             sources.inputs.add(InputFiles(of_all_jobs))
         if sources.is_stored:
-            code = [request.schedule, request.algorithm, request.metrics]
-            has_files = bool(sources.inputs.digests)
-            sources.inputs.add(find_cached_inputs(request.problem, code, has_files=has_files))
+            models = request.options.pick("stop", "channel", "network", "compute")
+            code = [request.problem, request.schedule, request.algorithm, request.metrics, models]
+            if sources.is_keyed:  # a study follows the caches of its whole experiment
+                has_files = bool(sources.inputs.digests)
+                reason = explain_users_caches(request.problem, code, has_files=has_files)
+                sources.inputs.add(InputFiles(unchecked=reason))
+            sources.inputs.add(find_cached_inputs(code, is_keyed=sources.is_keyed))
         if request.checkpoint is not None:
             sources.checkpoints.add(request.checkpoint.path)
 

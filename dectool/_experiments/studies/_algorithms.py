@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._experiments.solving._inputs import collect_sources, find_inputs
+from dectool._experiments.solving._inputs import Sources, collect_sources, find_inputs
 from dectool._experiments.solving._options import Options
 from dectool._experiments.solving._solve import solve
 from dectool._experiments.solving.arguments._among import check_among, judged_by
@@ -47,6 +47,7 @@ from dectool._experiments.studies._solves import (
     run_solves,
     summarize,
 )
+from dectool._experiments.studies._storage import hash_optima
 from dectool._experiments.studies._trial import Group, Outcome, Trial
 from dectool._io._lookup import UnreadableError, create_directory, is_directory
 from dectool._runtime._arguments import default_backend
@@ -177,6 +178,12 @@ def _solve_all(
     sampler, files = execution.decide(partial(_find_checkpoints, planned, sampler, derived))
     stop = dict(options["stop"]) if isinstance(options["stop"], Mapping) else None
     revision: dict[str, Any] = {"revision": 1} if "duration" in options else {}
+    stored = {
+        id(instance): instance for instance in problems.values() if execution.directory is not None
+    }
+    optima = {
+        key: hash_optima([instance, options.get("metrics")]) for key, instance in stored.items()
+    }
     trials = []
     for (run, solved, own), paths in zip(planned, files, strict=True):
         final = with_files(_with_sampler(solved, own, sampler), paths)
@@ -185,7 +192,8 @@ def _solve_all(
         job = partial(_solve, run, *solved, limits, final, **revision)
         key = name_group(*solved, final)
         group = None if key is None else Group(key, solve_group)
-        trials.append(Trial(dataclasses.replace(run, stop=stop), job, group=group))
+        named_run = dataclasses.replace(run, stop=stop)
+        trials.append(Trial(named_run, job, group=group, optima=optima.get(id(solved[1]), "")))
     by_seed = {seed: instance for (_, seed), instance in problems.items()}
     kinds = {"algorithms": algorithms, **places, "problems": by_seed}
     parts = {f"{kind}[{k!r}]": part for kind, many in kinds.items() for k, part in many.items()}
@@ -366,11 +374,9 @@ def _solve(
     """
     if "offload" in options:
         options = {**options, "offload": options["offload"].value}
+    sources = Sources(is_keyed=True, is_stored=place is not None)
     try:
-        with (
-            record_warnings() as warned,
-            collect_sources(is_keyed=True, is_stored=place is not None) as sources,
-        ):
+        with record_warnings() as warned, collect_sources(sources):
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
     except (DeviceError, UnreadableError):  # facts of the machine must not be stored
         raise

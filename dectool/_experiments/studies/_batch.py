@@ -15,7 +15,7 @@ from dectool._experiments.studies._families import Families, Source
 from dectool._experiments.studies._progress import StudyProgress
 from dectool._experiments.studies._storage import (
     Reader,
-    describe_trainable,
+    describe_unkeyed,
     name_run,
     save,
     start_job,
@@ -106,7 +106,7 @@ class Batch:
         self._progress.start(execution.count_workers(len(turns)))
         due = [(self._trials[number], self._places[number]) for number, _ in turns]
         # Before the jobs, which may freeze or unfreeze the parameters of a global model.
-        trainable = [describe_trainable(trial) if place else {} for trial, place in due]
+        unkeyed = [describe_unkeyed(trial) if place else {} for trial, place in due]
         is_grouped = execution.executor is None and all(trial.group for trial, _ in due)
         if ready:
             results: Results = ((k, partial(dict, one)) for k, one in enumerate(ready.values()))
@@ -129,7 +129,7 @@ class Batch:
                     self._is_doubted = True  # later runs may have had the same process
                     warn(outcome[DOUBT])
                 if source is None:
-                    outcome = self._store(number, outcome, trainable[index], is_saved=is_grouped)
+                    outcome = self._store(number, outcome, unkeyed[index], is_saved=is_grouped)
                     self._add(number, self._finish(self._names[number], outcome))
                 elif not self._families.is_refused(number, outcome):
                     name = replace(self._names[number], directory=source.directory)
@@ -142,13 +142,13 @@ class Batch:
         return partial(start_job, self._trials[number].job, self._places[number])
 
     def _store(
-        self, number: int, outcome: Outcome, trainable: Mapping[str, Any], *, is_saved: bool
+        self, number: int, outcome: Outcome, unkeyed: Mapping[str, Any], *, is_saved: bool
     ) -> Outcome:
         """Save an outcome unless its group has, offer it to its family, and return it as stored."""
         place = None if self._is_doubted else self._places[number]
         outcome = self._families.label(number, outcome, is_stored=bool(place))
         if place is not None and not is_saved:
-            outcome = save(place, {**outcome, **trainable})
+            outcome = save(place, {**outcome, **unkeyed})
         self._families.add(number, outcome, self._names[number].directory)
         if self._made is not None:
             self._made[number] = outcome

@@ -21,6 +21,7 @@ from dectool._experiments.studies._in_job import TaskStudy, would_join
 from dectool._experiments.studies._progress import StudyProgress
 from dectool._experiments.studies._storage import (
     Reader,
+    describe_unkeyed,
     find_place,
     lock_directory,
     save,
@@ -218,7 +219,8 @@ def _run_share(share: Mapping[int, _Placed]) -> Iterator[tuple[int, Outcome]]:
     assert first.group is not None
     jobs = {index: partial(trial.job, place) for index, (trial, place) in share.items()}
     for index, outcome in first.group.run(jobs) if len(jobs) > 1 else [(number, jobs[number]())]:
-        if (place := share[index][1]) is not None:
-            yield index, save(place, outcome)
+        trial, place = share[index]
+        if place is not None:
+            yield index, save(place, {**outcome, **describe_unkeyed(trial)})
         else:
             yield index, outcome

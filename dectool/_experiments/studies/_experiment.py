@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import _lru_cache_wrapper, partial
 from pathlib import Path
@@ -16,8 +16,9 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from dectool._display._progress import hide_progress
-from dectool._experiments.solving._inputs import collect_sources
+from dectool._experiments.solving._inputs import Sources, collect_sources
 from dectool._experiments.solving.arguments._device import DeviceError
+from dectool._experiments.studies._cached_files import follow_cached_files
 from dectool._experiments.studies._dispatch import DOUBT
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._grids import Method, Setting
@@ -27,7 +28,7 @@ from dectool._experiments.studies._solves import (
     run_solves,
     summarize,
 )
-from dectool._experiments.studies._storage import load_iterates
+from dectool._experiments.studies._storage import hash_optima, load_iterates
 from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._user_code._annotations import read_signature
 from dectool._user_code._code import is_user_module
@@ -66,10 +67,13 @@ def run_experiment(
         for column in columns:
             for tuned in method.grid:
                 names = Run(method.name, "", "", "", 0, "", settings=tuned.labels)
+                values = column.values | tuned.values
+                first = _bind(experiment, method, 0, values)
+                optima = "" if execution.directory is None else hash_optima(first)
                 for seed in seeds:
-                    call = _bind(experiment, method, seed, column.values | tuned.values)
+                    call = _bind(experiment, method, seed, values)
                     run = replace(names, seed=seed, across=column.labels)
-                    trials.append(Trial(run, partial(run_call, call, seed)))
+                    trials.append(Trial(run, partial(run_call, call, seed), optima=optima))
     _clear_stale_caches([trial.job for trial in trials])
     errors = []
 
@@ -131,11 +135,13 @@ def _bind(
 
 def _run_call(call: Callable[[], History], seed: int, place: Path | None) -> Outcome:
     """Return the outcome of one call."""
+    sources = Sources(is_keyed=False, is_stored=place is not None)
     with (
         seeded_process(seed, 0),
         hide_progress(),
         record_warnings() as warned,
-        collect_sources(is_keyed=False, is_stored=place is not None) as sources,
+        follow_cached_files(call, sources.inputs) if sources.is_stored else nullcontext(),
+        collect_sources(sources),
     ):
         history: Any = call()
     if not isinstance(history, History):

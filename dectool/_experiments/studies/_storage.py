@@ -61,6 +61,9 @@ FOREIGN = "foreign"
 _TRAINABLE = "trainable"
 """The entry of an outcome that says which tensors were frozen, which its key leaves out."""
 
+_OPTIMA = "optima"
+"""The entry of an outcome with the hash of the assigned optima, which its key leaves out too."""
+
 _FORMAT = 2
 """Has x in a file of its own; a result without such a file is saved in format 1."""
 _INLINE = 256 << 10
@@ -133,12 +136,17 @@ def start_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outc
     return {**outcome, MPI_SIZE: sizes[0]} if sizes else outcome
 
 
-def describe_trainable(trial: Trial) -> Outcome:
-    """Return the entry by which a stored outcome is repeated once other layers are frozen."""
-    if trial.group or "torch" not in sys.modules:  # the key of a problem covers its layers
-        return {}
-    flags = find_used(trial.job).trainable
-    return {_TRAINABLE: flags} if flags else {}
+def hash_optima(code: object) -> str:
+    """Return the hash of the optima and optimal values that were assigned to problems in a job."""
+    return fingerprint(find_used(code).assigned)[:_KEY]
+
+
+def describe_unkeyed(trial: Trial) -> Outcome:
+    """Return the entries by which a stored outcome is repeated although its key is the same."""
+    entries = {_OPTIMA: trial.optima}
+    if not trial.group and "torch" in sys.modules:  # the key of a problem covers its layers
+        entries[_TRAINABLE] = find_used(trial.job).trainable
+    return {name: value for name, value in entries.items() if value}
 
 
 def save(place: Path, outcome: Outcome) -> Outcome:
@@ -281,8 +289,10 @@ class Reader:
                 for name in find_used(trial.job).changes:
                     return f"workers of dectool 0.5 and earlier ignored your {'.'.join(name)}"
             flags = content["outcome"].get(_TRAINABLE)
-            if trial and flags and flags != describe_trainable(trial).get(_TRAINABLE, flags):
+            if trial and flags and flags != describe_unkeyed(trial).get(_TRAINABLE, flags):
                 return "other parameters of a model are frozen"
+            if trial and content["outcome"].get(_OPTIMA, trial.optima) != trial.optima:
+                return "another optimum or optimal_value is assigned to the problem"
             if content["format"] in (1, _FORMAT):
                 outcome: Outcome = from_json(content["outcome"])
                 if content["format"] == _FORMAT:

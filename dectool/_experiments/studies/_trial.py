@@ -39,6 +39,7 @@ class Trial(NamedTuple):
         retiming: Set if it may be timed from another run's log. It is then not stored itself.
         group: Set if it may run together with others.
         measure_model: Set for a training run: a job that returns its model's "bytes" and "shapes".
+        optima: The result of ``hash_optima`` for a solve that is stored.
     """
 
     run: Run
@@ -47,3 +48,4 @@ class Trial(NamedTuple):
     retiming: Retiming | None = None
     group: Group | None = None
     measure_model: Callable[[Path | None], Outcome] | None = None
+    optima: str = ""

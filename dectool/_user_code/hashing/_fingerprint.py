@@ -13,6 +13,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._user_code._caches import CacheOwner, list_assigned
 from dectool._user_code._code import globals_in, names_in
 from dectool._user_code._modules import changes
 from dectool._user_code.hashing import _hashing
@@ -60,6 +61,7 @@ class Fingerprint:
         imports: The source of the user's modules that they import as they run, by name.
         changes: The settings and functions of all these modules that differ from their files.
         trainable: The flag ``requires_grad`` of each tensor as a digit, which the keys leave out.
+        assigned: The values that were assigned to each problem's cached properties; likewise.
     """
 
     def __init__(self, value: Any, root: str | None = None, *, reads_arrays: bool = True) -> None:
@@ -67,6 +69,7 @@ class Fingerprint:
         self.variables: dict[Variable, Any] = {}
         self.imports: dict[str, bytes] = {}
         self.trainable = ""
+        self.assigned: list[dict[str, Any]] = []
         self._modules: dict[str, ModuleType] = {}
         self._names: set[str] = set()
         self._reads_arrays = reads_arrays
@@ -108,6 +111,8 @@ class Fingerprint:
                 self._modules[value.__name__] = value
         elif is_users(value):
             self._note_definition(value)
+        elif issubclass(type(value), CacheOwner) and hasattr(type(value), "optimum"):
+            self.assigned.append({name: vars(value)[name] for name in sorted(list_assigned(value))})
         for part in _hashing.list_parts(value):
             if type(part) is str:  # it may be an argument of getattr
                 self._names.add(part)

@@ -24,6 +24,7 @@ from dectool._user_code._caches import KeptResults
 from dectool._user_code._code import assigned_in, globals_in, names_in
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._uses import Uses
 from dectool._user_code._walk import read_slots
 from dectool._user_code.hashing import _hashing
 from dectool._user_code.hashing._pieces import Pieces
@@ -58,6 +59,15 @@ def hash_variables(value: Any, ignored: Collection[Any] = ()) -> dict[str, str]:
     return _Walk(ignored).hash_all(value)
 
 
+def list_unread(value: Any, uses: Uses) -> set[str]:
+    """Return the paths of :func:`hash_variables` whose variables cannot affect a result."""
+    walk = _Walk(())
+    walk.hash_all(value)
+    return {
+        path for path, (holder, name) in walk.fields.items() if uses.is_unread(id(holder), name)
+    }
+
+
 def list_edited(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
     """Return the paths that two results of :func:`hash_variables` have with different keys."""
     return [path for path, key in now.items() if key not in (before.get(path, key), EMPTY)]
@@ -75,6 +85,8 @@ class _Walk:
         self._uses: dict[str, int] = {}
         self._assigned: set[str] = set()
         self._path = ""
+        self._value: Any = None
+        self.fields: dict[str, tuple[Any, str]] = {}  # the enclosing variable and name of each path
         self._deadline = time.thread_time() + _SECONDS
 
     def hash_all(self, root: Any) -> dict[str, str]:
@@ -84,6 +96,7 @@ class _Walk:
         while self._pending and len(keys) < _VARIABLES:
             self._count = 0
             self._path, value = self._pending.popleft()
+            self._value = value
             with suppress(Exception):  # a check must not fail the run
                 is_empty = isinstance(value, dict) and not value
                 keys[self._path] = EMPTY if is_empty else hasher.digest(value).hex()[:16]
@@ -110,7 +123,9 @@ class _Walk:
 
     def _queue(self, variables: Mapping[str, Any]) -> None:
         for name in sorted(variables):
-            self._pending.append((self._create_path(f"{self._path}/{name}"), variables[name]))
+            path = self._create_path(f"{self._path}/{name}")
+            self._pending.append((path, variables[name]))
+            self.fields[path] = self._value, name
 
     def _queue_array(self, array: Any) -> Any:
         """Return the shape of a large array, whose contents are read last."""

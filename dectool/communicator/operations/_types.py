@@ -68,6 +68,7 @@ class Clock(abc.ABC):
         self._generators: dict[str, Any] = {}
         self.attachments: dict[type, Any] = {}
         self.work: set[str] = set()
+        self.warnings: tuple[str, ...] = ()  # for the caller of solve, in another process
 
     @abc.abstractmethod
     def now(self) -> Any:

@@ -12,7 +12,7 @@ from dectool._utils._checks import is_int
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, Rows
 from dectool.problems._optimum import Vector
-from dectool.problems._overrides import grads_of, hessians_of, values_of
+from dectool.problems._overrides import grads_of, hessians_of, overrides, values_of
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems.objectives._absent import NoProblem
 from dectool.problems.objectives._composite import Composite
@@ -88,6 +88,10 @@ class Among(Problem):
     @property
     def _is_editable(self) -> bool:
         return self._whole._is_editable
+
+    @property
+    def _caches_data(self) -> bool:
+        return overrides(self._whole, "grad") and not self._whole._redefined
 
     @property
     def _has_own_code(self) -> bool:

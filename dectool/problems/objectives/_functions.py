@@ -74,11 +74,7 @@ def from_functions(
     drew random numbers, a run whose processes load them again warns.
 
     The optimum and the loaded shards follow edits of the functions, and of the variables and files
-    that they read; see `Problem`. Methods that take a rank, such as ``grad``, do not check for
-    edits, and use the shards and tensors of the latest run or other access. Shards that are loaded
-    again draw the same random numbers, unless the function creates a generator without a seed.
-    They are kept if you build another problem from the same function after the edit, as in a loop,
-    or if you free their source, as by ``raw = None``, so that the function fails.
+    that they read; see :doc:`/reference/edits`.
 
     Args:
         loss: Function ``loss(x, shard)``. It may instead take the items of a tuple as separate
@@ -204,6 +200,10 @@ class FromFunctions(FiniteSum):
     @property
     def _is_editable(self) -> bool:
         return True
+
+    @property
+    def _caches_data(self) -> bool:
+        return self._loss.takes_tensors
 
     def _list_cache_inputs(self) -> dict[str, Any]:
         inputs = super()._list_cache_inputs()

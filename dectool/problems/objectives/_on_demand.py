@@ -5,17 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cached_property
-from types import CodeType
+from functools import cached_property, partial
 from typing import Any, final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dectool._user_code._caches import CacheOwner, KeptResults, export_state, follows_edits
+from dectool._user_code._caches import (
+    CacheOwner,
+    KeptResults,
+    export_state,
+    follows_edits,
+    has_lost_source,
+)
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._inputs import Change
-from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
@@ -104,33 +108,22 @@ class Loader(CacheOwner):
         return {"function": self.function}
 
     def _outlive_changes(self, changes: list[Change]) -> bool:
+        from dectool.communicator._draw_log import find_failure  # it imports the compressors
+
         shards = self._orphans | self.shards
-        may_lack_source = bool(self._orphans) or any(change.is_removal for change in changes)
-        has_new_code = any(type(change.new) is CodeType for change in changes)
-        self._orphans = {}
-        if has_new_code or not (shards and may_lack_source):
+        trial = partial(find_failure, "data", self.function, sorted(shards), _is_empty)
+        if not (shards and has_lost_source(self, changes, trial, had_none=bool(self._orphans))):
+            self._orphans = {}
             return False
-        failure = ""
-        if not all(change.is_deletion for change in changes):
-            # None may also be a setting, as in weights = None; only a call tells the two apart.
-            failure = _find_failure(self.function, sorted(shards))
-            if not failure:
-                return False
         self._orphans = shards
         self.drawn.clear()
-        if failure:
-            advise(
-                "the loaded shards of a problem stay as they were, and follow no edit, because a "
-                f"variable of their function was deleted, emptied or set to None, and {failure}. "
-                "To hide this warning, pass a list of shards"
-            )
         return True
 
-    def _keep_results(self) -> str:
-        if not self.shards:
-            return ""
-        self.function = KeptResults(self.function, self.shards)
-        return "the loaded shards of a problem"
+    def _name_caches(self) -> str:
+        return "the loaded shards of a problem" if self.shards or self._orphans else ""
+
+    def _keep_results(self) -> None:
+        self.function = KeptResults(self.function, self._orphans | self.shards)
 
     def _drop_caches(self) -> None:
         self._draws.note_edit()
@@ -179,20 +172,6 @@ class Loader(CacheOwner):
             if rank not in self._draws:
                 self.drawn.discard(rank)
         return self.shards[rank]
-
-
-def _find_failure(function: Callable[[int], Any], ranks: list[int]) -> str:
-    """Return why a function cannot load the shards of some ranks, or "" if it can."""
-    from dectool.communicator._draw_log import restore_generators  # it imports the compressors
-
-    with restore_generators(function):
-        for rank in ranks:
-            try:
-                if _is_empty(function(rank)):
-                    return f"data({rank}) returns no samples"
-            except Exception as error:  # the caller reports it
-                return f"data({rank}) raises {error!r}"
-    return ""
 
 
 def _is_empty(shard: Any) -> bool:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from dectool._utils._checks import check_int
+from dectool._utils._columns import COLUMNS
+from dectool._utils._memory import memory_limit
 from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -23,6 +26,29 @@ _LARGE_MODEL = 10**5
 """Elements of an iterate, from which the passes over it make a record cost more than a step."""
 _LEAST_ELEMENTS = 5 * 10**7
 """Elements of iterates that a process measures in all records, from which they take seconds."""
+_UNCHECKED_RECORDS = 10**8
+"""Number of records up to which a run may be meant to last until it is interrupted."""
+_RECORD_BYTES = 1000
+"""Memory of a record while the run goes on [byte]."""
+
+
+def check_record_count(count: int, every: int, interval: float | None) -> None:
+    """Check that memory can hold some records, taken every so many steps or seconds.
+
+    Raises:
+        ArgumentError: It cannot hold even their columns.
+    """
+    needed = count * len(COLUMNS) * 8
+    if count <= _UNCHECKED_RECORDS or needed <= (limit := memory_limit()):
+        return
+    factor = 10 ** math.ceil(math.log10(count * _RECORD_BYTES / limit))
+    fix = f"record_every={every * factor}"
+    if interval is not None:
+        fix = f"record_interval={interval * factor:g}"
+    raise ArgumentError(
+        f"the {count:,} records of this run would take at least {needed / 1e9:,.1f} GB of memory, "
+        f"but only {limit / 1e9:,.1f} GB are available; pass {fix} or more, or a stop= criterion"
+    )
 
 
 def check_numbers(problem: Problem, steps: Any, record_every: Any, batch_size: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, TypeVar, final
 
@@ -11,6 +12,7 @@ from dectool._user_code._changes import (
     list_changes,
     take_problem_snapshot,
 )
+from dectool._user_code._uses import Uses
 from dectool.problems import Problem
 from dectool.problems._overrides import overrides
 
@@ -52,6 +54,9 @@ class SideEffectCheck:
             for holder, key, _ in changes
             if holder.contents.get(key) is not None
         ]
+        if names:
+            counters = Uses(self._source).counters
+            names = [name for name in names if counters.isdisjoint(re.findall(r"\w+", name))]
         # A stream that hides its position is assumed to have moved.
         if not overrides(self._source, "sample_grad"):
             streams = filter(hides_position, before.values())
