@@ -31,7 +31,6 @@ from weakref import WeakValueDictionary
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._inputs import (
     ABSENT,
-    CELL,
     CHECKSUM,
     Change as Change,
     Contents,
@@ -39,7 +38,7 @@ from dectool._user_code._inputs import (
     Variable,
     is_equal,
 )
-from dectool._user_code._uses import Uses, list_incremented
+from dectool._user_code._uses import Uses
 from dectool._utils._origin import is_dectool
 from dectool._utils._text import listing
 from dectool._utils._warnings import advise, warn
@@ -216,20 +215,18 @@ class _Watch:
         variable = change.variable
         return variable in self.tallies or (variable[0], _ALL_ITEMS) in self.tallies
 
-    def note_own_changes(self, changes: list[Change]) -> None:
+    def note_own_changes(self, changes: list[Change], counters: set[str]) -> None:
         """Ignore counters and logs from now on: a direct call of a function also changes them."""
-        assert self.inputs is not None
-        incremented = list_incremented(self.inputs)
         for change in changes:
             key = change.variable[1]
             if key is _Watch:
                 continue
             is_new = change.old is ABSENT
             is_integer = type(change.new) is int and (is_new or type(change.old) is int)
-            names = [name for _, name in change.path if type(name) is str and name != CELL]
+            names = [name for _, name in change.path if type(name) is str]
             if is_new and type(change.holder) in (list, set, deque):
                 self.tallies[change.variable[0], _ALL_ITEMS] = change.holder
-            elif (is_integer and key is not CHECKSUM) or names[-1] in incremented:
+            elif (is_integer and key is not CHECKSUM) or not counters.isdisjoint(names):
                 self.tallies[change.variable] = change.holder
             elif not (change.old is None or (is_new and type(key) in (str, int))):  # set once
                 self.keeps_state = True
@@ -322,8 +319,9 @@ class hold_caches:  # noqa: N801 (it is used like a function)
                 if written & shared or any(key is _Watch for _, key in written):
                     watch.drop_caches(owner)
                     continue
+            is_first = bool(written) and not watch.keeps_state  # a memo grows at every call
             watch.written |= written
-            watch.note_own_changes(changes)
+            watch.note_own_changes(changes, Uses(owner).counters if is_first else set())
 
 
 def holds_caches(function: _F) -> _F:

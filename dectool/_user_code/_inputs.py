@@ -64,9 +64,8 @@ _CONTAINERS = (dict, list, tuple, deque, set, frozenset, MappingProxyType)
 _EMPTY_CELL = CellType()
 
 ABSENT = object()
-CELL = "cell_contents"
 CHECKSUM = object()
-"""The only keys in the contents of a closure's cell, and of an array."""
+"""The key of an array's only content."""
 Contents = dict[Any, Any]
 Variable = tuple[int, Any]
 """The id of an object or a namespace, and a key in it."""
@@ -335,7 +334,7 @@ def _read_table(table: Any) -> Contents:
 
 
 def _read_cell(cell: CellType) -> Contents:
-    return {} if cell == _EMPTY_CELL else {CELL: cell.cell_contents}
+    return {} if cell == _EMPTY_CELL else {"cell_contents": cell.cell_contents}
 
 
 def _read_wrapper(wrapper: Any) -> Contents:

@@ -45,7 +45,7 @@ class Uses:
     """How the functions that a value reaches use their variables.
 
     Attributes:
-        counters: The names that occur only on the left of ``+=``.
+        counters: The names that occur only on the left of ``+=``, or in methods that no code calls.
     """
 
     def __init__(self, root: Any) -> None:
@@ -54,7 +54,10 @@ class Uses:
         self._referrers: dict[int, list[tuple[Any, Any]]] = defaultdict(list)
         self._fields: dict[int, set[str] | None] = {}
         self._uses: list[_Use] = []
-        codes = [*_list_codes(inputs)]
+        classes = [value for value, _ in self._objects.values() if issubclass(type(value), type)]
+        self._our_classes = [*filter(is_builtin, classes)]
+        functions = [*_list_functions(inputs)]
+        codes = [function.__code__ for function in functions]
         has_generator = any(type(value) is GeneratorType for value, _ in self._objects.values())
         is_reflective = any(_REFLECTIVE.intersection(names_in(code)) for code in codes)
         if inputs.is_complete and not (has_generator or is_reflective):
@@ -63,7 +66,25 @@ class Uses:
                 for key, value in (contents or {}).items():
                     self._referrers[id(value)].append((holder, key))
         self.counters = {use.name for use in self._uses if use.is_increment}
-        self.counters -= {use.name for use in self._uses if not use.is_increment}
+        named = {use.name for use in self._uses}
+        for function in functions:
+            if self._may_run(function, named):
+                uses = _list_uses(function.__code__)
+                self.counters -= {use.name for use in uses if not use.is_increment}
+
+    def _may_run(self, function: Any, named: set[str]) -> bool:
+        """Return whether a function is more than a method that only the user's script calls."""
+        for holder, key in self._referrers[id(function)]:
+            if type(holder) is property:
+                if self._may_run(holder, named):
+                    return True
+            elif not (issubclass(type(holder), type) and _has_known_bases(holder)):
+                return True
+            elif key not in ("__repr__", "__str__"):
+                is_hook = any(hasattr(base, key) for base in self._our_classes)
+                if is_hook or key in (*named, "sample_grad") or key.startswith("_"):
+                    return True
+        return False
 
     def is_unread(self, identity: int, key: Any) -> bool:
         """Return whether no result depends on a variable of the object with an id."""
@@ -78,13 +99,10 @@ class Uses:
     def _is_self(self, value: Any) -> bool:
         """Return whether a value is an object whose methods are called, all of them the user's."""
         kind = type(value)
-        bases = [base for base in kind.__mro__ if not is_users_module(base.__module__)]
-        if kind in bases or not all(
-            is_builtin(b) or b.__module__ in ("abc", "builtins") for b in bases
-        ):
+        if not _has_known_bases(kind):
             return False
         is_bound = any(key == "__self__" for _, key in self._referrers[id(value)])
-        return is_bound or callable(value) or any(map(is_builtin, bases))
+        return is_bound or callable(value) or any(map(is_builtin, kind.__mro__))
 
     def _find_read_fields(self, value: Any) -> set[str] | None:
         """Return the fields that are read of a configuration; ``None`` if it may be used whole."""
@@ -115,13 +133,6 @@ class Uses:
                 yield _WHOLE
 
 
-def list_incremented(inputs: Inputs) -> set[str]:
-    """Return the names that the user's functions among some inputs have on the left of ``+=``."""
-    return {
-        use.name for code in _list_codes(inputs) for use in _list_uses(code) if use.is_increment
-    }
-
-
 def _select_fields(uses: list[_Use], name: str, *, is_variable: bool) -> list[str]:
     loads = [use for use in uses if (use.name, use.is_variable) == (name, is_variable)]
     return [use.field for use in loads if not use.is_increment]
@@ -131,11 +142,18 @@ def _is_users_function(value: Any) -> bool:
     return type(value) is FunctionType and is_users_module(value.__globals__.get("__name__"))
 
 
-def _list_codes(inputs: Inputs) -> Iterator[CodeType]:
+def _has_known_bases(kind: type) -> bool:
+    """Return whether a class is the user's, and inherits from no library but dectool."""
+    others = [base for base in kind.__mro__ if not is_users_module(base.__module__)]
+    are_known = all(is_builtin(base) or base.__module__ in ("abc", "builtins") for base in others)
+    return are_known and kind not in others
+
+
+def _list_functions(inputs: Inputs) -> Iterator[FunctionType]:
     for value, _ in inputs.objects.values():
         # The methods that a dataclass generates name all of its fields.
         if _is_users_function(value) and "__create_fn__" not in value.__code__.co_qualname:
-            yield value.__code__
+            yield value
 
 
 def _is_configuration(value: Any) -> bool:

@@ -79,6 +79,7 @@ def test_a_bound_value_and_an_assignment_that_drops_nothing_are_quiet():
     ("setup", "statement"),
     [
         ("self.calls = np.zeros(4)", "self.calls[rank] += 1"),
+        ("self._calls = np.zeros(4)", "self._calls[rank] += 1"),
         ("self.calls = 0.0", "self.calls += 0.5"),
         ("self.calls = {'n': np.int64(0)}", "self.calls['n'] += 1"),
         ("global calls; calls = np.zeros(4, int)", "calls[rank] += 1"),
@@ -89,7 +90,7 @@ def test_a_counter_is_no_edit(setup, statement, member):
     first = problem.optimum
     problem.grad(first, 0)
     problem.gradient(first)
-    dectool.solve(algorithms.DGD(0.1), problem, steps=2, check=not member)
+    dectool.solve(algorithms.DGD(0.1), problem, steps=2)
     assert problem.optimum is first
     problem.center[0] = 2
     assert problem.optimum == pytest.approx([2])
@@ -99,6 +100,7 @@ def test_a_counter_is_no_edit(setup, statement, member):
     ("statement", "member"),
     [
         ("self.center[self.center == 0] = 1", "def move(self): self.center[0] = 2"),
+        ("self.center[0] += self.center[0] == 0", "def move(self): self.center[0] = 2"),
         ("self.last = x", "def move(self): self.center += 2"),
     ],
 )

@@ -60,9 +60,10 @@ def follow_cached_files(call: Any, inputs: InputFiles) -> Iterator[None]:
     try:
         yield
     finally:  # a run that is refused may have filled a cache too
+        opened = dict(inputs.digests)
         unused = {id(f) for f in functions if f.cache_info() == counts[id(f)]}
         for identity in (before.objects.keys() & _caches.keys()) - unused:
-            _inherit(_caches[identity].files, inputs)
+            _inherit(_caches[identity].files, opened, inputs)
         inputs.add(find_cached_inputs(call, is_keyed=False))
         inputs.add(InputFiles(unchecked=unchecked))
         after = _read_variables(call)
@@ -125,10 +126,11 @@ def _find_edited(digests: dict[str, str]) -> str:
     return ""
 
 
-def _inherit(cached: InputFiles, inputs: InputFiles) -> None:
-    unopened = {path: known for path, known in cached.digests.items() if path not in inputs.digests}
-    inputs.add(InputFiles(unopened, cached.unchecked))
-    if path := _find_edited(unopened):
+def _inherit(cached: InputFiles, opened: dict[str, str], inputs: InputFiles) -> None:
+    """Add the files of a cache; one that the run has opened is taken to have filled it again."""
+    cached.digests |= {path: opened[path] for path in opened.keys() & cached.digests.keys()}
+    inputs.add(cached)
+    if path := _find_edited(cached.digests):
         inputs.unchecked = f"a cache in this process may still hold the old contents of {path}"
 
 
