@@ -14,7 +14,7 @@ import numpy as np
 from dectool._display._column_table import ColumnTable
 from dectool._display._html import display, find_varying, panel, picture_of
 from dectool._io._archive import read_archive, write_archive
-from dectool._utils._columns import read_error
+from dectool._utils._columns import read_error, require_number, select_numbers
 from dectool.fault_report import FaultReport
 from dectool.metrics import COLUMNS, main_column
 
@@ -48,8 +48,9 @@ class History(ColumnTable):
 
     Attributes:
         records: Logged metrics, one array per column (see :data:`dectool.metrics.COLUMNS`) with one
-            entry per recorded step. The ``metrics`` of the run follow, and "accuracy" for a neural
-            network classifier. "gradients" counts per-sample gradients, summed over the ranks.
+            entry per recorded step. The ``metrics`` of the run follow, where an entry may be an
+            array, and "accuracy" for a neural network classifier.
+            "gradients" counts per-sample gradients, summed over the ranks.
             "communication_rounds" is the ranks' mean number of exchanges, however many arrays each
             carries. Operations that are in flight together are one exchange, as are a step's single
             messages and window accesses until a peer recurs in the same direction. Barriers and
@@ -63,7 +64,8 @@ class History(ColumnTable):
             of a ``KeyboardInterrupt``).
         about: Metadata of the run: algorithm, parameters, problem, topology, backend, device, seed,
             network, "weights" (the rule that gave W at step 0), "execution" (how the steps
-            ran; see :doc:`/architecture`), "among" if the metrics are those of some ranks, and
+            ran; see :doc:`/architecture`), "fallback" (why they ran rank by rank, if they had to),
+            "among" if the metrics are those of some ranks, and
             "replaced" if your own metrics have the names of built-in columns.
         faults: Fault report, if faults were injected. Crashed ranks have NaN rows in ``state``.
     """
@@ -127,7 +129,7 @@ class History(ColumnTable):
             notes.append(str(self.faults).partition("\n")[0])
         shown = _SHOWN if self._main == "distance" else _SHOWN_OF_NETWORKS
         shown = {name: title for name, title in shown.items() if self._has(name)}
-        shown |= {name: name for name in self.records if name not in COLUMNS}
+        shown |= {name: name for name in select_numbers(self.records) if name not in COLUMNS}
         shown |= {name: name for name in self._replaced}
         names = find_varying({name: self.records[name].tolist() for name in shown})[0]
         names = names if count > 1 else list(shown)
@@ -159,12 +161,15 @@ class History(ColumnTable):
         return round(float(self.records["step"][-1]))
 
     @property
-    def last(self) -> dict[str, float]:
+    def last(self) -> dict[str, Any]:
         """The metrics of the last recorded step."""
         return self._record(-1)
 
-    def _record(self, index: int) -> dict[str, float]:
-        return {name: column[index].item() for name, column in self.records.items()}
+    def _record(self, index: int) -> dict[str, Any]:
+        return {
+            name: column[index].item() if column.ndim == 1 else column[index].copy()
+            for name, column in self.records.items()
+        }
 
     def first(self, **criteria: float) -> dict[str, float] | None:
         """Return the first record in which every named metric is at most its limit, if any.
@@ -181,6 +186,7 @@ class History(ColumnTable):
         """
         good = np.ones(len(self), bool)
         for column, limit in criteria.items():
+            require_number("a threshold", column, self[column].shape[1:])
             good &= read_error(self.records | {column: self[column]}, column) <= limit
         hits = np.flatnonzero(good)
         return self._record(int(hits[0])) if len(hits) else None
@@ -199,6 +205,7 @@ class History(ColumnTable):
             The contraction factor per step, or NaN if there are fewer than three records to fit.
         """
         values = self[metric].astype(float)
+        require_number("a rate", metric, values.shape[1:])
         steps = self.records["step"]
         finite = np.isfinite(values)
         largest = values[finite].max(initial=0.0)
@@ -220,12 +227,16 @@ class History(ColumnTable):
         for a negative objective, and for an own metric unless it is non-negative and spans more
         than two decades. Curves on the same axes differ in color, or in color and marker.
 
+        A metric that is an array has a line for each entry. Its color shows the index on the last
+        axis that has several: the coordinate of x, or the rank if x is a number. For a legend, pass
+        ``label=`` with a name for each color.
+
         Args:
             y: Column to plot. Default: a measure of progress that you have replaced, else
                 "distance", or "objective" if the optimum is unknown, or "consensus_error" for a run
                 without a problem.
             x: "step", "time" (also "seconds"), "bytes", "messages", "gradients" or
-                "communication_rounds" (also "rounds", unless a metric has that name).
+                "communication_rounds" (also "rounds", unless a metric has that name), or a metric.
             ax: Axes to plot on; default: new axes. A figure without a layout engine is switched to
                 constrained layout, because the legend is placed below the axes.
             line: Passed to matplotlib's ``plot``.
@@ -241,7 +252,9 @@ class History(ColumnTable):
     def _describe_state(self) -> dict[str, Any]:
         """Return what the keys of stored runs hash, if an experiment uses this history."""
         derived = ("_identity", "_evaluations")
-        return {name: value for name, value in vars(self).items() if name not in derived}
+        state = {name: value for name, value in vars(self).items() if name not in derived}
+        state["about"] = {name: value for name, value in self.about.items() if name != "fallback"}
+        return state
 
     def save(self, path: str | os.PathLike[str]) -> Path:
         """Save the history to a ``.npz`` file (arrays and JSON metadata; no pickle).

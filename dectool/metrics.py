@@ -174,31 +174,39 @@ def measure_own(
     metrics: Mapping[str, Callable[[Any], Any]],
     X: np.ndarray[Any, Any],
     alive: np.ndarray[Any, Any] | None = None,
-) -> dict[str, float]:
+) -> dict[str, Any]:
     r"""Return the user's metrics of the iterates X, of shape (n, \*shape).
 
     A result with one value per rank is averaged, over the ranks in the mask ``alive`` if it is set.
+    One with two or more axes and several entries is copied, in float32 or else in float64.
 
     Raises:
-        ArgumentError: A result is neither a number nor one number per rank.
+        ArgumentError: A result is none of these, nor a number.
 
     Example:
         >>> measure_own({"spread": np.ptp, "first": lambda X: X[:, 0]}, np.array([[1.0], [4.0]]))
         {'spread': 3.0, 'first': 2.5}
     """
-    record = {}
+    record: dict[str, Any] = {}
     for name, function in metrics.items():
         result = function(X.copy())
-        values = np.asarray(result.detach() if hasattr(result, "detach") else result)
-        if values.dtype.kind not in "fiub" or not (values.size == 1 or values.shape == (len(X),)):
+        values = np.asarray(result.detach().cpu() if hasattr(result, "detach") else result)
+        is_real = values.dtype.kind in "fiub"
+        if is_real and values.size == 1:
+            record[name] = float(values.item())
+        elif is_real and values.shape == (len(X),):
+            record[name] = float((values if alive is None else values[alive]).mean())
+        elif is_real and values.ndim > 1 and values.size and name not in KNOWN:
+            record[name] = values.astype(np.float32 if values.dtype == np.float32 else np.float64)
+        else:
             found = f"an array of shape {values.shape}" if values.ndim else repr(result)
+            fix = "To record all entries of a real vector v, return v[None]"
+            if name in KNOWN:
+                fix = "To record an array, use a name that is no built-in column"
             raise ArgumentError(
                 f"metrics[{name!r}] returned {found}; it must return a number, or one for each of "
-                f"the {len(X)} ranks"
+                f"the {len(X)} ranks, which are averaged. {fix}"
             )
-        if values.size > 1:
-            values = (values if alive is None else values[alive]).mean()
-        record[name] = float(values.item())
     return record
 
 
@@ -224,7 +232,7 @@ def check_metrics(metrics: Any, taken: Collection[str] = ()) -> Metrics:
         if name in {*COLUMNS, "seconds", *taken} - {*REPLACEABLE, "communication_rounds"}:
             raise ArgumentError(
                 f"metrics contains {name!r}, which is a built-in column; choose another name, such "
-                f"as 'my_{name}'"
+                f"as 'my_{name}', or {name.capitalize()!r} for the label of an axis"
             )
     return dict(metrics or {})
 

@@ -175,3 +175,9 @@ def _warm_up(request: pytest.FixtureRequest) -> None:
     if "cluster" in request.fixturenames and request.node.get_closest_marker("timed"):
         cluster = request.getfixturevalue("cluster")
         cluster.run(import_module, n=min(cluster.n, 4), args=[request.module.__name__])
+
+
+@pytest.fixture
+def _long_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let every run count as long enough for the advice to vectorize its step."""
+    monkeypatch.setattr("dectool._experiments.solving.execution._execute._NOTICEABLE", 0.0)

@@ -31,8 +31,11 @@ RUNNING_RANK: ContextVar[int | None] = ContextVar("running_rank", default=None)
 STOPS: ContextVar[list[NotVectorized] | None] = ContextVar("stops", default=None)
 """Collects what the running algorithm has raised, in case it catches that."""
 
-PER_RANK = "comm.per_rank(lambda i: a[i]) in place of a[comm.rank]"
-"""The end of the advice for code that may have stopped at an index."""
+KEEPS_LAYOUT: ContextVar[bool] = ContextVar("keeps_layout", default=False)
+"""Whether ``a[comm.rank]`` gives separate views if the ranks' items are interleaved in memory.
+
+As one array, they would give results in another layout than a rank's, whose sums round differently.
+"""
 
 _NUMBERS = (bool, int, float, complex, np.generic)
 _USUAL_NUMBERS = frozenset({int, float, np.float64, np.float32})
@@ -46,11 +49,12 @@ _CREATING = (np.array, np.asarray, np.empty, np.full, np.ones, np.zeros)
 class NotVectorized(BaseException):
     """The code must run rank by rank. It is no ``Exception``, so that handlers let it pass.
 
-    The arguments are what the code does, and how to avoid that.
+    The arguments are what the code does, how to avoid that, and whether it may index a plain array.
     """
 
-    def __init__(self, what: str, fix: str) -> None:
+    def __init__(self, what: str, fix: str, *, may_index: bool = False) -> None:
         super().__init__(what, fix)
+        self.may_index = may_index
         if (stops := STOPS.get()) is not None:
             stops.append(self)
 
@@ -138,6 +142,15 @@ class Batched:
             if first.ndim or isinstance(first, np.generic):
                 result = rows[(slice(None), *parts)]
                 return Batched(result if first.ndim and rows.ndim > 1 else result.copy())
+        if any(map(_is_minibatch, parts)):
+            return self[_replace_minibatches(index)]
+        if isinstance(rows, np.ndarray) and KEEPS_LAYOUT.get() and not rows.strides[0]:
+            first, *rest = parts
+            is_item = type(first) is int or _is_batched_integer(first)
+            if is_item and rest and all(_is_basic(p) or _is_batched_integer(p) for p in rest):
+                return self[first][rest[0] if len(rest) == 1 else tuple(rest)]  # data[step, rank]
+            if max(rows.strides) != rows.strides[1]:
+                return for_each_rank(operator.getitem, self, index)
         if isinstance(rows, np.ndarray) and type(index) is Batched:
             is_python = type(index._rows) is list and {*map(type, index._rows)} == {int}
             numbers = Batched(np.array(index._rows)) if is_python else index
@@ -147,6 +160,7 @@ class Batched:
         return for_each_rank(operator.getitem, self, index) if entries is None else entries
 
     def __setitem__(self, index: Any, value: Any) -> None:
+        index = _replace_minibatches(index)
         parts = index if type(index) is tuple else (index,)
         if _apply_rule(rules.put_entries, (self, value, *parts)) is None:
             for_each_rank(operator.setitem, self, index, value)
@@ -165,21 +179,49 @@ class Batched:
     def __len__(self) -> int:
         if isinstance(self._rows, np.ndarray) and RANKS.get():
             return len(self._rows[0])
-        return int(self._common(len, "takes a length that differs between ranks", "use x.shape[0]"))
+        what = "takes a length that differs between ranks"
+        return int(self._common(len, partial(NotVectorized, what, "use x.shape[0]")))
 
     def __bool__(self) -> bool:
         what = "branches on a value that differs between ranks"
-        fix = "use np.where, np.minimum or np.maximum in place of if, min and max"
-        return bool(self._common(bool, what, fix))
+        fix = (
+            "use np.where, np.minimum or np.maximum in place of if, min and max; but keep a branch "
+            "that calls grad or comm, since np.where evaluates and counts both"
+        )
+        return bool(self._common(bool, partial(NotVectorized, what, fix)))
 
     def __array__(self, dtype: Any = None, copy: Any = None) -> Any:
         if not RANKS.get():
             return np.array(self._rows, dtype, copy=copy)
-        raise NotVectorized(
-            "converts a rank's value to a plain array, or stores it in one",
-            "use np.copy and np.stack in place of np.array, np.zeros_like(x) in place of np.zeros, "
-            f"and {PER_RANK}",
-        )
+        raise self._describe_conversion(np.asarray)
+
+    def _describe_conversion(self, convert: Any) -> NotVectorized:
+        """Return the reason for a conversion to a plain value, by the function that does it."""
+        rows = self._rows
+        what = f"converts a value that differs between ranks with {convert.__name__}"
+        fix = ""
+        is_lookup = convert in (np.asarray, operator.index, hash)
+        if is_lookup and _is_batched_integer(self) and rows == [*range(len(rows))]:
+            what = "uses comm.rank as an index, a key or a size"
+            fix = "use comm.per_rank(lambda i: a[i]) in place of a[comm.rank]"
+        elif convert is np.asarray:
+            what = "converts a rank's value to a plain array, or stores it in one"
+            if getattr(rows[0], "dtype", np.dtype(float)).kind in "iub":
+                what += ", or indexes one with it"
+            else:
+                fix = (
+                    "use np.copy and np.stack in place of np.array, and np.zeros_like(x) in place "
+                    "of np.zeros"
+                )
+        elif is_lookup:
+            what = "uses a value that differs between ranks as an index, a key or a size"
+        elif convert is float:
+            what = "converts a value that differs between ranks to a Python number"
+            fix = (
+                "use NumPy functions in place of float and math, and store it only in arrays from "
+                "np.zeros_like(x)"
+            )
+        return NotVectorized(what, fix, may_index=True)
 
     def __repr__(self) -> str:
         return f"Batched({self._rows!r})"
@@ -196,16 +238,18 @@ class Batched:
     def __round__(self, *digits: int) -> Any:
         return for_each_rank(round, self, *digits)
 
-    def _common(self, convert: Callable[..., Any], what: str, fix: str, *more: Any) -> Any:
-        """Return a Python value on which all ranks agree."""
+    def _common(
+        self, convert: Callable[..., Any], describe: Callable[[], NotVectorized], *more: Any
+    ) -> Any:
+        """Return a Python value on which all ranks agree, or raise ``describe()``."""
         if not RANKS.get():
             return convert(np.asarray(self._rows), *more)
         try:
             first, *others = (convert(row, *more) for row in self._rows)
         except Exception as error:
-            raise NotVectorized(what, fix) from error
+            raise describe() from error
         if any(other != first for other in others):
-            raise NotVectorized(what, fix)
+            raise describe()
         return first
 
 
@@ -416,6 +460,21 @@ def _is_basic(index: Any) -> bool:
     return index is None or index is ... or type(index) is int
 
 
+def _is_batched_integer(value: Any) -> bool:
+    return type(value) is Batched and type(value._rows) is list and type(value._rows[0]) is int
+
+
+def _is_minibatch(index: Any) -> bool:
+    return hasattr(type(index), "_require_indices")
+
+
+def _replace_minibatches(index: Any) -> Any:
+    """Return an index with the positions of a ``grad.sample()`` in its place."""
+    if type(index) is tuple:
+        return tuple(map(_replace_minibatches, index))
+    return index._require_indices() if _is_minibatch(index) else index
+
+
 def _count_axes(value: Any) -> int:
     """Return ``np.ndim`` of a rank's value."""
     if type(value) is Batched and isinstance(value._rows, np.ndarray) and RANKS.get():
@@ -511,9 +570,9 @@ def _define_operators() -> None:
         return lambda self: _elementwise(op, (self,))
 
     def conversion(convert: Any) -> Any:
-        what = "converts a value that differs between ranks to a Python number or string"
-        fix = f"use NumPy functions in place of float, int and math, and {PER_RANK}"
-        return lambda self, *more: self._common(convert, what, fix, *more)
+        return lambda self, *more: self._common(
+            convert, partial(self._describe_conversion, convert), *more
+        )
 
     methods: dict[str, Any] = {}
     arithmetic = "add sub mul truediv floordiv mod pow matmul and or xor lshift rshift"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from dectool._display._html import table_of
-from dectool._utils._columns import ALIASES
+from dectool._utils._columns import ALIASES, select_numbers
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
@@ -47,13 +47,13 @@ class ColumnTable:
         return list(self.records)
 
     def to_pandas(self) -> pd.DataFrame:
-        """Return the records as a DataFrame with one row per recorded step.
+        """Return the records as a DataFrame with one row per recorded step, without arrays.
 
         Raises:
             MissingDependencyError: pandas is not installed.
         """
         pandas = require("pandas", extra="plot", purpose=f"{type(self).__name__}.to_pandas")
-        table: pd.DataFrame = pandas.DataFrame(self.records)
+        table: pd.DataFrame = pandas.DataFrame(select_numbers(self.records))
         return table
 
     @staticmethod

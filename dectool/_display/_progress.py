@@ -1,4 +1,4 @@
-"""Progress bar of long runs, on interactive terminals and in notebooks."""
+"""Progress bar of long runs, on interactive terminals and in notebooks, or lines in a log."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _DELAY = 0.5
 """Seconds before a notebook shows a bar: a short run leaves no trace in its cell."""
 _PERIOD = 0.2
 """Seconds between two pictures of a bar in a notebook, each a message to the browser."""
+_LINES = (5.0, 300.0)
+"""Least and most seconds between two lines of a log; in between, a tenth of the time so far."""
 
+_status: ContextVar[Callable[[], str]] = ContextVar("dectool_status", default=str)
 _is_hidden = ContextVar("dectool_hides_progress", default=False)
 _redraw: ContextVar[Callable[[], None] | None] = ContextVar("dectool_redraw", default=None)
 """Draws the bar of the search that is under way."""
@@ -38,6 +41,23 @@ def hide_progress() -> Iterator[None]:
         _is_hidden.reset(token)
 
 
+@contextmanager
+def show_status(get_status: Callable[[], str]) -> Iterator[None]:
+    """End the bars that the block opens with a text, such as the latest metrics."""
+    token = _status.set(get_status)
+    try:
+        yield
+    finally:
+        _status.reset(token)
+
+
+def is_shown(show: bool | None) -> bool:
+    """Return whether :func:`progress_bar` shows anything for this argument."""
+    if show is None:
+        return not _is_hidden.get() and (_in_notebook() or sys.stderr.isatty())
+    return bool(show)
+
+
 def progress_bar(
     show: bool | None, label: str, total: int, unit: str = "steps"
 ) -> AbstractContextManager[_Advance]:
@@ -53,12 +73,11 @@ def progress_bar(
         >>> with progress_bar(False, "EXTRA", 10) as advance:
         ...     advance(5)
     """
-    notebook = _in_notebook()
-    if show is None:
-        show = not _is_hidden.get() and (notebook or sys.stderr.isatty())
-    if not show:
+    if not is_shown(show):
         return nullcontext(lambda step, note="", total=None, left=None: None)
-    return (_notebook_bar if notebook else _terminal_bar)(label, total, unit)
+    if _in_notebook():
+        return _notebook_bar(label, total, unit)
+    return (_terminal_bar if sys.stderr.isatty() else _log_lines)(label, total, unit)
 
 
 @contextmanager
@@ -110,6 +129,36 @@ def _in_notebook() -> bool:
 
 
 @contextmanager
+def _log_lines(label: str, total: int, unit: str) -> Iterator[_Advance]:
+    """Print a line now and then, and one at the end."""
+    get_status = _status.get()
+    stream = sys.stderr  # a simulation replaces it while a rank has its turn
+    began = time.monotonic()
+    due = began + _LINES[0]
+    first: tuple[float, int] | None = None
+    reached = 0, total
+
+    def write(text: str) -> None:
+        parts = [f"{label}: {reached[0]}/{reached[1]} {unit}", text, get_status()]
+        print(", ".join(filter(None, parts)), file=stream, flush=True)
+
+    def advance(step: int, note: str = "", total: int = total, left: str | None = None) -> None:
+        nonlocal first, due, reached
+        now = time.monotonic()
+        first = first or (now, step)
+        reached = step, total
+        if now >= due and step < total:
+            due = now + min(max(_LINES[0], (now - began) / 10), _LINES[1])
+            if left is None:
+                left = _left(now - first[0], step - first[1], total - step)
+            write(", ".join(filter(None, [left, note])))
+
+    yield advance
+    if first is not None:
+        write(f"{_format_time(time.monotonic() - began)} elapsed")
+
+
+@contextmanager
 def _terminal_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
     from rich.console import Console
     from rich.progress import BarColumn, Progress, Task, TextColumn, TimeRemainingColumn
@@ -120,11 +169,17 @@ def _terminal_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
             left = task.fields["left"]
             return super().render(task) if left is None else Text(left, "progress.remaining")
 
+    class Status(TextColumn):
+        def render(self, task: Task) -> Text:
+            return Text(get_status())
+
+    get_status = _status.get()
     columns = (
         TextColumn("{task.description}", markup=False),
         BarColumn(),
         TextColumn(f"{{task.completed}}/{{task.total}} {unit}"),
         TimeLeft(),
+        Status(""),
     )
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
         task = progress.add_task(label, total=total, left=None)
@@ -143,6 +198,7 @@ def _notebook_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
     first: tuple[float, int] | None = None
     drawn = began + _DELAY - _PERIOD
     name: str | None = None
+    get_status = _status.get()
 
     def advance(step: int, note: str = "", total: int = total, left: str | None = None) -> None:
         nonlocal first, drawn, name
@@ -153,6 +209,7 @@ def _notebook_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
         drawn = now
         if left is None:
             left = _left(now - first[0], step - first[1], total - step)
+        left = ", ".join(filter(None, [left, get_status()]))
         picture = _picture(f"{label} {note}".rstrip(), step, total, unit, left)
         if name is None:
             name = f"dectool-{uuid.uuid4().hex}"

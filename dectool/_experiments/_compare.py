@@ -183,6 +183,7 @@ def compare(
             core, and 1 for training on "mpi" and on a cluster. Functions and classes defined in a
             script or notebook are sent to the workers.
         progress: Whether to show a progress bar; default: on a terminal and in a notebook.
+            Elsewhere, ``True`` prints lines.
         executor: Any ``concurrent.futures`` executor to submit the runs to, for example on multiple
             machines: ``mpi4py.futures.MPIPoolExecutor()``, a Dask client's ``get_executor()``,
             submitit or joblib's loky. Its workers need dectool. Default: processes on this machine.

@@ -61,6 +61,7 @@ def study(
             shared study are always made in the tasks themselves.
         executor: A ``concurrent.futures`` executor to run on instead; see :func:`dectool.compare`.
         progress: Whether to show a progress bar; default: on a terminal and in a notebook.
+            Elsewhere, ``True`` prints lines.
 
     Returns:
         All runs, each with its final iterates. :meth:`Comparison.table` and :meth:`Comparison.plot`

@@ -18,6 +18,7 @@ from pathlib import PurePath
 from typing import IO, Any, TypeAlias, cast
 
 from dectool._io._paths import expand_home
+from dectool._utils._text import note_file_title
 from dectool.errors import ArgumentError, DataError
 
 FilePath: TypeAlias = str | os.PathLike[str]
@@ -121,7 +122,7 @@ class Source:
         name = PurePath(self._path)
         if name.suffix.lower() in _ENDINGS:
             name = name.with_suffix("")
-        return name.stem or name.name
+        return note_file_title(name.stem or name.name)
 
     def _raw(self) -> IO[bytes]:
         return open(self._path, "rb") if self._content is None else io.BytesIO(self._content)

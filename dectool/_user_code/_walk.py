@@ -136,7 +136,9 @@ def _list_first(value: Any) -> Edges:
     if is_builtin(kind) and not (hasattr(kind, "_has_own_code") or _has_step(value)):
         # It may only wrap functions of the user.
         return [(None, one) for one in getattr(value, "__dict__", {}).values() if callable(one)]
-    bound = [(None, getattr(value, name, None)) for name in ("__self__", "__func__", "fget")]
+    bound = [(None, getattr(value, name, None)) for name in ("__self__", "__func__")]
+    is_dynamic = hasattr(kind, "__getattr__")  # a mock would make up attributes without end
+    bound.append((None, None if is_dynamic else getattr(value, "fget", None)))
     return [*bound, (None, kind), ("__dict__", getattr(value, "__dict__", None))]
 
 

@@ -7,6 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from dectool.errors import ArgumentError
+
 COLUMNS = (
     "step",
     "time",
@@ -63,6 +65,20 @@ ALIASES = {"steps": "step", "seconds": "time", "rounds": "communication_rounds"}
 
 KEYS = ("algorithm", "topology", "network", "compute")
 """Columns in which the runs of a group agree; their seeds differ."""
+
+
+def select_numbers(records: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the columns that have one number per record, and no array."""
+    return {name: column for name, column in records.items() if getattr(column, "ndim", 1) == 1}
+
+
+def require_number(what: str, name: str, shape: tuple[int, ...]) -> None:
+    """Raise an ``ArgumentError`` if a metric has a shape, although ``what`` needs a number."""
+    if shape:
+        raise ArgumentError(
+            f"{what} needs a number, but the metric {name!r} is an array of shape {shape}; add a "
+            "metric that returns a number, such as its norm"
+        )
 
 
 def read_error(records: Mapping[str, Any], name: str) -> Any:

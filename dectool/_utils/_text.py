@@ -12,6 +12,16 @@ from typing import TextIO
 
 _SPELLINGS = {"‖": "||", "≤": "<=", "≥": ">=", "²": "^2", "ᵢ": "_i", "⊥": "is orthogonal to"}
 
+FILE_TITLES: set[str] = set()
+"""The names with dollar signs that files have given to graphs and datasets: no formulas."""
+
+
+def note_file_title(title: str) -> str:
+    """Return the name that a file gives to its content, and remember that it is plain text."""
+    if title.count("$") > 1:
+        FILE_TITLES.add(title)
+    return title
+
 
 def make_printable(text: str, stream: TextIO | None = None) -> str:
     """Return a text with ASCII in place of the characters that a stream cannot encode.

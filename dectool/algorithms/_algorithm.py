@@ -25,9 +25,10 @@ from dectool._user_code._annotations import read_annotations, read_signature
 from dectool._utils._checks import check_real
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
+from dectool.algorithms._field_order import check_field_order, explain_required_fields
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
-from dectool.errors import ArgumentError
+from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import Schedule, Topology
 from dectool.topology.io._argument import convert_topology
 
@@ -273,14 +274,25 @@ class Algorithm(abc.ABC):
     shards: ClassVar[Literal["elements", "blocks"] | None] = None
     needs_whole: ClassVar[str] = ""
 
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        explain_required_fields(cls)
+
     def __post_init__(self) -> None:
         """Check the step size, and convert NumPy scalars to Python scalars."""
+        check_field_order(type(self))
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
             # A NumPy float64 would promote single precision, and JSON cannot store it.
             if isinstance(value, np.generic):
                 object.__setattr__(self, field.name, value.item())
         rate: Any = getattr(self, "lr", None)
+        if type(rate) in (list, tuple, dict) or (type(rate) is np.ndarray and rate.ndim):
+            raise ArgumentTypeError(
+                f"{self.name}: lr={rate!r:.60} must be a number or a function of the step. For a "
+                "step size per rank, write an Algorithm with a field of another name, such as "
+                "rates, and use self.rates[comm.rank] in its step"
+            )
         at_rest = rate is _SCHEDULED_ZERO or (self.may_rest and rate is not False and rate == 0)
         if hasattr(self, "lr") and not callable(rate) and not at_rest:
             check_real(

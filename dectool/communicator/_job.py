@@ -32,7 +32,11 @@ class Observation:
 
 
 class Observer(Protocol):
-    """Receives the observations of a run, in one process."""
+    """Receives the observations of a run, in one process.
+
+    It may have a function ``monitor`` of one value that returns a bool, and that must run in the
+    process that started the run. A backend that moves the observer may relay its calls.
+    """
 
     @property
     def live(self) -> bool:

@@ -292,6 +292,9 @@ class Comparison:
         """Return the best settings; see :meth:`best`."""
         runs = self._list_apart()
         if metric not in (None, *(known := _run.list_columns(runs))):
+            for run in runs:
+                shape = np.shape((run.records or {}).get(str(metric), ()))
+                _columns.require_number("a table or a ranking", str(metric), shape[1:])
             raise ArgumentError(f"no run has the metric {metric!r}; {nearest(str(metric), known)}")
         if self._is_training and not (target is None and cost is None):
             raise ArgumentError(
@@ -501,12 +504,14 @@ class Comparison:
         target: float | None = None,
         cost: str | None = None,
         maximize: bool | None = None,
+        average: str = "median",
         **line: Any,
     ) -> Axes:
         """Plot one line per combination, with a band over the seeds; return the axes.
 
-        Each line is the median over the seeds at each record, truncated to the shortest run, and
-        the band is the interquartile range. Diverged runs are clipped at 30 times the maximum of
+        Each line is the ``average`` over the seeds at each record, truncated to the shortest run.
+        A metric that is an array has a line for each entry, and no band.
+        Diverged runs are clipped at 30 times the maximum of
         the other runs and of all initial values. The first dimension that varies (algorithms, then
         topologies, networks and compute models) is encoded by color, the second by line style, and
         the rest by markers, so every line is distinct. The legend below the axes has a section for
@@ -532,14 +537,17 @@ class Comparison:
             target: The value of ``y`` for which settings are chosen; see :meth:`best`.
             cost: What they minimize on the way; see :meth:`best`.
             maximize: Whether higher values of ``y`` are better; see :meth:`best`.
+            average: "median", with the interquartile range as its band, or "mean", with one
+                standard error on each side.
             line: Passed to matplotlib's ``plot``.
 
         Raises:
             ArgumentError: The column is unknown, or "time" is requested for a run without timing.
             MissingDependencyError: matplotlib is not installed.
         """
-        from dectool.plotting import _panels, _studies, draw_comparison
+        from dectool.plotting import _curves, _labels, _panels, _studies, draw_comparison
 
+        _curves.check_average(average)
         is_tuned = y in _run.list_columns(self.runs) and y not in _columns.COSTS
         tuning = self._tune(
             y if is_tuned and not self._is_training else None, target, cost, maximize
@@ -548,17 +556,19 @@ class Comparison:
         best = [run for group in tuning.best for run in group]
         if self._is_study:
             grid = Grid(self.runs, tuning)
-            panels = dict(zip(grid.list_titles(), grid.columns.values(), strict=True))
+            panels = dict(
+                zip(grid.list_titles(_labels.name_value), grid.columns.values(), strict=True)
+            )
             width = len({column[-1:] for column in grid.columns})
             is_timed = all(tuning.is_timed(run) for run in best if run.records)
             x = x or ("time" if is_timed else "step")
             width = width if width > 1 else len(panels)
-            return _panels.draw_panels(panels, width, y, x, ax, line, self._replaced)
+            return _panels.draw_panels(panels, width, y, x, ax, line, self._replaced, average)
         if not self._is_training:
             swept = any(run.settings for run in self)
             shown = Comparison(best, self.about) if swept else self
             usual = "time" if "duration" in self.about else "step"
-            return draw_comparison(shown, y, x or usual, ax, line)
+            return draw_comparison(shown, y, x or usual, ax, line, average)
         ranking = self.ranking(y)
         timed = any(_run.final(run, "time") > 0.0 for run in best)
         x = "time" if x == "seconds" else x or ("time" if timed else "step")
@@ -573,14 +583,20 @@ class Comparison:
             if len((records := _run.curve(run, y))[y]):
                 groups.setdefault(names, []).append(records)
         target = ranking.target if y == self._column() else None
-        return _studies.draw_seeds(groups, chosen, y, x, target, ax, line)
+        return _studies.draw_seeds(groups, chosen, y, x, target, ax, line, average)
 
     def plot_sweep(
-        self, name: str, y: str | None = None, ax: Axes | None = None, **line: Any
+        self,
+        name: str,
+        y: str | None = None,
+        ax: Axes | None = None,
+        *,
+        average: str = "median",
+        **line: Any,
     ) -> Axes:
         """Plot the final value of a metric against a swept hyperparameter; return the axes.
 
-        Points are medians over the seeds, with their range; a cross at the top marks a diverged or
+        Points are averages over the seeds, with their range; a cross at the top marks a diverged or
         failed run. Other swept values are the best for each point, and are named in the legend,
         or at the points where they differ.
 
@@ -592,14 +608,16 @@ class Comparison:
             name: A key of ``sweep``, ``tune`` or ``across``.
             y: The metric; default: that of :meth:`plot`.
             ax: Axes to plot on; default: new axes.
+            average: "median" or "mean".
             line: Passed to matplotlib's ``plot``.
 
         Raises:
             ArgumentError: The name was not swept, or the metric is unknown.
             MissingDependencyError: matplotlib is not installed.
         """
-        from dectool.plotting import _studies
+        from dectool.plotting import _curves, _studies
 
+        _curves.check_average(average)
         if not (runs := [run for run in self if name in _run.get_values(run)]):
             swept = [*dict.fromkeys(key for run in self for key in _run.get_values(run))]
             raise ArgumentError(f"{name!r} was not swept; the sweep has {listing(swept)}")
@@ -617,7 +635,7 @@ class Comparison:
             others = {k: v for k, v in group[0].settings.items() if k != name}
             point = _studies.SweepPoint([*list_finals(group, y)], others)
             groups.setdefault(curve, {})[value] = point
-        return _studies.draw_sweep(groups, y, name, ax, line, linear=ranking.maximize)
+        return _studies.draw_sweep(groups, y, name, ax, line, average, linear=ranking.maximize)
 
     def to_html(self, path: str | os.PathLike[str]) -> Path:
         """Atomically write a self-contained report; return the path.

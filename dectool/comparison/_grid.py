@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
@@ -82,11 +82,11 @@ class Grid:
             and select_finite(list_finals(best, name))
         ]
 
-    def list_titles(self) -> list[str]:
+    def list_titles(self, join: Callable[[str, str], str] = "{}={}".format) -> list[str]:
         """Return the title of each column, such as "skew=8"."""
         texts = [format_values(values) for values in zip(*self.columns, strict=True)]
         return [
-            ", ".join(f"{name}={own[k]}" for name, own in zip(self.names, texts, strict=True))
+            ", ".join(join(name, own[k]) for name, own in zip(self.names, texts, strict=True))
             for k in range(len(self.columns))
         ]
 

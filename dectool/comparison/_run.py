@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._columns import KEYS, read_error
+from dectool._utils._columns import KEYS, KNOWN, read_error, select_numbers
 from dectool._utils._fields import OPTIONAL
 from dectool._utils._text import listing
 from dectool.errors import DataError
@@ -98,7 +98,7 @@ class Run:
     def row(self) -> dict[str, Any]:
         """Return the run as a row of the table."""
         first = self.reached or {}
-        ends = self.records or {}
+        ends = select_numbers(self.records or {})
         row = {
             **dict(zip(KEYS, self.key, strict=False)),
             **get_values(self),
@@ -189,8 +189,10 @@ def spell(column: str) -> str:
 
 
 def list_columns(runs: Sequence[Run]) -> list[str]:
-    """Return the columns that any of some runs has recorded, in order of appearance."""
-    return list(dict.fromkeys(name for run in runs for name in run.records or ()))
+    """Return the columns of numbers that any of some runs has, in order of appearance."""
+    columns = [item for run in runs for item in (run.records or {}).items()]
+    arrays = {name for name, column in columns if getattr(column, "ndim", 1) > 1}
+    return list(dict.fromkeys(name for name, _ in columns if name not in arrays))
 
 
 def count_steps(runs: Sequence[Run]) -> int:
@@ -245,7 +247,8 @@ def curve(run: Run, metric: str) -> dict[str, Any]:
     if not run.records or metric not in run.records:
         return {name: np.empty(0) for name in (*COSTS, metric)}
     logged = ~np.isnan(run.records[metric])
-    records = {name: np.asarray(column)[logged] for name, column in run.records.items()}
+    numbers = select_numbers(run.records)
+    records = {name: np.asarray(column)[logged] for name, column in numbers.items()}
     if (width := window(run, metric)) > 1:
         count = len(records[metric])
         sums = np.convolve(records[metric], np.ones(width))[:count]
@@ -280,10 +283,9 @@ def find_hits(run: Run, metric: str, target: float, sign: int) -> Any:
 def to_json(value: Any) -> Any:
     """Return the value for JSON, with NaN and infinity as strings."""
     if isinstance(value, Mapping):
-        return {
-            name: _encode_iterates(part) if name == "x" and np.ndim(part) > 1 else to_json(part)
-            for name, part in value.items()
-        }
+        return {name: to_json(part) for name, part in value.items()}
+    if isinstance(value, np.ndarray) and value.ndim > 1 and value.dtype.kind in "biufc":
+        return _encode_array(value)
     if isinstance(value, np.ndarray):
         return [to_json(part) for part in value.tolist()]
     if isinstance(value, float) and not math.isfinite(value):
@@ -291,7 +293,7 @@ def to_json(value: Any) -> Any:
     return value
 
 
-def _encode_iterates(x: np.ndarray[Any, Any]) -> dict[str, Any]:
+def _encode_array(x: np.ndarray[Any, Any]) -> dict[str, Any]:
     data = base64.b64encode(x.tobytes()).decode()
     return {"dtype": x.dtype.str, "shape": list(x.shape), "base64": data}
 
@@ -314,7 +316,11 @@ def check_stored(stored: Mapping[str, Any]) -> None:
             raise TypeError(f"a run's {name!r} is {stored[name]!r:.40}")
     for name, ndim in (("records", 1), ("reached", 0), ("stop", 0)):
         for column, values in (stored.get(name) or {}).items():
-            if np.ndim(values) != ndim or np.asarray(values).dtype.kind not in "biuf":
+            is_array = name == "records" and column not in KNOWN and np.ndim(values) > 2
+            if (
+                not (is_array or np.ndim(values) == ndim)
+                or np.asarray(values).dtype.kind not in "biuf"
+            ):
                 raise TypeError(f"{column!r} in a run's {name!r} has other values than numbers")
 
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._utils._columns import ALIASES, COSTS, KNOWN, read_error
+from dectool._utils._columns import ALIASES, COSTS, KNOWN, read_error, select_numbers
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _run
 from dectool.comparison._quality import list_finals
@@ -79,7 +79,10 @@ class Target(NamedTuple):
         if not hits[-1:].any():
             return None
         first = logged[hits.argmax()]
-        return {name: np.asarray(column)[first].item() for name, column in records.items()}
+        return {
+            name: np.asarray(column)[first].item()
+            for name, column in select_numbers(records).items()
+        }
 
 
 @final

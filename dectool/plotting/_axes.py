@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from dectool._utils._optional import require
+from dectool._utils._text import FILE_TITLES
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
+_DOLLAR = re.compile(r"(?<!\\)\$")
 _LABELS = {
     "step": "step",
     "time": "time [s]",
@@ -41,6 +44,38 @@ def literal(text: str) -> str:
     return f"{' ' * text.startswith('_')}{text}".replace("$", r"\$")
 
 
+def as_label(text: str) -> str:
+    """Return a name with its formulas, in which a leading underscore hides no legend entry."""
+    return escape_text(f" {text}" if text.startswith("_") else text)
+
+
+def escape_text(text: str) -> str:
+    r"""Escape the dollar signs of a name, unless they enclose formulas that the user has written.
+
+    Example:
+        >>> escape_text("$x^2$"), escape_text("$5"), escape_text("$^$")
+        ('$x^2$', '\\$5', '\\$^\\$')
+    """
+    for title in FILE_TITLES:
+        text = text.replace(title, _DOLLAR.sub(r"\\$", title))
+    count = len(_DOLLAR.findall(text))
+    is_valid = count % 2 == 0 and (count == 0 or _can_typeset(text))
+    return text if is_valid else _DOLLAR.sub(r"\\$", text)
+
+
+def _can_typeset(text: str) -> bool:
+    if require("matplotlib", extra="plot", purpose="drawing").rcParams["text.usetex"]:
+        return True
+    from matplotlib.mathtext import MathTextParser
+
+    try:
+        for line in filter(_DOLLAR.search, text.splitlines()):
+            MathTextParser("path").parse(line)
+    except ValueError:
+        return False
+    return True
+
+
 def new_axes() -> Axes:
     """Create axes in a new figure whose PDF files embed TrueType fonts.
 
@@ -62,8 +97,8 @@ def new_figure(**options: Any) -> Figure:
 def label_axes(axes: Axes, x: str, y: str, replaced: Collection[str] = ()) -> None:
     """Label both axes with their columns; those that the user has replaced keep their names."""
     labels = {name: label for name, label in _LABELS.items() if name not in replaced}
-    axes.set_xlabel(labels.get(x, literal(x)))
-    axes.set_ylabel(labels.get(y, literal(y)))
+    axes.set_xlabel(labels.get(x, as_label(x)))
+    axes.set_ylabel(labels.get(y, as_label(y)))
     if x == "bytes":
         show_bytes(axes.xaxis)
     if y == "bytes":

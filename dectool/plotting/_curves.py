@@ -15,10 +15,11 @@ from dectool._utils._columns import (
     KNOWN,
     has_negative_gap,
     main_column,
+    require_number,
 )
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError
-from dectool.plotting._axes import label_axes, literal, new_axes
+from dectool.plotting._axes import as_label, escape_text, label_axes, new_axes
 from dectool.plotting._data import ComparisonData, HistoryData, TrainingData
 from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
 from dectool.plotting._labels import distinguish_labels, shorten_labels
@@ -35,6 +36,11 @@ _BEYOND = 30.0
 """Diverged curves are cut off at this multiple of the largest other value."""
 _CROWD = 12
 """With more curves than this, each gets half as many markers."""
+_MOST_LINES = 10_000
+"""Most entries of an array that are drawn."""
+_NOISY = 8
+"""A band has no outline if its edge turns more often than this."""
+AVERAGES: dict[str, Any] = {"median": np.median, "mean": np.mean}
 _SETTINGS = ("weights", "problem", "channel", "network", "compute", "batch_size", "seed")
 """Entries of a history's ``about`` that may tell its curve from another."""
 _NAMED = "_dectool_named"
@@ -48,14 +54,36 @@ def draw_history(
     y, x = check_columns([history.records], y, x)
     check_clock(y, x, [history.records], "this run")
     values, along = history[y].astype(float), history[x].astype(float)
-    name = f"{history.about['algorithm']}, {history.about['topology']}"
+    name = ", ".join(escape_text(history.about[key]) for key in ("algorithm", "topology"))
     axes = new_axes() if ax is None else ax
     shown = np.isfinite(values) & (values > set_scale(axes, y, [history.records]))
     label_axes(axes, x, y, history.about.get("replaced", ()))
+    if values.ndim > 1:
+        _draw_entries(axes, along, np.where(shown, values, np.nan), normalize_line(line))
+        draw_legend(axes, [collect_labels(axes)])
+        return axes
     settings = {key: history.about[key] for key in _SETTINGS if key in history.about}
     settings = {**history.about.get("parameters", {}), **settings, "y": y}
     draw_line(axes, along[shown], values[shown], name, settings, line)
     return axes
+
+
+def _draw_entries(axes: Axes, along: _Array, values: _Array, look: dict[str, Any]) -> None:
+    """Draw a line for each entry of an array (records, ...); a label names all, or each color."""
+    colors = next(length for length in reversed(values.shape) if length > 1)
+    styles = CurveStyles(colors, first=_count_styles(axes))
+    labels = look.get("label")
+    if labels is None or isinstance(labels, str):
+        labels = [labels]
+    elif len(labels := [escape_text(str(label)) for label in labels]) != colors:
+        raise ArgumentError(
+            f"label has {len(labels)} names; pass one, or one for each of the {colors} colors"
+        )
+    for number, entry in enumerate(values.reshape(len(along), -1).T):
+        own = {"color": styles.of(number % colors)["color"], "linewidth": 1.0, **look}
+        axes.plot(
+            along, entry, **{**own, "label": labels[number] if number < len(labels) else None}
+        )
 
 
 def draw_line(
@@ -108,7 +136,12 @@ def draw_training(
 
 
 def draw_comparison(
-    comparison: ComparisonData, y: str, x: str, ax: Axes | None, line: dict[str, Any]
+    comparison: ComparisonData,
+    y: str,
+    x: str,
+    ax: Axes | None,
+    line: dict[str, Any],
+    average: str = "median",
 ) -> Axes:
     """Plot every configuration of a comparison; see :meth:`dectool.Comparison.plot`."""
     recorded = [run.records for run in comparison if run.records]
@@ -137,12 +170,12 @@ def draw_comparison(
         ]
         names = [key[0], key[1], *(key[i] for way in ways for i in way if i > 1)]
         look = {**looks.of(*places), "markevery": space_markers(number, len(groups))}
-        label = literal(", ".join(names))
+        label = as_label(", ".join(names))
         if any(chosen):
             names = [key[0], *(key[i] for way in ways for i in way if i > 0), chosen[number]]
             label = wrap_label(axes, ", ".join(filter(None, names)))
         look = {**look, "label": label, **line}
-        draw_median(axes, tables, y, x, (bottom, top), look, len(groups))
+        draw_average(axes, tables, y, x, (bottom, top), look, len(groups), average)
     label_axes(axes, x, y, comparison.about.get("replaced", ()))
     shown = {name: value for name, value in line.items() if name != "label"}
     # A section for each style cannot name swept values, which differ from curve to curve.
@@ -155,7 +188,13 @@ def draw_comparison(
     return axes
 
 
-def draw_median(
+def check_average(average: Any) -> None:
+    """Raise an ``ArgumentError`` for an unknown average over the seeds."""
+    if not isinstance(average, str) or average not in AVERAGES:
+        raise ArgumentError(f"average={average!r} is unknown; pass 'median' or 'mean'")
+
+
+def draw_average(
     axes: Axes,
     tables: Sequence[Mapping[str, Any]],
     y: str,
@@ -163,9 +202,18 @@ def draw_median(
     limits: tuple[float, float],
     look: dict[str, Any],
     many: int,
+    average: str,
 ) -> None:
-    """Draw the median over the seeds and their interquartile range, as one of ``many`` curves."""
-    along, low, middle, high = _quartiles(tables, y, x, *limits)
+    """Draw the average over the seeds and its band, up to the shortest run, as one of ``many``."""
+    length = min(len(table[y]) for table in tables)
+    values = np.array([table[y][:length] for table in tables], dtype=np.float64)
+    along = np.mean([table[x][:length] for table in tables], axis=0)
+    if values.ndim > 2:
+        middle = AVERAGES[average](values, axis=0)
+        shown = (middle > limits[0]) & (np.abs(middle) <= limits[1])
+        _draw_entries(axes, along, np.where(shown, middle, np.nan), look)
+        return
+    along, low, middle, high = _summarize_seeds(along, values, average, *limits)
     axes.plot(along, middle, **look)
     if len(tables) > 1:
         _draw_band(axes, (along, low, high), look, many)
@@ -174,14 +222,23 @@ def draw_median(
 def set_scale(axes: Axes, y: str, tables: Sequence[Mapping[str, Any]]) -> float:
     """Choose the scale of the y axis; return the value at or below which nothing can be shown."""
     linear = y == "accuracy" or (y == "gap" and any(map(has_negative_gap, tables)))
-    if y == "objective" or y not in KNOWN:
-        earlier = [np.asarray(line.get_ydata(), float) for line in axes.lines]
+    earlier = (np.asarray(line.get_ydata(), float) for line in axes.lines)
+    if any(np.ndim(table[y]) > 1 for table in tables):
+        linear = not any(_decays(table[y]) for table in tables)
+        linear |= any((drawn < 0.0).any() for drawn in (*earlier, *(table[y] for table in tables)))
+    elif y == "objective" or y not in KNOWN:
         values = np.concatenate([[], *earlier, *(table[y] for table in tables)])
         sizes = values[np.isfinite(values) & (values > 0.0)]
         wide = sizes.size and (y == "objective" or sizes.max() > 100.0 * sizes.min())
         linear = not wide or bool((values < 0.0).any())
     axes.set_yscale("linear" if linear else "log")
     return -np.inf if linear else 0.0
+
+
+def _decays(arrays: _Array) -> bool:
+    """Return whether the largest entry falls by more than two decades, as that of errors does."""
+    largest = np.fmax.reduce(arrays.reshape(len(arrays), -1), axis=1)
+    return bool(np.fmax.reduce(largest) > 100.0 * largest[-1])
 
 
 def find_cutoff(comparison: Iterable[Any], y: str) -> float:
@@ -191,22 +248,30 @@ def find_cutoff(comparison: Iterable[Any], y: str) -> float:
         return np.inf
     tables = [run.records for run in comparison if run.records]
     seen = [table[y][:1] if gone else table[y] for table, gone in zip(tables, lost, strict=True)]
-    return _BEYOND * float(np.nanmax(np.abs(np.concatenate(seen).astype(float))))
+    return _BEYOND * float(np.nanmax(np.abs(np.concatenate(seen, axis=None).astype(float))))
 
 
-def _quartiles(
-    tables: Sequence[Mapping[str, Any]], y: str, x: str, bottom: float, top: float
+@np.errstate(over="ignore", invalid="ignore")  # of diverged runs
+def _summarize_seeds(
+    along: _Array, values: _Array, average: str, bottom: float, top: float
 ) -> _Array:
-    """Return x, and the quartiles of y over the seeds, up to the shortest run; shape (4, records).
+    """Return x, and the average of some values (seeds, records) between its band; (4, records).
 
-    Records are dropped unless they are finite, above ``bottom`` and at most ``top``.
+    The band of a median is the interquartile range, and that of a mean one standard error. Records
+    are dropped unless they are finite, above ``bottom`` and at most ``top``.
     """
-    length = min(len(table[y]) for table in tables)
-    found = np.array([table[y][:length] for table in tables], dtype=np.float64)
-    along = np.mean([table[x][:length] for table in tables], axis=0)
-    shown = ((found > bottom) & np.isfinite(found)).all(axis=0)
-    quartiles = np.quantile(found[:, shown], (0.25, 0.5, 0.75), axis=0)
-    drawn: _Array = np.stack([along[shown], *quartiles])
+    shown = np.isfinite(values).all(axis=0)
+    if average == "median":
+        shown &= (values > bottom).all(axis=0)
+        band = np.quantile(values[:, shown], (0.25, 0.5, 0.75), axis=0)
+    else:
+        mean = values.mean(axis=0)
+        shown &= mean > bottom
+        error = values.std(axis=0) / np.sqrt(max(1, len(values) - 1))
+        # If one seed dominates, the band would reach far below all others on a logarithmic axis.
+        low = np.maximum(mean - error, np.where(values > bottom, values, mean).min(axis=0))
+        band = np.stack([low, mean, mean + error])[:, shown]
+    drawn: _Array = np.stack([along[shown], *band])
     return drawn[:, drawn[2] <= top]
 
 
@@ -241,13 +306,15 @@ def _build_legend(
 
 
 def _draw_band(axes: Axes, band: tuple[Any, Any, Any], look: dict[str, Any], many: int) -> None:
-    """Shade the range over the seeds, with edges in the curve's line style."""
+    """Shade the range over the seeds, with edges in the curve's line style if they are smooth."""
     from matplotlib.colors import to_rgba
 
+    turns = np.count_nonzero(np.diff(band[2][1:] > band[2][:-1]))
+    is_noisy = turns > _NOISY
     axes.fill_between(
         *band,
         facecolor=to_rgba(look["color"], 0.6 / (many + 2)),
-        edgecolor=to_rgba(look["color"], 0.8),
+        edgecolor=to_rgba(look["color"], 0.0 if is_noisy else 0.8),
         linestyle=look["linestyle"],
         linewidth=0.5,
     )
@@ -259,6 +326,8 @@ def normalize_line(line: Mapping[str, Any]) -> dict[str, Any]:
     from matplotlib.lines import Line2D
 
     given = dict(normalize_kwargs(dict(line), Line2D))
+    if isinstance(given.get("label"), str):
+        given["label"] = escape_text(given["label"])
     # An explicit marker is drawn at every point.
     return {"markevery": None, **given} if "marker" in given else given
 
@@ -287,6 +356,13 @@ def check_columns(tables: Sequence[Mapping[str, Any]], y: str, x: str) -> tuple[
             raise ArgumentError(f"no column {name!r}; {hint}{known}")
     y, x = (name if name in columns else ALIASES[name] for name in (y, x))
     _check_known(y, x, tables)
+    for table in tables:
+        require_number("the x axis", x, np.shape(table[x])[1:])
+        if (entries := np.size(table[y][:1])) > _MOST_LINES:
+            raise ArgumentError(
+                f"y={y!r} has {entries:,} entries, too many for a line each; record fewer, or plot "
+                f"a part of records[{y!r}] with Matplotlib"
+            )
     return y, x
 
 

@@ -13,7 +13,7 @@ import numpy as np
 from dectool._utils._checks import check_index
 from dectool._utils._text import describe_gap
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.plotting._axes import literal, new_axes, new_figure
+from dectool.plotting._axes import as_label, new_axes, new_figure
 from dectool.plotting._data import ScheduleData, TopologyData
 from dectool.plotting._looks import COLORS, INK
 from dectool.plotting._places import Floats, arrange, complete_positions
@@ -73,7 +73,7 @@ def draw_topology(topology: TopologyData | ScheduleData | Any, ax: Axes | None =
         else _describe_topology(topology)
     )
     _draw_graph(axes, _read_weights(W), _lay_out([W], topology.positions))
-    axes.set_title(literal(f"{topology.name}\n{text}"), fontsize="small")
+    axes.set_title(as_label(f"{topology.name}\n{text}"), fontsize="small")
     return axes
 
 
@@ -103,7 +103,7 @@ def draw_steps(
         axes.set_title(f"step {k}", fontsize="small")
     period = f"period {schedule.period}" if schedule.period else "no period"
     part = f", {len(shown)} steps shown" if len(shown) < (schedule.period or 0) else ""
-    figure.suptitle(literal(f"{schedule.name}; {period}{part}"), fontsize="medium", wrap=True)
+    figure.suptitle(as_label(f"{schedule.name}; {period}{part}"), fontsize="medium", wrap=True)
     return figure
 
 

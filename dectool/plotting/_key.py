@@ -6,11 +6,12 @@ labels are measured once; rows are then added and the font is reduced until it f
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dectool.plotting._axes import literal
+from dectool.plotting._axes import as_label, escape_text
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
 _NARROW = 5.0
 """Figures narrower than this [inch] skip the largest font size."""
+_FORMULA = re.compile(r"(?<!\\)\$.*?(?<!\\)\$")
 _SIZES = (8.0, 7.0, 6.0, 5.0)
 """Candidate font sizes [point]; the first that leaves enough space for the curves is used."""
 _SHARE = 0.3
@@ -78,8 +80,13 @@ def draw_legend(axes: Axes, parts: Sequence[LegendSection]) -> None:
 def wrap_label(axes: Axes, name: str) -> str:
     """Escape a label and wrap it to fit below the axes."""
     wide = 72.0 * _cell_width(axes) / _SIZES[1] - _HANDLE - _BESIDE
-    lines = textwrap.wrap(name, max(20, int(0.9 * wide / _LETTER)))
-    return "\n".join(map(literal, lines)) or literal(name)
+    width = max(20, int(0.9 * wide / _LETTER))
+    name = escape_text(name)
+    formulas = _FORMULA.findall(name)
+    # A formula must stay on one line, where it takes about half the width of its source.
+    text = _FORMULA.sub(lambda match: "\0" + "\1" * (len(match[0]) // 2), name)
+    lines = textwrap.wrap(text, width, break_long_words="$" not in name)
+    return as_label(re.sub("\0\1*", lambda _: formulas.pop(0), "\n".join(lines)) or name)
 
 
 class _Margins(NamedTuple):

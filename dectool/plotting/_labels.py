@@ -6,6 +6,8 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from dectool.plotting._axes import escape_text
+
 _TOPOLOGY = re.compile(r"<Topology: (.+?), \d+ (?:directed )?edges, (.+?), \w+ stochastic>")
 _GRAPH = re.compile(r"<(?:Topology|Schedule): (.+?(?:stochastic|period|period \d+))>")
 _LONGEST = 40
@@ -21,12 +23,22 @@ def shorten_labels(texts: Iterable[str]) -> list[str]:
         >>> shorten_labels(["<Topology: ring of 5, 5 edges, lazy, doubly stochastic>", "star"])
         ['ring of 5, lazy', 'star']
     """
-    texts = list(texts)
+    texts = [*map(escape_text, texts)]  # before they are joined, which could pair two dollar signs
     for shorter in ([_TOPOLOGY.sub(r"\1, \2", text) for text in texts], texts):
         labels = [_GRAPH.sub(r"\1", text) for text in shorter]
         if len(set(labels)) == len(set(texts)):
             return labels
     return texts
+
+
+def name_value(name: str, text: str) -> str:
+    r"""Return "name=text", or only a label that is an equation itself.
+
+    Example:
+        >>> name_value("noise", "10"), name_value("noise", "$s = 10$")
+        ('noise=10', '$s = 10$')
+    """
+    return text if "$" in text and "=" in text else f"{name}={text}"
 
 
 def distinguish_labels(curves: Sequence[tuple[str, Mapping[str, Any]]]) -> list[str]:

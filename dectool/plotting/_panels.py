@@ -11,8 +11,8 @@ import numpy as np
 from dectool._utils._optional import require
 from dectool.errors import ArgumentError
 from dectool.plotting import _curves
-from dectool.plotting._axes import label_axes, literal, new_figure
-from dectool.plotting._labels import shorten_labels
+from dectool.plotting._axes import as_label, escape_text, label_axes, new_figure
+from dectool.plotting._labels import name_value, shorten_labels
 from dectool.plotting._looks import CurveStyles
 from dectool.plotting._sweeps import format_values
 
@@ -35,6 +35,7 @@ def draw_panels(
     ax: Any,
     line: dict[str, Any],
     replaced: Sequence[str],
+    average: str,
 ) -> Axes:
     """Draw the panels, by title, in rows of ``width``; return the axes of the first."""
     runs = [run for panel in panels.values() for group in panel.values() for run in group]
@@ -53,12 +54,12 @@ def draw_panels(
                 look = {
                     **styles.of(number),
                     "markevery": _curves.space_markers(number, len(methods)),
-                    "label": literal(_label(method, [*panels.values()])),
+                    "label": as_label(_label(method, [*panels.values()])),
                     **_curves.normalize_line(line),
                 }
-                _curves.draw_median(axes, tables, y, x, (bottom, top), look, len(methods))
+                _curves.draw_average(axes, tables, y, x, (bottom, top), look, len(methods), average)
         label_axes(axes, x, y, replaced)
-        axes.set_title(literal(title), fontsize="medium")
+        axes.set_title(as_label(title), fontsize="medium")
         if (place := axes.get_subplotspec()) and len(grid) > 1 and not place.is_first_col():
             axes.set_ylabel("")
     _draw_legend(grid)
@@ -92,12 +93,12 @@ def _create_axes(count: int, width: int, ax: Any) -> list[Axes]:
 def _label(method: str, panels: Sequence[Panel]) -> str:
     """Return a method with its chosen values: one for all panels, or one for each in order."""
     settings = [panel[method][0].settings if method in panel else {} for panel in panels]
-    parts = [method]
+    parts = [escape_text(method)]
     for name in dict.fromkeys(name for own in settings for name in own):
         texts = shorten_labels(format_values(own.get(name, "-") for own in settings))
         texts = texts[:1] if len(set(texts)) == 1 else texts
         if len(texts) <= _WIDEST:
-            parts.append(f"{name}={' / '.join(texts)}")
+            parts.append(name_value(name, " / ".join(texts)))
     return ", ".join(parts)
 
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from dectool._utils._text import duration
-from dectool.plotting._axes import label_axes, literal, new_axes
-from dectool.plotting._curves import _count_styles, normalize_line, space_markers
+from dectool.plotting._axes import as_label, label_axes, new_axes
+from dectool.plotting._curves import AVERAGES, _count_styles, normalize_line, space_markers
 from dectool.plotting._key import LegendSection, collect_labels, draw_legend, wrap_label
 from dectool.plotting._labels import shorten_labels
 from dectool.plotting._looks import INK, CurveStyles
@@ -53,8 +53,9 @@ def draw_seeds(
     target: float | None,
     ax: Axes | None,
     line: Mapping[str, Any],
+    average: str,
 ) -> Axes:
-    """Draw the median and the range of each group of records, and a line at the target.
+    """Draw the average and the range of each group of records, and a line at the target.
 
     The legend names the swept values that were ``chosen`` for each group.
     """
@@ -63,7 +64,8 @@ def draw_seeds(
     for number, (names, tables) in enumerate(groups.items()):
         length = min(len(table[y]) for table in tables)
         along, values = (np.array([table[name][:length] for table in tables]) for name in (x, y))
-        along, middle = np.median(along, axis=0), np.median(values, axis=0)
+        along = AVERAGES[average](along, axis=0)
+        middle = AVERAGES[average](values, axis=0)
         shown = np.isfinite(middle)
         look = {"markevery": space_markers(number, len(groups)), **key.look(names)}
         if x != "step" and length and not along.any():  # it sends nothing, or takes no time
@@ -102,10 +104,11 @@ def draw_sweep(
     x: str,
     ax: Axes | None,
     line: Mapping[str, Any],
+    average: str,
     *,
     linear: bool = False,
 ) -> Axes:
-    """Draw the median and the range of final values by hyperparameter; NaN as a cross on top.
+    """Draw the average and the range of final values by hyperparameter; NaN as a cross on top.
 
     Other swept values are named in the legend if a whole curve shares them, else at each point.
     The y axis suits the values, unless it has to be ``linear``.
@@ -127,7 +130,7 @@ def draw_sweep(
                 lost.append(places[value])
             seen += found
             found = found or [np.nan]
-            rows.append((places[value], np.median(found), min(found), max(found)))
+            rows.append((places[value], AVERAGES[average](found), min(found), max(found)))
             own = {k: v for k, v in points[value].chosen.items() if k not in shared[names]}
             if own and np.isfinite(found[0]):
                 _name_point(axes, name_settings([own])[0], rows[-1][:2], look["color"])
@@ -143,10 +146,10 @@ def draw_sweep(
     if not linear:
         scale_results(axes, seen)
     _fit_limits(axes, list(places.values()), seen, min(crossed, _ROWS))
-    texts = [literal(text) for text in shorten_labels(format_values(swept))]
+    texts = [as_label(text) for text in shorten_labels(format_values(swept))]
     axes.set_xticks(list(places.values()), thin_labels(texts) if numeric else texts)
     axes.set_xticks([], minor=True)
-    axes.set(xlabel=literal(x), ylabel=literal(f"final {y}"))
+    axes.set(xlabel=as_label(x), ylabel=as_label(f"final {y}"))
     key.draw(crosses=bool(crossed))
     return axes
 
@@ -160,7 +163,7 @@ def draw_step_times(times: Mapping[str, tuple[float, float]], axes: Axes) -> Non
     axes.barh(places, computing, 0.6, color="0.75", label="computation")
     bars = axes.barh(places, exposed, 0.6, computing, color="0.3", label="exposed communication")
     axes.bar_label(bars, [duration(total) for total in totals], padding=3)
-    axes.set_yticks(places, [literal(textwrap.fill(name, 32)) for name in times])
+    axes.set_yticks(places, [as_label(textwrap.fill(name, 32)) for name in times])
     axes.set(xlabel=f"time per step [{unit}]", xlim=(0.0, 1.2 * scale * totals.max()))
     axes.invert_yaxis()
     axes.figure.legend(loc="outside lower right", ncols=2, frameon=False, fontsize="small")
@@ -214,7 +217,7 @@ def _find_shared(points: Sequence[SweepPoint]) -> dict[str, Any]:
 
 def _name_point(axes: Axes, text: str, at: Any, color: Any) -> None:
     place: dict[str, Any] = {"textcoords": "offset points", "ha": "center", "va": "bottom"}
-    axes.annotate(literal(text), at, (0, 3), color=color, fontsize="x-small", **place)
+    axes.annotate(as_label(text), at, (0, 3), color=color, fontsize="x-small", **place)
 
 
 def _fit_limits(axes: Axes, xs: Sequence[float], ys: Sequence[float], rows: int) -> None:

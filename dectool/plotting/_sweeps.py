@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool.plotting._labels import shorten_labels
+from dectool.plotting._labels import name_value, shorten_labels
 
 _DECADE = 10.0
 """Values whose magnitudes differ by more than this factor get a logarithmic axis."""
@@ -44,7 +44,7 @@ def name_settings(settings: Sequence[Mapping[str, Any]]) -> list[str]:
         name: iter(shorten_labels(format_values(one[name] for one in settings if name in one)))
         for name in {name for one in settings for name in one}
     }
-    return [", ".join(f"{name}={next(texts[name])}" for name in one) for one in settings]
+    return [", ".join(name_value(name, next(texts[name])) for name in one) for one in settings]
 
 
 def scale_results(axes: Any, values: Sequence[float]) -> None:

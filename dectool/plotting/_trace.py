@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from dectool.errors import ArgumentTypeError
-from dectool.plotting._axes import literal, new_axes
+from dectool.plotting._axes import as_label, literal, new_axes
 from dectool.plotting._key import LegendSection, draw_legend
 from dectool.plotting._looks import COLORS, INK
 
@@ -72,7 +72,7 @@ def draw_trace(trace: TraceData | Mapping[str, TraceData], ax: Axes | None = Non
         if name != "":
             top += gap
             where = axes.get_yaxis_transform()
-            axes.text(0.01, top - 0.5, literal(str(name)), transform=where, va="bottom")
+            axes.text(0.01, top - 0.5, as_label(str(name)), transform=where, va="bottom")
         legend |= _draw_timeline(axes, one, top)
         ticks |= {top + rank: str(rank) for rank in range(0, one.size, -(-one.size // 4))}
         top += one.size

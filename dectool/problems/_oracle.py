@@ -38,7 +38,7 @@ _MOST_FURTHER = 8
 
 @dataclass(frozen=True, eq=False)
 class Batch:
-    """A minibatch from :meth:`Oracle.sample`.
+    """A minibatch from :meth:`Oracle.sample`; it indexes an array, as in ``table[batch]``.
 
     Attributes:
         indices: Positions of its samples in the rank's shard, shape (size,); ``None`` for the whole
@@ -50,6 +50,17 @@ class Batch:
     indices: Any
     size: int | None
     number: int
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> Any:
+        return np.array(self._require_indices(), dtype, copy=copy)
+
+    def _require_indices(self) -> Any:
+        if self.indices is None:
+            raise ArgumentError(
+                "this minibatch is no index, because its .indices are None: it is the whole shard, "
+                "or the problem's own sample_grad draws it; pass batch_size= to solve"
+            )
+        return self.indices
 
 
 @dataclass

@@ -91,6 +91,7 @@ def test_the_pilot_of_an_own_algorithm_leaves_no_trace(capsys, caplog):
     assert global_states() == before
 
 
+@pytest.mark.usefixtures("_long_runs")
 def test_the_first_run_still_warns_of_a_slow_path():
     chosen = define_overshooting(lambda x: float(x[0])).for_problem(PROBLEM, RING)
     with pytest.warns(RuntimeWarning, match="Overshooting"):

@@ -210,6 +210,7 @@ def test_offload_changes_nothing_on_the_cpu():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_long_runs")
 def test_a_study_stores_its_runs_and_checkpoints_under_the_same_keys(tmp_path):
     def list_files(method, **placement):
         options = {"topology": topology.ring(4), "steps": 3, "device": "cuda", **placement}

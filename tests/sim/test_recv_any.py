@@ -12,7 +12,6 @@ import pytest
 import dectool
 from dectool import algorithms, problems, sim, theory, topology
 from dectool.errors import (
-    AdviceWarning,
     ArgumentError,
     ArgumentTypeError,
     DeadlockError,
@@ -218,8 +217,9 @@ def test_an_unused_timeout_does_not_hide_a_deadlock() -> None:
 
 
 def test_solve_finds_a_backend_that_has_it() -> None:
-    with pytest.warns(AdviceWarning, match=r"uses comm\.recv_any.*runs on 'sim' instead"):
-        assert solve(Relay(), steps=3).x.tolist() == [[3.0, 3.0]] * 3
+    history = solve(Relay(), steps=3)
+    assert "uses comm.recv_any" in history.about["fallback"]
+    assert history.x.tolist() == [[3.0, 3.0]] * 3
 
 
 @pytest.mark.slow

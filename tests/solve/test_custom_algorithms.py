@@ -63,6 +63,7 @@ def test_reductions_see_one_rank_and_stay_vectorized(direction):
     np.testing.assert_allclose(history.x, by_hand(direction), atol=1e-14)
 
 
+@pytest.mark.usefixtures("_long_runs")
 def test_a_branch_that_is_first_taken_late_runs_per_rank_with_one_warning():
     def direction(g, comm, k):
         return 0 * g if k >= 9 and g[0] > 0 else g

@@ -28,6 +28,7 @@ def assert_same(history, expected):
     assert history._streams == expected._streams
 
 
+@pytest.mark.usefixtures("_long_runs")
 def test_a_history_names_its_path() -> None:
     runs = {
         "vectorized": solve("DGD", backend="stacked", steps=1),
@@ -95,6 +96,7 @@ def test_every_algorithm_equals_the_simulator_under_noise(name) -> None:
         ({"faults": [sim.Crash(1, 2.0)], "missing": "self"}, "per rank"),
     ],
 )
+@pytest.mark.filterwarnings("ignore:stop=.*a cost only grows")
 def test_options_have_the_same_effect_with_a_channel(options, path) -> None:
     history = solve("DGD", channel=noisy, backend="stacked", **options, **TIMED)
     assert history.about["execution"] == path

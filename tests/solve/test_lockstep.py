@@ -118,6 +118,7 @@ def test_the_records_are_those_of_the_simulator(name, clock, simulated):
     expected = solve(STEPS[name], backend="sim", **CLOCKS[clock])
     same_bits(found, expected)
     same_records(found, expected)
+    assert "it runs on 'sim' instead" in found.about.pop("fallback")
     assert found.about == expected.about | {"execution": path}
 
 

@@ -65,6 +65,7 @@ def test_the_draws_are_those_of_the_simulator(use, shared, number):
         assert solve(Vectorized(use, shared, number)).x.tolist() == expected
 
 
+@pytest.mark.usefixtures("_long_runs")
 def test_unequal_draws_from_a_shared_generator_run_rank_by_rank_or_warn():
     with pytest.warns(RuntimeWarning, match="not equally on all ranks.*runs on 'sim'"):
         found = solve(Noisy(unequal, True))

@@ -288,6 +288,10 @@ class Processes:
                 # The outcome is in shared memory. After "missed", rank 0 sends it through the pipe.
                 run.outcome = map_result(content)
                 self._streams.send("missed" if run.outcome is None else "taken")
+            elif run is not None and kind == "monitor":
+                observer: Any = run.observer
+                answer = observer.monitor(unpickle(content, "parent or child"))
+                self._streams.send("true" if answer else "false")
             elif run is not None:
                 run.handle_frame(kind, rank, content)
 

@@ -215,6 +215,9 @@ class _RankProcess:
             """Apply the driver's changes to modules, and load program, arguments and settings."""
             job, spec.job = spec.job, b""  # the run must not hold its arguments twice
             unpacked = unpack_job(job, with_observer=len(job) > spec.common)
+            observer: Any = unpacked[2].observer
+            if getattr(observer, "monitor", None) is not None:
+                observer.monitor = self._call_monitor
             report_settings()
             return unpacked
 
@@ -267,6 +270,11 @@ class _RankProcess:
         if now - self._reported_at >= _PROGRESS_INTERVAL:
             self._reported_at = now
             self._send_frame("step", str(step).encode())
+
+    def _call_monitor(self, value: Any) -> bool:
+        """Return what the observer's ``monitor`` returns in the driver."""
+        self._send_frame("monitor", pickle.dumps(value))
+        return self._read_frame().kind == "true"
 
     def _send_frame(self, kind: str, content: bytes = b"") -> None:
         write_all(self._report, encode_frame(kind, content))

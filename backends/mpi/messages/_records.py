@@ -9,7 +9,8 @@ of them asks for it: between two steps, or while they wait. Rank 0 then keeps th
 slower rank has yet to take.
 
 After an interrupt, rank 0 gets the records that are left once all ranks have ended. Ranks that
-measure their own records cannot do so then, so they pause about once per second.
+measure their own records cannot do so then, so they pause about once per second, as do those whose
+records the caller monitors.
 """
 
 from __future__ import annotations
@@ -120,6 +121,7 @@ class StepRecorder:
         self.is_asynchronous = observer is not None and observer.asynchronous
         self._has_blocks = observer is not None and (observer.asynchronous or not observer.live)
         self._is_first = engine.comm.rank == 0
+        self._is_monitored = self._is_first and getattr(observer, "monitor", None) is not None
         senders = engine.comm.size if self._is_first else 0
         self._waiting = [deque[StepRecord]() for _ in range(senders)]
         self._length = 1  # the first pause determines it
@@ -154,16 +156,16 @@ class StepRecorder:
         if self.has_stopped:
             self.stop_if_due()
             return
-        if self._is_first:
-            self._reached(step)
         if self._clock.alarm is None:  # else the clock knows when a pause does no harm
             self.flush_if_due()
+        if self._is_first:
+            self._reached(step)
 
     def flush_if_due(self) -> None:
         """Call :meth:`flush` if the block is full, or must not wait for that."""
         assert self._observer is not None
         is_due = not self.is_asynchronous or self._clock.now() > self._paused_at + _INTERVAL
-        is_urgent = self._observer.live or (self.is_asynchronous and self.measure is not None)
+        is_urgent = self._observer.live or (self.is_asynchronous and self._pauses_often)
         if (is_due and is_urgent) or len(self.kept) >= self._length:
             self.flush()
 
@@ -246,6 +248,10 @@ class StepRecorder:
         self._pause()
 
     @property
+    def _pauses_often(self) -> bool:
+        return self.measure is not None or self._is_monitored
+
+    @property
     def _is_requested(self) -> bool:
         return self._engine.pauses > self._pauses
 
@@ -289,8 +295,8 @@ class StepRecorder:
             records = self._align(records) if self.is_asynchronous else records
             measured = zip(records, self.measure([record.value for record in records]), strict=True)
             records = [record._replace(value=value) for record, value in measured]
-            if not self.is_asynchronous:
-                length = min(length, self._limit_length(len(records)))
+        if self._pauses_often and not self.is_asynchronous:
+            length = min(length, self._limit_length(len(records)))
         now = math.inf if self._has_finished else self._clock.now()
         blocks = self._gather(_Block(records, now, length, self._taken))
         verdict = self._judge(self._observer, blocks) if self._is_first else self._await_verdict()

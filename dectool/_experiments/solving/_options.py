@@ -45,6 +45,7 @@ class Options:
     record_every: int | None
     record_interval: float | None
     stop: Any
+    on_record: Callable[[dict[str, Any]], object] | None
     check: bool
     progress: bool | None
     resume: History | str | os.PathLike[str] | None

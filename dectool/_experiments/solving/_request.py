@@ -25,9 +25,9 @@ from dectool._experiments.solving.arguments._offload import advise_offload
 from dectool._experiments.solving.arguments._optimum import find_optimum
 from dectool._experiments.solving.arguments._oracle import check_oracle
 from dectool._experiments.solving.arguments._record_interval import (
+    RecordCount,
     advise_interval,
     check_numbers,
-    check_record_count,
     usual_interval,
 )
 from dectool._experiments.solving.arguments._shards import (
@@ -45,6 +45,7 @@ from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._user_code._caches import check_caches
 from dectool._utils._checks import check_int
 from dectool.algorithms import Algorithm, check_needs
+from dectool.algorithms._field_order import check_field_order
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.metrics import _list_replaced, _select_measured, check_metrics
 from dectool.problems import Problem
@@ -65,6 +66,7 @@ class Request:
         schedule: The topology of each step.
         steps: Number of the last step, or of the last record of a run with a ``duration``.
         record_every, duration: The interval of records, and the times of a timed run.
+        count: The number of records after the first.
         metrics, stop, limits: The user's metrics, the stop rule, and its thresholds if it has any.
         measured, among, judged: What the built-in metrics refer to, its ranks, and both together.
         optimum: Whether they are measured against the minimizer.
@@ -108,16 +110,23 @@ class Request:
         self.record_every = usual_interval(problem, steps) if every is None else every
         schedule = _check_schedule(self.algorithm, problem, topology)
         check_numbers(problem, steps, self.record_every, options.batch_size)
+        self.count = RecordCount(steps // self.record_every, "record_every", self.record_every)
+        if self.duration is not None:
+            self.count = RecordCount(steps, "record_interval", self.duration.interval)
         if options.stop is None:
-            interval = None if self.duration is None else self.duration.interval
-            count = steps // self.record_every if interval is None else steps
-            check_record_count(count, self.record_every, interval)
+            self.count.check_columns()
+        check_field_order(type(self.algorithm))
         self.schedule = seed_schedule(schedule, check_int("seed", options.seed, 0))
 
     def _check_measures(self) -> None:
         """Check what is recorded, of which ranks, and when the run stops."""
         options = self.options
         self.metrics = check_metrics(options.metrics)
+        on_record: object = options.on_record
+        if not (on_record is None or callable(on_record)):
+            raise ArgumentTypeError(
+                f"on_record is {on_record!r}; expected a function of a record, such as print"
+            )
         self.among = check_among(options.among, self.problem.size)
         self.measured = _select_measured(self.problem, self.metrics)
         self.judged = judged_by(self.measured, self.among)

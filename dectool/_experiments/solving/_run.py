@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._display._live_curve import LiveCurve
+from dectool._display._progress import _in_notebook, is_shown, show_status
 from dectool._experiments.solving._inputs import (
     InputFiles,
     current_sources,
@@ -31,6 +33,7 @@ from dectool._experiments.solving.arguments._losses import find_losses
 from dectool._experiments.solving.execution._execute import execute
 from dectool._experiments.solving.execution._program import Program
 from dectool._experiments.solving.records._interrupt import attach_history
+from dectool._experiments.solving.records._monitor import Monitor, RecordFeed
 from dectool._experiments.solving.records._recorder import Conclusion, HistoryRecorder
 from dectool._experiments.solving.records._records import Records
 from dectool._experiments.solving.records._shard_meter import Measurement
@@ -72,6 +75,26 @@ class PreparedSolve:
         self._program = self._build_program(expected=self._compare_with_past())
         self._start = self._compare_tasks()
         self._recorder: HistoryRecorder | None = None
+        self._monitor: Monitor | None = None
+
+    @contextmanager
+    def watch(self) -> Iterator[bool]:
+        """Show the records of the block to the user, if asked to; yield whether to draw a bar."""
+        request, options = self._request, self._request.options
+        shows_bar = request.place.records_here and is_shown(options.progress)
+        with ExitStack() as stack:
+            curve = None
+            if shows_bar and _in_notebook():
+                curve = LiveCurve("step" if request.duration is None else "time")
+                stack.callback(curve.close)
+            if shows_bar or (request.place.records_here and options.on_record is not None):
+                shared = request.algorithm, request.problem, request.channel
+                code = None if options.on_record is None else shared
+                streams = SideStreams(code, options.seed, request.problem.size + 1, repeats=False)
+                replaced = _list_replaced(request.metrics)
+                self._monitor = Monitor(options.on_record, streams, replaced, curve)
+                stack.enter_context(show_status(self._monitor.get_status))
+            yield shows_bar
 
     def execute(self, advance: Callable[[int], None]) -> Conclusion:
         """Take the steps; ``advance`` gets the number of each recorded one."""
@@ -83,13 +106,33 @@ class PreparedSolve:
         with frees_gpu, quiet:
             new_recorder = partial(self._create_recorder, advance)
             try:
-                return execute(self._program, request.backend, begin, new_recorder)
+                conclusion = execute(self._program, request.backend, begin, new_recorder)
             except (KeyboardInterrupt, DeadlockError, MessageLostError) as error:
                 history = getattr(error, "history", None)  # another process may have recorded it
                 if history is None and self._recorder is not None:
                     history = self._recorder.interrupted()
+                if history is not None and self._monitor is not None:
+                    self._monitor.finish(history, request.resume)
                 attach_history(error, history)
                 raise
+        if conclusion.history is not None:
+            self._finish_watching(conclusion.history, advance)
+        return conclusion
+
+    def _finish_watching(self, history: History, advance: Callable[[int], None]) -> None:
+        """Pass on the last records, and raise what ``on_record`` has raised."""
+        error: BaseException | None = None
+        if self._monitor is not None:
+            self._monitor.finish(history, self._request.resume)
+            error = self._monitor.error
+            if self._request.place.backend == "mpi":  # its ranks report only some steps
+                advance(history.step if self._request.duration is None else len(history) - 1)
+        elif history.status == "interrupted":
+            error = BackendError("on_record has raised an exception on rank 0")
+        if error is not None:
+            history.status = "interrupted"
+            attach_history(error, history)
+            raise error
 
     def finish(self, conclusion: Conclusion) -> History:
         """Issue the warnings of the run, and return its history."""
@@ -242,6 +285,7 @@ class PreparedSolve:
             defers=not self._problem._has_own_code or all(map(is_stateless, code)),
             may_repeat=self._program.common_duration is not None,
             checks_effects=request.options.check,
+            check_size=request.count.check_arrays,
         )
 
     def _create_recorder(self, advance: Callable[[int], None]) -> HistoryRecorder:
@@ -255,7 +299,7 @@ class PreparedSolve:
             live=place.is_live(
                 is_timed=request.duration is not None,
                 needs_each=request.stop is not None or program.reports_state,
-                needs_some=program.saves or request.is_spread,
+                needs_some=program.saves or request.is_spread or options.on_record is not None,
                 on_gpus=self._on_gpus,
             ),
             asynchronous=place.is_asynchronous(on_gpus=self._on_gpus),
@@ -263,6 +307,8 @@ class PreparedSolve:
             expects_compute=options.compute is not None and algorithm.uses_gradient,
             is_sampled=program.is_sampled,
             advance=advance,
+            feed=RecordFeed(takes_all=options.on_record is not None),
+            monitor=None if self._monitor is None else self._monitor.receive,
         )
         self._recorder.identity = request.identity
         return self._recorder

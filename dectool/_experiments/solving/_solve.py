@@ -59,6 +59,7 @@ def solve(
     record_every: int | None = None,
     record_interval: float | None = None,
     stop: Stop | None = None,
+    on_record: Callable[[dict[str, Any]], object] | None = None,
     check: bool = True,
     progress: bool | None = None,
     resume: History | str | os.PathLike[str] | None = None,
@@ -91,8 +92,8 @@ def solve(
             MPI), or an open :class:`dectool.Cluster`.
             Default: "sim" if the algorithm is asynchronous or ``network`` is a
             :class:`dectool.sim.Fabric`, and otherwise "stacked". If your algorithm does something
-            that "stacked" cannot do for all ranks at once, it runs on "sim", and a warning names
-            the line; see :doc:`/custom_algorithms`.
+            that "stacked" cannot do for all ranks at once, it runs on "sim", and
+            ``history.about["fallback"]`` names the line; see :doc:`/custom_algorithms`.
         device: "cpu" (default) or "cuda", which needs PyTorch. On "mpi", each rank keeps its shard,
             state and messages on its own GPU. The other backends compute the gradients and the
             objective there. Results agree with the CPU's up to rounding; see :doc:`/gpus`.
@@ -129,7 +130,8 @@ def solve(
             which is "legacy" for a history without ``about["sampler"]``.
         metrics: Further columns to record, such as ``{"accuracy": accuracy}``. Each function gets
             the iterates of all ranks, of shape ``(n, *shape)``, and returns a number, or one per
-            rank, of which the mean is recorded. Rows of crashed ranks are NaN. A function with a
+            rank, of which the mean is recorded. An array with two or more axes, such as ``X`` or
+            ``v[None]``, is recorded whole. Rows of crashed ranks are NaN. A function with a
             second required parameter, as in ``lambda X, state: ...``, also gets a copy of the whole
             state, in the form of ``history.state``, where a number that is equal on all ranks is
             one scalar; so count with a mean over the ranks, not a sum. Recording is not part of the
@@ -155,11 +157,16 @@ def solve(
             gap that is negative by more than rounding error counts by its size.
             The history ends at that record. Asynchronous ranks on real processes do not wait for
             the check, so they may stop late, and their further steps are discarded.
+        on_record: A function that gets each new record as a dict, once and in order, while the run
+            goes on. It is called in this process, or in rank 0's under ``mpiexec``. On "mpi",
+            records come about once per second. If it raises, the run ends, and the exception has
+            the records so far as its ``history``.
         check: Whether to raise if the topology or the local functions violate the algorithm's
             assumptions, and to warn if a resumed run has other settings, if the tasks of an MPI job
             have built different runs, if the graphs that the run has used do not connect its ranks,
             or if a record changes an object that your gradient holds, such as an iterator.
-        progress: Whether to show a progress bar; default: on a terminal and in a notebook.
+        progress: Whether to show a progress bar with the latest metrics; default: on a terminal and
+            in a notebook, where a long run also draws its curve. Elsewhere, ``True`` prints lines.
         resume: A history of the same algorithm and problem to resume from, or the path of a saved
             history or checkpoint. The iterates are bitwise identical to those of an uninterrupted
             run, on any backend, and agree up to rounding on another device. All clocks continue
@@ -297,12 +304,13 @@ def solve(
 
     with hold_caches() as block:
         request = Request(algorithm, problem, options)
-        block.admit((algorithm, metrics, stop, channel))
+        block.admit((algorithm, metrics, stop, channel, on_record))
         run = PreparedSolve(request)
         unit = "steps" if duration is None else "records"
         with (
             UsersTraceback(),
-            progress_bar(progress, algorithm.name, request.steps, unit) as advance,
+            run.watch() as shows_bar,
+            progress_bar(shows_bar, algorithm.name, request.steps, unit) as advance,
         ):
             conclusion = run.execute(advance)
         return run.finish(conclusion)

@@ -35,9 +35,11 @@ class SideStreams:
         code: That code, which may hold the same generators as the ranks' code.
         seed: Seed of the run.
         size: Number of ranks.
+        repeats: Whether the first call that draws is repeated with the seeded generators.
     """
 
-    def __init__(self, code: Any, seed: int, size: int) -> None:
+    def __init__(self, code: Any, seed: int, size: int, *, repeats: bool = True) -> None:
+        self._repeats = repeats
         self._key = seed, size  # as for one more rank
         self._own = OwnGenerators(code, seed)
         self._states: dict[str, Any] | None = None
@@ -60,6 +62,9 @@ class SideStreams:
                 return result
             with seeded_process(*self._key):
                 self._states = global_states()
+            if not self._repeats:
+                set_global_states(before)
+                return result
         set_global_states(self._states)
         try:
             return function()

@@ -81,6 +81,11 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
     refuse("training", {**given.judging, "control": given["control"] or None, **given.large})
     given.check_settings([field.name for field in dataclasses.fields(Options)])
     places, settings, execution = given.places, dict(given.settings), given.execution
+    if settings.pop("on_record", None) is not None:
+        raise ArgumentError(
+            "compare has no on_record=, since it joins runs; use dectool.study, and pass on_record "
+            "to the solve in its experiment"
+        )
     if given["steps"] is given["duration"] is None or None in places["topologies"].values():
         raise ArgumentTypeError(
             "a comparison on a problem needs steps= and topologies=; a training function needs two "

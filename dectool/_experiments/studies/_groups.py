@@ -24,7 +24,7 @@ from dectool._experiments.studies._effects import watch_effects
 from dectool._experiments.studies._joint_run import JointRun, Member
 from dectool._experiments.studies._solves import read_warnings, record_warnings, summarize
 from dectool._experiments.studies._trial import Outcome
-from dectool._utils._columns import has_negative_gap
+from dectool._utils._columns import has_negative_gap, select_numbers
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.algorithms._states import WIDENED
 from dectool.history import History
@@ -97,6 +97,8 @@ class _Group:
             yield from self._finish(twins[0], outcome, is_repeatable=True)
         # The members of a joint run have one dtype, so a warning about that holds for all.
         warned = read_warnings(self._reference)
+        if records and select_numbers(records).keys() != records.keys():
+            self._can_join = False  # only a solve checks that its arrays fit into memory
         if records and effects.is_pure and all(WIDENED in text for text in warned):
             if self._shares_seeds:
                 yield from self._join([same[0] for same in _split(self._left.values(), _name_twin)])

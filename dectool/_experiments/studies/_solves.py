@@ -16,6 +16,7 @@ from dectool._experiments.solving.records._interrupt import attach_comparison, e
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._storage import FOREIGN, UNCHECKED
 from dectool._experiments.studies._trial import Outcome, Trial
+from dectool._utils._columns import select_numbers
 from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, advise_once, warn
 from dectool.backends._jobs._workers import record_runtime_warnings
@@ -47,10 +48,11 @@ def record_warnings() -> Iterator[list[str]]:
 def summarize(history: History, limits: Mapping[str, float], warned: Sequence[str]) -> Outcome:
     """Return the outcome of a history, which has converged where it meets some limits."""
     advice = [text for text in dict.fromkeys(warned) if isinstance(text, Advice)]
+    reached = history.first(**limits) if limits else None
     return {
         "status": history.status,
         "rate": history.rate(),
-        "reached": history.first(**limits) if limits else None,
+        "reached": reached and {name: reached[name] for name in select_numbers(history.records)},
         "records": history.records,
         "warned": json.dumps([*dict.fromkeys(warned)]),
         **({"advice": json.dumps(advice)} if advice else {}),

@@ -359,7 +359,7 @@ def _bias_of_slowest_mode(name: str, lr: float, graph: Topology, steps: int) -> 
     values, vectors = np.linalg.eigh(graph.to_dense())
     b = vectors[:, [np.argsort(values)[-2]]]
     quadratic = Quadratic(h=np.ones((graph.size, 1)), b=b - b.mean())
-    return _run(algorithms.get(name, lr=lr), quadratic, graph, steps).last["distance"]
+    return float(_run(algorithms.get(name, lr=lr), quadratic, graph, steps).last["distance"])
 
 
 def _slope(x: Any, y: Any) -> float:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from dectool._io._paths import expand_home
 from dectool._io._source import FilePath, Source
+from dectool._utils._text import note_file_title
 from dectool.errors import TopologyError
 from dectool.topology._edges import Edges, of_graph
 from dectool.topology._repair import is_stochastic
@@ -86,7 +87,7 @@ def load(
     path = expand_home(path)
     directed = None if directed is None else bool(directed)
     found, title = _read(os.fspath(path), key)
-    name = title if name is None else name
+    name = note_file_title(title) if name is None else name
     options: dict[str, Any] = {"name": name, "require_connected": require_connected}
     if isinstance(found, Listed):
         _warn_if_ambiguous(found)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from dectool._utils._checks import check_int
 from dectool._utils._columns import COLUMNS
-from dectool._utils._memory import memory_limit
+from dectool._utils._memory import ALWAYS_FITS, memory_limit
 from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -30,25 +30,37 @@ _UNCHECKED_RECORDS = 10**8
 """Number of records up to which a run may be meant to last until it is interrupted."""
 _RECORD_BYTES = 1000
 """Memory of a record while the run goes on [byte]."""
+_ARRAY_COPIES = 4
+"""Copies of the recorded arrays that exist while a history is built and saved."""
 
 
-def check_record_count(count: int, every: int, interval: float | None) -> None:
-    """Check that memory can hold some records, taken every so many steps or seconds.
+class RecordCount(NamedTuple):
+    """The number of a run's records, and the argument that sets their interval, with its value."""
 
-    Raises:
-        ArgumentError: It cannot hold even their columns.
-    """
-    needed = count * len(COLUMNS) * 8
-    if count <= _UNCHECKED_RECORDS or needed <= (limit := memory_limit()):
-        return
-    factor = 10 ** math.ceil(math.log10(count * _RECORD_BYTES / limit))
-    fix = f"record_every={every * factor}"
-    if interval is not None:
-        fix = f"record_interval={interval * factor:g}"
-    raise ArgumentError(
-        f"the {count:,} records of this run would take at least {needed / 1e9:,.1f} GB of memory, "
-        f"but only {limit / 1e9:,.1f} GB are available; pass {fix} or more, or a stop= criterion"
-    )
+    total: int
+    argument: str
+    interval: float
+
+    def check_columns(self) -> None:
+        """Raise an ``ArgumentError`` if memory cannot hold even the built-in columns."""
+        if self.total > _UNCHECKED_RECORDS:
+            self._check(8 * len(COLUMNS), "a stop= criterion")
+
+    def check_arrays(self, nbytes: int) -> None:
+        """Raise an ``ArgumentError`` if memory cannot hold arrays of this size in each record."""
+        self._check(_ARRAY_COPIES * nbytes, "metrics that return smaller arrays")
+
+    def _check(self, nbytes: int, alternative: str) -> None:
+        needed = self.total * nbytes
+        if needed <= ALWAYS_FITS or needed <= (limit := memory_limit()):
+            return
+        fitting = max(1, limit // (2 * (nbytes + _RECORD_BYTES)))  # the run needs memory too
+        interval = self.interval * math.ceil(self.total / fitting)
+        raise ArgumentError(
+            f"the {self.total:,} records of this run would take {needed / 1e9:,.1f} GB of memory, "
+            f"but only {limit / 1e9:,.1f} GB are available; pass {self.argument}={interval:.15g} "
+            f"or more, or {alternative}"
+        )
 
 
 def check_numbers(problem: Problem, steps: Any, record_every: Any, batch_size: Any) -> None:

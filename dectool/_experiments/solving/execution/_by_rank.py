@@ -14,7 +14,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._values import Batched
+from dectool._batched._values import KEEPS_LAYOUT, Batched
 from dectool._user_code._code import globals_in
 from dectool._user_code._walk import find_reachable, list_names, read_cells
 from dectool.algorithms import Algorithm
@@ -24,9 +24,13 @@ _Variable = tuple[Callable[[], Any], Callable[[Any], None]]
 
 @final
 class ArraysByRank:
-    """The attributes, global variables and closures of an algorithm that may hold such arrays."""
+    """The attributes, global variables and closures of an algorithm that may hold such arrays.
 
-    def __init__(self, algorithm: Algorithm, size: int) -> None:
+    The ranks are on their first axis, or with ``any_axis`` on any, as in ``data[step, rank]``.
+    """
+
+    def __init__(self, algorithm: Algorithm, size: int, *, any_axis: bool = False) -> None:
+        self._any_axis = any_axis
         self._size = size
         functions = [one for one in find_reachable(algorithm) if list_names(one)]
         variables = [variable for one in functions for variable in _list_variables(one)]
@@ -34,14 +38,15 @@ class ArraysByRank:
         self._attributes = [name for name, one in vars(algorithm).items() if self._is_by_rank(one)]
         self._batched: dict[int, tuple[Any, Batched]] = {}
 
-    def __bool__(self) -> bool:
-        return bool(self._variables or self._attributes)
+    def __len__(self) -> int:
+        return len(self._variables) + len(self._attributes)
 
     @contextmanager
     def batch(self, algorithm: Algorithm) -> Iterator[None]:
         """Return a block in which the arrays are batched, given the algorithm of this step."""
         attributes = [_item(vars(algorithm), name) for name in self._attributes]
         replaced = []
+        token = KEEPS_LAYOUT.set(self._any_axis)
         try:
             for get, put in (*self._variables, *attributes):
                 if self._is_by_rank(array := get()):
@@ -49,12 +54,15 @@ class ArraysByRank:
                     put(batched)
             yield
         finally:
+            KEEPS_LAYOUT.reset(token)
             for get, put, array, batched in replaced:
                 if get() is batched:
                     put(array)
 
     def _is_by_rank(self, value: Any) -> bool:
-        return type(value) is np.ndarray and value.shape[:1] == (self._size,)
+        if type(value) is not np.ndarray:
+            return False
+        return self._size in (value.shape if self._any_axis else value.shape[:1])
 
     def _for_all_ranks(self, array: Any) -> Batched:
         if id(array) not in self._batched:  # the view is read-only, since the ranks share it

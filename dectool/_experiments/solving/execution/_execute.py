@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 from weakref import WeakKeyDictionary
 
-from dectool._batched._values import PER_RANK, NotVectorized
+from dectool._batched._values import NotVectorized
 from dectool._experiments.solving._streams import name_saved
 from dectool._experiments.solving.arguments._device import DeviceError, is_out_of_memory
 from dectool._experiments.solving.arguments._offload import describe_full_gpu
@@ -28,6 +28,7 @@ from dectool._experiments.solving.execution._rank_axis import (
 )
 from dectool._experiments.solving.execution._vectorize import (
     check_batchable,
+    describe_stop,
     explain,
     is_mixing_product,
 )
@@ -66,6 +67,13 @@ PATHS = {
 _SLOWER = "it runs on 'sim' instead, rank by rank, which is slower"
 _NOT_ON_DEVICE = "offload=False needs that, so omit it, or use backend='mpi'"
 
+_OVERHEAD = {"lockstep": 3e-5, "per rank": 1.5e-4}
+"""Time that a step of one rank takes on these paths, beyond its share of a vectorized one [s]."""
+_NOTICEABLE = 10.0
+"""Lost time from which it is worth a warning [s]."""
+
+_LOST: WeakKeyDictionary[type, float] = WeakKeyDictionary()
+"""The time that the runs of each algorithm have lost so, since a study has many short ones [s]."""
 _EXPLAINED: WeakKeyDictionary[type, set[str]] = WeakKeyDictionary()
 
 
@@ -144,13 +152,19 @@ class _Attempts:
         try:
             return self.attempt("batched")
         except NotVectorized as first:
-            may_index = first.args[1].endswith(PER_RANK)
-            if not (may_index and ArraysByRank(algorithm, self._program.problem.size)):
-                raise
-            try:
-                return self.attempt("indexed")
-            except NotVectorized as second:  # it has passed the index, unless that was no cause
-                raise (second if second.args[1] not in ("", first.args[1]) else first) from None
+            stop = first
+        tried = 0
+        # Batched arrays are slower for other uses, so the fewest come first.
+        for any_axis in (False, True):
+            count = len(ArraysByRank(algorithm, self._program.problem.size, any_axis=any_axis))
+            if stop.may_index and count > tried:
+                tried = count
+                try:
+                    return self.attempt("indexed", any_axis=any_axis)
+                except NotVectorized as later:
+                    # It has passed the index, unless the batched arrays have caused an error.
+                    stop = later if later.may_index or later.__cause__ is None else stop
+        raise stop
 
     def run_on_device(self) -> Conclusion:
         """Run all ranks at once with their state on a GPU, for which there is no slower path."""
@@ -170,6 +184,8 @@ class _Attempts:
         """Run all ranks at once if no code can tell that from "sim", which also raises errors."""
         program, records = self._program, self._recorder.records
         code = (channel, *self._code, program.schedule, records.stop, *records.metrics.values())
+        reason = "a channel runs for all ranks at once only with code that has no side effects"
+        reason = reason if self._backend == "stacked" else ""
         if not (program.has_rank_axis or program.duration) and all(map(is_stateless, code)):
             before = global_states()
             try:
@@ -177,24 +193,27 @@ class _Attempts:
                     return self.run_at_once()
             except (NotVectorized, Exception) as error:
                 note_hidden(error)
+                if isinstance(error, NotVectorized):
+                    reason = explain(program.algorithm.name, error, _SLOWER)
             set_global_states(before)
             self._reset_records()
+        if reason:
+            self._recorder.about["fallback"] = reason
         return self.attempt("per rank")
 
     def fall_back(self, stop: NotVectorized) -> Conclusion:
-        """Call each step for each rank, and warn of the reason."""
+        """Call each step for each rank, and warn of the reason if that takes long."""
         program, algorithm = self._program, self._program.algorithm
-        reason = explain(self.who, stop, _SLOWER)
-        fix = stop.args[1]
+        reason = self._recorder.about["fallback"] = explain(algorithm.name, stop, _SLOWER)
+        fix = describe_stop(stop)[1]
         is_product = is_mixing_product(stop, program.problem.size)
-        if not is_product:  # otherwise the step may mix coordinates instead of ranks
-            reason = Advice(reason)
-        if fix == USE_RNG and program.generators.unseeded:
-            reason = ""
-        elif fix and not is_product:  # otherwise it may be a mistake, which the ranks will raise
-            _warn_once(algorithm, reason)
+        has_advice = bool(fix) and not is_product
+        has_advice &= not (fix == USE_RNG and program.generators.unseeded)  # that has its warning
         reached = find_reachable(self._code)
         undo = prepare_undo(reached) if can_undo(reached) and not program.duration else None
+        has_known_length = not (program.may_stop or program.duration)
+        if has_advice and has_known_length:
+            self._advise(reason, "per rank" if undo is None else "lockstep", program.steps)
         outcome = None
         try:
             if undo is not None:
@@ -215,11 +234,22 @@ class _Attempts:
                 raise error from error.__cause__
             warn_of_rank_axis(error, algorithm, program.problem.shape)
             return outcome
-        if reason:
+        if is_product:  # the step may mix coordinates instead of ranks
             _warn_once(algorithm, reason)
+        elif has_advice and (history := outcome.history) is not None:
+            _LOST[type(algorithm)] = self._advise(reason, history.about["execution"], history.step)
         return outcome
 
-    def attempt(self, path: str) -> Conclusion:
+    def _advise(self, reason: str, path: str, last_step: int) -> float:
+        """Return the time that the algorithm has lost with this run [s], and warn if it is long."""
+        program = self._program
+        calls = (program.problem.size - 1) * (last_step - program.first)
+        lost = _LOST.get(type(program.algorithm), 0.0) + calls * _OVERHEAD[path]
+        if lost >= _NOTICEABLE:
+            _warn_once(program.algorithm, Advice(reason))
+        return lost
+
+    def attempt(self, path: str, *, any_axis: bool = False) -> Conclusion:
         """Run the program on one path; if that cannot go on, undo what it has changed."""
         program, backend = self._program, self._backend
         self._recorder.about["execution"] = path
@@ -230,7 +260,7 @@ class _Attempts:
         losses = program.losses if backend == "stacked" else None
         start = self._start if losses is None else partial(self._start, faults=())
         if path == "indexed":
-            program = replace(program, indexes_by_rank=True)
+            program = replace(program, indexes_by_rank=True, any_axis=any_axis)
         elif path == "unchecked":
             program = replace(program, checked=False)
         ranks: Any = program

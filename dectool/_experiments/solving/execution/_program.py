@@ -95,6 +95,7 @@ class Program:
         saves: Whether the run writes checkpoints.
         reports_state: Whether the recorder needs the whole state at every record.
         indexes_by_rank: Whether arrays of one item per rank are batched, for ``a[comm.rank]``.
+        any_axis: Whether those may have the ranks on another axis than the first.
         checked: Whether a user's code on "stacked" is guarded against mixing the ranks.
         channel: The function that alters messages, if any.
         losses: The run's faults, if they can be injected for all ranks at once.
@@ -123,6 +124,7 @@ class Program:
     saves: bool = False
     reports_state: bool = False
     indexes_by_rank: bool = False
+    any_axis: bool = False
     checked: bool = True
     channel: UsersChannel | None = None
     losses: RandomLosses | None = None
@@ -195,7 +197,9 @@ class Program:
         )
 
         graphs = UsedGraphs()
-        arrays = ArraysByRank(algorithm, comm.size) if self.indexes_by_rank else None
+        arrays = None
+        if self.indexes_by_rank:
+            arrays = ArraysByRank(algorithm, comm.size, any_axis=self.any_axis)
 
         algorithm_at = bind_hyperparameters(algorithm)
         static = self.schedule.at(0) if self.schedule.period == 1 else None

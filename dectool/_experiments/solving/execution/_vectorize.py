@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import os
 import traceback
 from collections.abc import Callable
 from dataclasses import replace
@@ -54,6 +55,7 @@ OPERATIONS = {
     "mix": (True, False),
 }
 _OPTIONS = {"topology", "op", "root", "compressor", "number", "algorithm"}
+_CONVERTING = (Batched.__module__, Batch.__module__)
 _PROTOCOLS = {"__len__", "__iter__", "__getitem__", "__array__", "Iterable", "Sized", "Collection"}
 
 
@@ -335,15 +337,28 @@ def is_mixing_product(stop: NotVectorized, size: int) -> bool:
     return False
 
 
+def describe_stop(stop: NotVectorized) -> tuple[str, str]:
+    """Return the operation that cannot run for all ranks at once, with its line, and the fix."""
+    what, fix = stop.args
+    frames = [*traceback.walk_tb(stop.__traceback__)]
+    modules = [frame.f_globals.get("__name__") for frame, _ in frames]
+    own = [index for index, module in enumerate(modules) if is_user_module(module)]
+    if not own:
+        return what, fix
+    (frame, line), *called = frames[own[-1] :]
+    # A conversion inside a library is not the user's to change.
+    if stop.may_index and called and modules[own[-1] + 1] not in _CONVERTING:
+        what = f"passes a value that differs between ranks to {called[0][0].f_code.co_qualname}"
+        fix = ""
+    return f"{what} ({os.path.basename(frame.f_code.co_filename)}, line {line})", fix
+
+
 def explain(name: str, stop: NotVectorized, consequence: str) -> str:
     """Return why an algorithm cannot run for all ranks at once, with the line that causes it."""
-    what, fix = stop.args
-    frames = traceback.walk_tb(stop.__traceback__)
-    own = [(f, n) for f, n in frames if is_user_module(f.f_globals.get("__name__"))]
-    place = f" ({own[-1][0].f_code.co_filename}, line {own[-1][1]})" if own else ""
+    what, fix = describe_stop(stop)
     vectorize = f". To vectorize it, {fix}" if fix else ""
     return (
-        f"{name} {what}{place}, which backend 'stacked' cannot do for all ranks at once; "
+        f"{name} {what}, which backend 'stacked' cannot do for all ranks at once; "
         f"{consequence}{vectorize}"
     )
 

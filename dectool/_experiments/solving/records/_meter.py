@@ -9,6 +9,7 @@ so that one pass over the data serves several records.
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, final
@@ -31,6 +32,7 @@ _RECORDS = 256
 """Records in a block, beyond which there is nothing to gain."""
 _OF_MEANS = ("objective", "gap", "grad_norm", "accuracy")
 _BOUNDED = ("gap", "grad_norm")
+_get_ndim = operator.attrgetter("ndim")
 _ROUNDING = 1e-11
 """Generous relative error of an objective."""
 _NOBODY = dict.fromkeys(("consensus_error", "distance", "worst_distance", "change"), math.nan)
@@ -213,12 +215,18 @@ def join_columns(parts: list[Columns]) -> Columns:
     """Return consecutive records as one table; a column is NaN in the parts that lack it."""
     lengths = [len(next(iter(part.values()), ())) for part in parts]
     filled = [(part, length) for part, length in zip(parts, lengths, strict=True) if length]
-    return {
-        name: np.concatenate(
-            [part[name] if name in part else np.full(length, math.nan) for part, length in filled]
-        )
-        for name in dict.fromkeys(name for part, _ in filled for name in part)
-    }
+    table = {}
+    for name in dict.fromkeys(name for part, _ in filled for name in part):
+        pieces = [part[name] if name in part else np.full(k, math.nan) for part, k in filled]
+        if (array := max(pieces, key=_get_ndim)).ndim > 1:  # the others have NaN in its place
+            pieces = [
+                piece
+                if piece.ndim > 1
+                else np.full_like(array, math.nan, shape=(len(piece), *array.shape[1:]))
+                for piece in pieces
+            ]
+        table[name] = np.concatenate(pieces)
+    return table
 
 
 def _average_ranks(X: _Array) -> _Array:

@@ -24,12 +24,13 @@ from dectool._experiments.solving.arguments._duration import Duration
 from dectool._experiments.solving.arguments._start import repeat_start
 from dectool._experiments.solving.records._costs import Costs, Total
 from dectool._experiments.solving.records._interrupt import attach_history
+from dectool._experiments.solving.records._monitor import Numbered, RecordFeed
 from dectool._experiments.solving.records._records import Records
 from dectool._experiments.solving.records._report import Reports
 from dectool._experiments.solving.records._sampler import RunSampler
 from dectool._experiments.solving.records._timer import RecordTimer
 from dectool._io._atomic import remove_drafts
-from dectool._utils._columns import has_negative_gap
+from dectool._utils._columns import COSTS, has_negative_gap
 from dectool._utils._warnings import Advice, warn
 from dectool.algorithms._states import describe_widening, encode
 from dectool.communicator import Observation
@@ -83,6 +84,8 @@ class HistoryRecorder:
         expects_compute: Whether the steps should take the time of a compute model.
         is_sampled: Whether a simulator reads the ranks at the times of the records.
         advance: Gets the number of each record.
+        feed: Selects the records for ``monitor``.
+        monitor: Gets them in the caller's process, and returns whether the run is to end.
     """
 
     records: Records
@@ -95,10 +98,13 @@ class HistoryRecorder:
     expects_compute: bool
     is_sampled: bool
     advance: Callable[[int], None]
+    feed: RecordFeed
+    monitor: Callable[[Numbered], bool] | None
 
     def __post_init__(self) -> None:
         records = self.records
         self.calls_user = bool(records.metrics) or (records.stop is not None and not records.limits)
+        self.calls_user |= self.feed.takes_all
         # With this block, a watcher tells the effects of metrics from those of steps.
         self.around_record: Callable[[], AbstractContextManager[Any]] = nullcontext
         self._costs = Costs(records.problem, records.resume)
@@ -121,18 +127,26 @@ class HistoryRecorder:
             remove_drafts(self.checkpoint.path)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Return the state without the progress bar, which cannot go to another process."""
-        return {**self.__dict__, "advance": _unseen}
+        """Return the state without the bar and the monitor, which stay with the caller."""
+        return {**self.__dict__, "advance": _unseen, "monitor": self.monitor and _unseen}
 
     def note(self, step: int, x: np.ndarray[Any, Any], *counters: Any) -> bool:
         """Take a record of "stacked"; return whether the run ends, so that a report must follow."""
         records = self.records
         if step > records.latest:
             records.add(step, self._costs.add_up(step, *counters), x, None)
-            self.advance(step)
             if records.stop is not None:
                 records.judge_stop(has_iterates=True)
+            self._show(step)
         return records.status != "completed"
+
+    def _show(self, number: int, *, is_urgent: bool = False) -> None:
+        """Show the latest record to the caller, who may interrupt the run."""
+        if self.monitor is not None:
+            due = self.feed.select(self.records, is_urgent=is_urgent)
+            if due and self.monitor(due):
+                self.records.status = "interrupted"
+        self.advance(number)
 
     def discard_block(self) -> None:
         """Forget the records since the last report."""
@@ -175,14 +189,14 @@ class HistoryRecorder:
             x = reports.gather("x") if "x" in first.state else None
             records.add(number, costs or self._add_up(reports, steps), x, reports)
         self._last = reports
-        self.advance(number)
         if not first.is_extra:
             records.judge_stop(has_iterates=first.summary is None)
         self._reported = len(records.rows)
         if first.summary is not None and reports.observation.time > _LONG_RUN:
             for message in self._list_new_warnings():
                 warn(message)
-        if records.status == "diverged":
+        if records.status in ("diverged", "interrupted"):
+            self._show(number)
             return True  # the last finite checkpoint stays, as this state cannot be resumed
         records.judge_end(None if first.summary is None else first.summary.scales)
         if first.is_extra:
@@ -191,7 +205,10 @@ class HistoryRecorder:
             records.truncate(count, before)
         elif first.is_whole or records.status != "stopped":
             self._write_checkpoint(reports)
-        return records.status == "stopped"
+        # A job may be killed after a checkpoint, and the next one has only the later records.
+        is_saved = self.checkpoint is not None and number % self.checkpoint.every == 0
+        self._show(number, is_urgent=is_saved or first.is_saved)
+        return records.status in ("stopped", "interrupted")
 
     def _add_up(self, reports: Reports, steps: float | None) -> tuple[float, ...]:
         """Return the costs of a record; ``steps`` is given if the timer has selected it."""
@@ -252,6 +269,8 @@ class HistoryRecorder:
         about = self.about
         if self._last is None and records.resume is None:
             return Conclusion(None, [], [])
+        if records.status == "interrupted":
+            return Conclusion(self.interrupted(), [], [])
         messages = self._list_new_warnings()
         if records.status == "diverged":
             messages.append(f"{about['algorithm']} diverged: {records.cause}; use a smaller lr")
@@ -278,6 +297,14 @@ class HistoryRecorder:
                 f"{history.last['gap']:.3g}, but at distance {history.last['distance']:.3g} from "
                 "the optimum. The gap of a game can be 0 far from its saddle point; stop by "
                 "'distance' or 'grad_norm' instead"
+            )
+        costs = [name for name in records.limits if name in COSTS]
+        if costs and records.status == "stopped" and len(records.rows) == 1:
+            name = costs[0]
+            messages.append(
+                f"stop={dict(records.limits)} has ended the run at its first record, because it "
+                "asks for values at or below these, and a cost only grows. For a budget, pass "
+                f"stop=lambda record: record[{name!r}] >= {records.limits[name]}"
             )
         is_modeled = about["network"] != "None" or about["compute"] != "None"
         if "faults" in about and not is_modeled and "elapsed" not in work:
@@ -359,5 +386,5 @@ class HistoryRecorder:
         return history
 
 
-def _unseen(step: int) -> None:
-    del step
+def _unseen(progress: object) -> None:
+    del progress

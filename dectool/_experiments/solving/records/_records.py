@@ -25,9 +25,10 @@ from dectool._experiments.solving.records._divergence import Scales, find_far_aw
 from dectool._experiments.solving.records._meter import Columns, Meter, join_columns
 from dectool._experiments.solving.records._report import Reports
 from dectool._experiments.solving.records._side_effects import SideEffectCheck
-from dectool._utils._columns import read_error
+from dectool._utils._columns import read_error, require_number
 from dectool.algorithms import State
 from dectool.algorithms._states import snapshot
+from dectool.errors import ArgumentError
 from dectool.history import History
 from dectool.metrics import Metrics, _norms, _takes_state, _widen, measure_own
 from dectool.problems import Problem
@@ -42,7 +43,7 @@ class Row:
     number: int
     norm: float
     costs: tuple[float, ...]
-    own: dict[str, float]
+    own: dict[str, Any]
 
     @property
     def steps(self) -> float:
@@ -72,6 +73,7 @@ class Records:
         defers: Whether nothing changes the problem during the run; see :class:`Meter`.
         may_repeat: Whether consecutive records may be of the same step.
         checks_effects: Whether to check that the records leave the user's gradient alone.
+        check_size: Gets the size of a record's arrays [byte], and raises if all would not fit.
 
     Attributes:
         status: That of the history, if the run were to end now.
@@ -98,6 +100,7 @@ class Records:
     defers: bool = True
     may_repeat: bool = False
     checks_effects: bool = False
+    check_size: Callable[[int], None] | None = None
 
     def __post_init__(self) -> None:
         self.status = "completed"
@@ -121,6 +124,13 @@ class Records:
             wide = np.ascontiguousarray(self.previous, np.float64)
         self._meter = Meter(self.among, self.optimum, evaluate, wide, defers=self.defers)
         self._of_state = {name for name, one in self.metrics.items() if _takes_state(one)}
+        past = {} if self.resume is None else self.resume.records
+        self._shapes = {  # of the user's metrics that have had a value
+            name: past[name].shape[1:]
+            for name in self.metrics
+            if name in past and (past[name].ndim > 1 or not np.isnan(past[name]).all())
+        }
+        self._blanks: dict[str, _Array] = {}  # NaN in the shape of each that is an array
         self._survivors: dict[tuple[int, ...], Judged] = {}
 
     @property
@@ -176,7 +186,7 @@ class Records:
         if self.stop is not None and self.status == "completed":
             is_waiting = has_iterates and self._device_meter is None
             is_far = is_waiting and self._exceeds_limits(self.x, self._before)
-            if not is_far and self.stop(self._complete_last()):
+            if not is_far and self.stop(self.complete_last()):
                 self.status = "stopped"
 
     def has_stopped_falsely(self) -> bool:
@@ -263,20 +273,26 @@ class Records:
 
     def fill_last_record(self, history: History) -> None:
         """Evaluate the metrics that the last record of a finished run lacks, on its state."""
-        missing = [name for name in self.metrics if math.isnan(history.last.get(name, math.nan))]
+        last = history.last
+        missing = [name for name in self.metrics if np.isnan(last.get(name, math.nan)).all()]
         if not missing:
             return
         values = self._measure_own(history.state["x"], self.among, history.state)
-        for name in missing:
-            column = history.records.setdefault(name, np.full(len(history), math.nan))
-            column[-1] = values[name]
+        for name, new in self._tabulate_own([values]).items():
+            if name in missing:
+                old = history.records.get(name, np.full(len(history), math.nan))
+                history.records |= join_columns([{name: old[:-1]}, {name: new}])
 
-    def _complete_last(self) -> dict[str, float]:
+    def complete_last(self) -> dict[str, Any]:
+        """Return the latest record, with copies of its arrays."""
         row = self.rows[-1]
         record = dict(zip(COSTS, row.costs, strict=True)) | self._meter.complete_last()
         if self.may_repeat and len(self.rows) > 1 and self.rows[-2].steps == row.steps:
             record["change"] = math.nan
-        return record | row.own
+        arrays = {
+            name: np.broadcast_to(row.own[name], self._shapes[name]).copy() for name in self._blanks
+        }
+        return record | row.own | arrays
 
     def _exceeds_limits(self, x: Any, before: _Array | None) -> bool:
         """Return whether the run surely goes on, so that its record can wait for its block."""
@@ -298,7 +314,7 @@ class Records:
 
     def _measure_own(
         self, x: _Array, judged: Judged | None, state: dict[str, Any]
-    ) -> dict[str, float]:
+    ) -> dict[str, Any]:
         """Return the user's metrics; they are NaN without ranks to judge."""
         if not self.metrics or judged is None:
             return dict.fromkeys(self.metrics, math.nan)
@@ -309,12 +325,37 @@ class Records:
         measure = partial(measure_own, of_iterates, x.reshape(-1, *self.problem.shape), judged.mask)
         token = metric_device.set(None if self.device is None else self.device.open)
         try:
-            return dict(self.call(measure))
+            values = dict(self.call(measure))
         finally:
             metric_device.reset(token)
+        known = len(self._blanks)
+        for name, value in values.items():
+            if type(value) is not float or self._shapes.get(name) != ():
+                self._check_shape(name, value)
+        if len(self._blanks) > known and self.check_size is not None:
+            self.check_size(sum(blank.nbytes for blank in self._blanks.values()))
+        return values
 
-    def _tabulate_own(self, own: list[dict[str, float]]) -> Columns:
-        return {name: np.array([record[name] for record in own]) for name in self.metrics}
+    def _check_shape(self, name: str, value: Any) -> None:
+        """Check that a metric keeps its shape; a single NaN may stand for any."""
+        shape = np.shape(value)
+        if not shape and math.isnan(value):
+            return
+        if shape != (usual := self._shapes.setdefault(name, shape)):
+            raise ArgumentError(
+                f"metrics[{name!r}] returned shape {shape}, but its earlier records have {usual}; "
+                "pad it with NaN to one shape, or use a new name for a changed metric"
+            )
+        if name in self.limits:
+            require_number("stop", name, shape)
+        if shape and name not in self._blanks:
+            self._blanks[name] = np.broadcast_to(value.dtype.type(math.nan), shape)
+
+    def _tabulate_own(self, own: list[dict[str, Any]]) -> Columns:
+        columns = {name: [record[name] for record in own] for name in self.metrics}
+        for name, blank in self._blanks.items():
+            columns[name] = [blank if type(value) is float else value for value in columns[name]]
+        return {name: np.array(values) for name, values in columns.items()}
 
 
 def _call_with_state(function: Callable[..., Any], state: dict[str, Any], X: _Array) -> Any:
