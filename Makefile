@@ -176,6 +176,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.proofs
 	$(BIN)/python -m benchmarks.saved_proofs
 	$(BIN)/python -m benchmarks.networks
+	$(BIN)/python -m benchmarks.local_epochs
 	$(BIN)/python -m benchmarks.lora
 	$(BIN)/python -m benchmarks.import_time
 	$(BIN)/python -m benchmarks.compression

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -20,7 +20,7 @@ from dectool._utils._columns import (
 )
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.kernels import empty
-from dectool.problems import Problem
+from dectool.problems import Network, Problem
 from dectool.problems._overrides import gap_of, overrides
 from dectool.problems.objectives._absent import NoProblem
 
@@ -245,7 +245,8 @@ def _list_replaced(metrics: Collection[str]) -> list[str]:
 def _select_measured(problem: Problem, metrics: Collection[str]) -> Problem:
     """Return the problem of the built-in metrics; none if the user says what the solution is."""
     if "distance" not in metrics:
-        return problem
+        is_replaced = "objective" in metrics and isinstance(problem, Network)
+        return cast(Network, problem)._without_objective() if is_replaced else problem
     return NoProblem(problem.size, problem.shape, "a run with its own 'distance'")
 
 

@@ -28,7 +28,7 @@ import numpy as np
 
 from dectool._user_code._code import assigned_in, is_user_module
 from dectool._user_code._walk import Reached, is_users_function, read_cells, read_slots, walk
-from dectool._utils._origin import is_builtin
+from dectool._utils._origin import is_builtin, read_members
 
 _LARGEST = 1 << 16
 """Number of items of an array or a container that are read."""
@@ -201,7 +201,8 @@ def _read_contents(value: Any) -> dict[Any, Any]:
 
 
 def _read_attributes(value: Any) -> dict[str, Any]:
-    found = read_slots(value) | {**getattr(value, "__dict__", {})}
+    own = read_members(value) if issubclass(type(value), type) else getattr(value, "__dict__", {})
+    found = read_slots(value) | {**own}
     return {name: one for name, one in found.items() if name == "__call__" or name[:2] != "__"}
 
 

@@ -29,7 +29,7 @@ import numpy as np
 
 from dectool._user_code._code import globals_in, is_user_module, names_in
 from dectool._user_code._walk import read_slots
-from dectool._utils._origin import is_builtin
+from dectool._utils._origin import is_builtin, read_members
 
 _MOST_OBJECTS = 4000
 _LONG = 64
@@ -421,7 +421,7 @@ def _read_class(kind: type) -> Contents | None:
         return None
     members = {
         name: member
-        for name, member in vars(kind).items()
+        for name, member in read_members(kind).items()
         if type(member) is FunctionType or not name.startswith(("__", "_abc_"))
     }
     return members | {"__bases__": kind.__bases__}

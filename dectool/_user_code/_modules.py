@@ -34,6 +34,7 @@ import numpy as np
 
 from dectool._user_code._summaries import summarize_setting
 from dectool._utils._installed import is_installed
+from dectool._utils._origin import read_members
 from dectool._utils._unpickling import unmarshal_code, unpickle
 
 QualifiedName = tuple[str, ...]
@@ -237,7 +238,7 @@ def _contents(module: ModuleType) -> Iterator[tuple[QualifiedName, Any]]:
             continue
         yield (name,), value
         if isinstance(value, type) and value.__module__ == module.__name__:
-            for inner, content in list(vars(value).items()):
+            for inner, content in read_members(value).items():
                 if not inner.startswith("_") or isinstance(content, FunctionType):
                     yield (name, inner), content
 

@@ -1,6 +1,9 @@
-"""Whether a module or class is part of dectool, and whether an object may see a rank axis."""
+"""Who has written a module, a class or its members, and whether an object may see a rank axis."""
 
 from __future__ import annotations
+
+from types import FunctionType
+from typing import Any
 
 
 def is_dectool(module: str | None) -> bool:
@@ -11,6 +14,17 @@ def is_dectool(module: str | None) -> bool:
 def is_builtin(kind: type) -> bool:
     """Return whether a class is defined in dectool."""
     return is_dectool(kind.__module__)
+
+
+def read_members(kind: type) -> dict[str, Any]:
+    """Return ``vars(kind)`` as written: PyTorch wraps an optimizer's ``step`` at its first use."""
+    members = dict(vars(kind))
+    step = members.get("step")
+    if type(step) is FunctionType and vars(step).keys() >= {"hooked", "__wrapped__"}:
+        written = members["step"] = vars(step)["__wrapped__"]
+        if any(read_members(base).get("step") is written for base in kind.__mro__[1:]):
+            del members["step"]
+    return members
 
 
 def is_vectorized(instance: object) -> bool:

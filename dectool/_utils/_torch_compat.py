@@ -105,6 +105,19 @@ def version(tensor: torch.Tensor) -> int:
     return tensor._version
 
 
+def clone_on_write(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy that shares the memory of a tensor until either is written."""
+    try:
+        return torch._lazy_clone(tensor.detach())
+    except RuntimeError:  # PyTorch does not own that memory
+        return tensor.detach().clone()
+
+
+def get_own_buffers(layer: torch.nn.Module) -> dict[str, Any]:
+    """Return the buffers that a layer has registered, including those that are ``None``."""
+    return layer._buffers
+
+
 def has_gradient_hooks(tensor: torch.Tensor) -> bool:
     """Return whether a tensor has a hook from ``register_hook``, which its copies lack."""
     return bool(tensor._backward_hooks)

@@ -14,6 +14,7 @@ from dectool._utils._text import nearest as _nearest
 from dectool.algorithms._algorithm import Algorithm, Gradient, State
 from dectool.algorithms._needs import Needs, check_needs
 from dectool.algorithms._periodic import PeriodicAlgorithm as PeriodicAlgorithm
+from dectool.algorithms._torch_algorithm import TorchAlgorithm as TorchAlgorithm
 from dectool.errors import ArgumentError as _ArgumentError
 
 # The import order is the order of listings, with related algorithms next to each other.
@@ -111,7 +112,7 @@ ALGORITHMS: dict[str, type[Algorithm]] = {
 """All algorithms, keyed by class name."""
 
 __all__ = ["ALGORITHMS", "Algorithm", "Needs", "State", "check_needs", "choco_gamma", "get"]
-__all__ += ["Gradient", "PeriodicAlgorithm", *ALGORITHMS]
+__all__ += ["Gradient", "PeriodicAlgorithm", "TorchAlgorithm", *ALGORITHMS]
 
 
 def get(name: str, **parameters: Any) -> Algorithm:

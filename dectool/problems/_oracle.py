@@ -290,6 +290,13 @@ class Oracle:
             return size, None
         return size, problem._bind(self._rows, size)
 
+    @cached_property
+    def _round_runner(self) -> Any:
+        """The live model and optimizer of this rank, for a ``TorchAlgorithm``."""
+        from dectool.problems.torch.rounds._runner import RoundRunner  # it imports PyTorch
+
+        return RoundRunner(self)
+
     def _call_bound(self, estimate: Callable[..., Any], x: Any, size: int | None) -> Any:
         counts, clock = self._counts, self._comm._clock
         G = (
@@ -570,7 +577,10 @@ class Oracle:
 
     def _charge(self, call: ProblemCall, size: int | None, *, counted: bool = True) -> None:
         """Take the time of an evaluation on ``size`` samples, or on the whole shard."""
-        points, clock = call.X.shape[1], self._comm._clock
+        self._charge_points(call.X.shape[1], size, counted=counted)
+
+    def _charge_points(self, points: int, size: int | None, *, counted: bool = True) -> None:
+        clock = self._comm._clock
         used = self.samples if size is None else size
         if points != 1:
             used = points * used

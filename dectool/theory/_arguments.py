@@ -12,6 +12,7 @@ import numpy as np
 from dectool._user_code._caches import check_caches
 from dectool._utils._text import nearest
 from dectool.algorithms import Algorithm
+from dectool.algorithms._torch_algorithm import refuse_torch_algorithm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
 
@@ -51,6 +52,7 @@ def check_algorithm(algorithm: object) -> None:
         raise ArgumentTypeError(
             f"algorithm is {algorithm!r}; pass an instance, such as algorithms.EXTRA(lr=0.1)"
         )
+    refuse_torch_algorithm(algorithm, "dectool.theory")
 
 
 def check_fields(algorithm: Algorithm, names: Iterable[str]) -> None:

@@ -182,6 +182,26 @@ def explain_hidden_reads(problem: Problem) -> str:
     return ""
 
 
+def list_probes(problem: Problem, reached_by: Any = None) -> list[Any]:
+    """Return the probes of the datasets that a network has read once, or of those in some code."""
+    source = problem._source
+    probes = source._list_probes() if isinstance(source, Network) else []
+    if reached_by is None or not probes:
+        return probes
+    reached = {*map(id, find_reachable(reached_by))}
+    return [probe for probe in probes if id(probe.dataset) in reached]
+
+
+def describe_changed_samples(probes: list[Any]) -> list[str]:
+    """Return a warning if a dataset no longer has the samples that were read of it."""
+    if not any(probe.has_changed() for probe in probes):
+        return []
+    return [
+        "the dataset has changed since the Network read it once, so the run has trained on the old "
+        "samples. Create the Network again, or keep labels that change in the algorithm's state"
+    ]
+
+
 def warn_of_old_samples(problem: Problem) -> None:
     """Warn if a network holds samples of a file that has been edited since."""
     if isinstance(problem._source, Network):

@@ -44,12 +44,13 @@ from dectool._runtime._pool import BaseCluster
 from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._user_code._caches import check_caches
 from dectool._utils._checks import check_int
-from dectool.algorithms import Algorithm, check_needs
+from dectool.algorithms import Algorithm, TorchAlgorithm, check_needs
 from dectool.algorithms._field_order import check_field_order
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.metrics import _list_replaced, _select_measured, check_metrics
 from dectool.problems import Problem
 from dectool.problems._samplers import check_sampler
+from dectool.problems.torch._network import require_network, use_local_models
 from dectool.topology import Schedule, as_schedule, ring
 from dectool.topology.io._argument import convert_topology
 
@@ -127,6 +128,9 @@ class Request:
             raise ArgumentTypeError(
                 f"on_record is {on_record!r}; expected a function of a record, such as print"
             )
+        if isinstance(self.algorithm, TorchAlgorithm):
+            require_network(self.problem)
+            self.metrics = {name: use_local_models(metric) for name, metric in self.metrics.items()}
         self.among = check_among(options.among, self.problem.size)
         self.measured = _select_measured(self.problem, self.metrics)
         self.judged = judged_by(self.measured, self.among)
@@ -142,6 +146,8 @@ class Request:
         has_own_pace = self.duration is not None and not self.algorithm.waits
         if backend == "stacked" and has_own_pace and not self.algorithm.asynchronous:
             backend = "sim"  # "stacked" cannot give its ranks different numbers of steps
+        if backend == "stacked" and isinstance(self.algorithm, TorchAlgorithm):
+            backend = "sim"
         self.backend = backend
         tasks = None
         if backend == "mpi" and not options.hosts:

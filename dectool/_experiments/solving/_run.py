@@ -14,10 +14,12 @@ from dectool._display._progress import _in_notebook, is_shown, show_status
 from dectool._experiments.solving._inputs import (
     InputFiles,
     current_sources,
+    describe_changed_samples,
     explain_hidden_reads,
     explain_users_caches,
     find_cached_inputs,
     find_inputs,
+    list_probes,
     warn_of_old_samples,
 )
 from dectool._experiments.solving._resume import Resumption
@@ -30,6 +32,7 @@ from dectool._experiments.solving.arguments._checkpoint import (
 )
 from dectool._experiments.solving.arguments._duration import count_period
 from dectool._experiments.solving.arguments._losses import find_losses
+from dectool._experiments.solving.arguments._record_interval import review_interval
 from dectool._experiments.solving.execution._execute import execute
 from dectool._experiments.solving.execution._program import Program
 from dectool._experiments.solving.records._interrupt import attach_history
@@ -40,10 +43,12 @@ from dectool._experiments.solving.records._shard_meter import Measurement
 from dectool._runtime._run import start
 from dectool._user_code._effects import is_stateless
 from dectool._utils._warnings import warn
+from dectool.algorithms import TorchAlgorithm
 from dectool.backends._jobs._report import deadlock
 from dectool.errors import BackendError, DeadlockError, MessageLostError
 from dectool.metrics import _list_replaced, _select_measured, _takes_state
 from dectool.problems.objectives._on_device import evaluate_on
+from dectool.problems.torch._network import require_network
 
 if TYPE_CHECKING:
     from dectool._experiments.solving._request import Request
@@ -150,9 +155,16 @@ class PreparedSolve:
             raise error
         # The steps before a resume may have had graphs or collectives that a shorter part lacks.
         least = max(count_period(request.algorithm), request.first)
-        split = request.options.check and conclusion.describe_split(request.schedule, least)
-        for message in [split, *conclusion.warnings] if split else conclusion.warnings:
+        split = (
+            conclusion.describe_split(request.schedule, least) if request.options.check else None
+        )
+        changed = describe_changed_samples(list_probes(request.problem))
+        for message in filter(None, dict.fromkeys([split, *conclusion.warnings, *changed])):
             warn(message)
+        if request.options.record_every is None and request.duration is None:
+            review_interval(request.algorithm, request.measured, conclusion.history)
+        if isinstance(request.algorithm, TorchAlgorithm) and conclusion.history.step > 1:
+            _review_rounds(request, conclusion.history)
         self._note_sources(conclusion)
         if request.is_over:
             conclusion.history.status = "stopped"
@@ -205,7 +217,8 @@ class PreparedSolve:
         algorithm, checkpoint = request.algorithm, request.checkpoint
         common = request.duration if algorithm.waits else None
         losses = None
-        if request.backend == "sim" and request.channel is None and not algorithm.asynchronous:
+        needs_ranks = algorithm.asynchronous or isinstance(algorithm, TorchAlgorithm)
+        if request.backend == "sim" and request.channel is None and not needs_ranks:
             losses = find_losses(
                 request.faults, options.detection, options.missing, options.network
             )
@@ -241,6 +254,7 @@ class PreparedSolve:
             measurement=measurement if self._on_gpus or request.is_spread else None,
             is_spread=request.is_spread,
             mentions_gpus=options.device is None and request.place.backend == "mpi",
+            probes=list_probes(request.problem, reached_by=algorithm),
             reports_inputs=is_stored and request.place.backend not in ("stacked", "sim"),
         )
 
@@ -312,6 +326,19 @@ class PreparedSolve:
         )
         self._recorder.identity = request.identity
         return self._recorder
+
+
+def _review_rounds(request: Request, history: History) -> None:
+    from dectool.problems.torch.rounds._review import review_rounds  # it imports PyTorch
+
+    network = require_network(request.problem)
+    has_objective = request.place.records_here and not request.metrics.keys() & {
+        "objective",
+        "distance",
+    }
+    name = request.algorithm.name
+    for message in review_rounds(name, network, history.state, has_objective=has_objective):
+        warn(message)
 
 
 def _describe(request: Request) -> dict[str, Any]:

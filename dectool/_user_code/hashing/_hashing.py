@@ -24,7 +24,7 @@ from dectool._user_code._code import is_user_module, names_in
 from dectool._user_code._files import ReadFiles
 from dectool._user_code.hashing._pieces import Pieces
 from dectool._user_code.hashing._source_text import describe_source
-from dectool._utils._origin import is_dectool
+from dectool._utils._origin import is_dectool, read_members
 
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
 
@@ -227,7 +227,7 @@ def _describe_class(kind: type) -> Iterator[Any]:
         return
     members = {
         name: member
-        for name, member in sorted(vars(kind).items())
+        for name, member in sorted(read_members(kind).items())
         if name not in _BOOKKEEPING and not _is_generated(kind, name, member)
     }
     yield from (kind.__qualname__, kind.__bases__, members)

@@ -26,6 +26,7 @@ from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm, Needs, State
 from dectool.algorithms._algorithm import Gradient
 from dectool.algorithms._states import describe_widening
+from dectool.algorithms._torch_algorithm import refuse_torch_algorithm
 from dectool.algorithms.asynchronous.model_average import EVERYBODY
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
@@ -542,6 +543,7 @@ def check_algorithm(algorithm: Algorithm) -> None:
     Raises:
         UnsupportedOperation: Names the algorithm, the reason, and alternatives.
     """
+    refuse_torch_algorithm(algorithm, "a training strategy")
     instead = "use a gradient-based algorithm, such as EXTRA or ATCGradientTracking"
     if not algorithm.uses_gradient:
         raise UnsupportedOperation(

@@ -15,6 +15,16 @@ from dectool.problems.torch._forward import Forward, find_loss, list_logits
 Losses = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 """Returns the loss of each sample, from outputs and targets."""
 
+BEYOND_OUTPUTS = -math.inf
+"""The count if a label has no output; unlike the NaN of a regression, it calls for a warning."""
+
+
+def _mark_beyond(count: torch.Tensor, labels: torch.Tensor, classes: int) -> torch.Tensor:
+    """Return the count, or `BEYOND_OUTPUTS`; a GPU does not wait for that."""
+    if classes == 1:  # larger integers are those of a regression
+        return count.masked_fill((labels.min() == 1) & (labels.max() == 2), BEYOND_OUTPUTS)
+    return count.masked_fill(labels.max() >= classes, BEYOND_OUTPUTS)
+
 
 def count_labeled(targets: torch.Tensor) -> Any:
     """Count the samples that have a label other than -100."""
@@ -33,14 +43,15 @@ def score_outputs(
     if logits.shape == (len(labels), 1) and labels.dim() == 1:
         is_positive = _predict_positive(forward, loss, outputs, logits[:, 0], labels)
         is_right = (is_positive == (labels > 0)) & (labels != IGNORED)
-        return float(is_right.sum()), float(count_labeled(labels))
+        return float(_mark_beyond(is_right.double().sum(), labels, 1)), float(count_labeled(labels))
     if labels.dim() > 1 and logits.shape[:-1] == labels.shape:
         logits, labels = _align_sequences(logits, labels, loss)
     if logits.dim() < 2 or logits.select(1, 0).shape != labels.shape:
         return math.nan, 0.0
     right = (logits.argmax(dim=1) == labels).reshape(len(labels), -1).double().sum(1)
     counts = (labels >= 0).reshape(len(labels), -1).sum(1)
-    return float((right / counts.clamp(min=1)).sum()), float(count_labeled(labels))
+    correct = _mark_beyond((right / counts.clamp(min=1)).sum(), labels, logits.shape[1])
+    return float(correct), float(count_labeled(labels))
 
 
 def _choose_reading(loss: torch.Tensor, outputs: Any, batch: Any) -> tuple[Any, Any] | None:
@@ -114,7 +125,7 @@ def count_correct(outputs: torch.Tensor, targets: torch.Tensor, losses: Losses) 
         return math.nan
     if outputs.shape == (len(targets), 1):  # a logit, a probability or a margin
         is_right = losses(outputs, targets) < losses(outputs, (targets <= 0).to(targets.dtype))
-        return (is_right & (targets != IGNORED)).double().sum()
+        return _mark_beyond((is_right & (targets != IGNORED)).double().sum(), targets, 1)
     axis = _find_class_axis(outputs, targets, losses)
     if axis is None:
         return math.nan
@@ -122,7 +133,7 @@ def count_correct(outputs: torch.Tensor, targets: torch.Tensor, losses: Losses) 
     if targets.dim() > 1:
         right, labeled = right.flatten(1), (targets >= 0).flatten(1).sum(1, keepdim=True)
         right = right * (right.new_full((), right.shape[1]) / labeled.clamp(min=1))
-    return right.mean() * len(targets)
+    return _mark_beyond(right.mean() * len(targets), targets, outputs.shape[axis])
 
 
 def _find_class_axis(outputs: torch.Tensor, targets: torch.Tensor, losses: Losses) -> int | None:

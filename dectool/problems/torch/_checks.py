@@ -51,7 +51,7 @@ def check_samples(copies: Copies, source: Source, original: torch.nn.Module | No
     if source.reader is None and not are_equal(batch, source.read(probe, 0)):
         warn(
             "collate_fn returns other batches after all its generators were seeded, so runs are "
-            "not reproducible; draw from torch, np.random or random"
+            "not reproducible; omit the collator's seed=, or draw from torch, np.random or random"
         )
     if not source.given_dtypes:
         return batch
@@ -64,12 +64,14 @@ def check_samples(copies: Copies, source: Source, original: torch.nn.Module | No
     return batch
 
 
-def check_labels(copies: Copies, batch: Samples, targets: torch.Tensor) -> None:
+def check_labels(
+    copies: Copies, batch: Samples, targets: torch.Tensor, name: str = "dataset"
+) -> None:
     """Check that targets are classes of the model's outputs for a batch."""
     with copies.open_replica(copies.start, partial(split_inputs, batch[0])) as model:
         logits = find_logits(copies.forward.predict(batch, model))
     if logits is not None:
-        check_classes(logits, targets)
+        check_classes(logits, targets, name)
 
 
 def check_casts(copies: Copies, batch: Samples, dtypes: Any, name: str) -> None:

@@ -2,7 +2,8 @@
 
 Gradients come from ``vmap(grad(functional_call))``, which has milliseconds of Python overhead per
 call. The first call with given argument shapes therefore traces the tensor operations, and later
-calls replay the trace. A model that ``vmap`` cannot evaluate gets an ordinary pass for each copy.
+calls replay the trace. Further shapes are traced once they recur, since the last batch of each
+rank's epoch has its own. A model that ``vmap`` cannot evaluate gets an ordinary pass for each copy.
 
 The last bits of a small matrix product depend on the memory alignment (modulo 16 bytes) of the
 result and the left factor. The alignment is the same for one copy as for many if the numbers of
@@ -13,8 +14,9 @@ from __future__ import annotations
 
 import copy
 import itertools
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property, partial
 from typing import Any, cast, final
 
@@ -43,8 +45,14 @@ _SAMPLES = 4096
 """Maximum number of samples in one forward pass of a single model."""
 _PLAIN_SAMPLES = 128
 """The same for a model that needs ordinary passes, and on a device in a run without minibatches."""
+_LARGE_OUTPUT = 1 << 27
+"""Size of a layer's output from which a forward pass is split, into a quarter of that [byte]."""
+_IN_A_ROW = 8
+_CALLS = 200
+"""Calls after which a further shape is traced: consecutive ones, or any, while traces are few."""
+_FEW_TRACES = 8
 
-_OF_A_PROCESS = ("replica", "forward", "_width", "_is_vectorized")
+_OF_A_PROCESS = ("replica", "forward", "_width", "_is_vectorized", "_calls", "_latest", "_widest")
 
 
 @final
@@ -97,6 +105,19 @@ class Copies:
     def forward(self) -> Forward:
         """The forward pass of a batch."""
         return Forward(self._loss, self._compute_loss, next(self._model.parameters()).device)
+
+    @cached_property
+    def _calls(self) -> Counter[Any]:
+        return Counter()
+
+    @cached_property
+    def _latest(self) -> deque[Any]:
+        return deque(maxlen=_IN_A_ROW)
+
+    @cached_property
+    def _widest(self) -> dict[torch.Size, int]:
+        """The size of a sample's largest activation [byte], by the sample's shape."""
+        return {}
 
     @cached_property
     def _width(self) -> int:
@@ -224,7 +245,7 @@ class Copies:
     def open_replica(self, x: FloatArray, typical: Typical) -> Iterator[torch.nn.Module]:
         """Yield the working copy with the parameters x (dim,), in the mode of evaluations."""
         if self.is_plain:
-            opened = self.replica.evaluate(self.split_point(x), typical)
+            opened = self._open_evaluation(x, typical)
         else:
             opened = self.replica.train(self.split_point(x), 0)
         with _limit_threads(_PLAIN_SAMPLES * self._width), torch.no_grad(), opened as model:
@@ -258,6 +279,8 @@ class Copies:
         threads = _limit_threads(min(count, most) * x.size)
         with torch.no_grad(), threads, self._open_evaluation(x, typical) as forward:
             for chunk in chunks:
+                if most > _PLAIN_SAMPLES and not is_device_array(x):
+                    most = self._limit_samples(chunk[0], most)
                 for some, aims in zip(*(torch.split(a, most) for a in chunk), strict=True):
                     aims = aims.to(factors.device)
                     outputs = forward(some.to(factors.device, copy=True))
@@ -268,8 +291,37 @@ class Copies:
                     first += len(some)
         return float(total), float(right) / max(1, int(labeled))
 
+    def _limit_samples(self, inputs: torch.Tensor, most: int) -> int:
+        """Return the samples of a pass: fewer than ``most`` if that would take hundreds of MB."""
+        if len(inputs) <= _PLAIN_SAMPLES:
+            return most
+        if (shape := inputs.shape[1:]) not in self._widest:
+            sizes = [inputs[:2].nbytes]
+
+            def note(layer: object, arguments: object, output: Any) -> None:
+                if isinstance(output, torch.Tensor) and 2 in output.shape[:2]:  # and no weight
+                    sizes.append(output.nbytes)
+
+            with ExitStack() as hooks:
+                for layer in self._model.modules():
+                    if not isinstance(layer, torch.jit.ScriptModule):
+                        hooks.enter_context(layer.register_forward_hook(note))
+                self._model(inputs[:2].clone())
+            self._widest[shape] = max(sizes) // 2
+        widest = self._widest[shape]
+        is_large = min(most, len(inputs)) * widest >= _LARGE_OUTPUT
+        return max(8, _LARGE_OUTPUT // (4 * widest)) if is_large else most
+
+    def _is_worth_tracing(self, key: Any) -> bool:
+        self._calls[key] += 1
+        self._latest.append(key)
+        is_frequent = self._calls[key] >= _CALLS and len(self._recorded) < _FEW_TRACES
+        return not self._recorded or is_frequent or self._latest.count(key) == _IN_A_ROW
+
     def _open_evaluation(self, x: FloatArray, typical: Typical) -> AbstractContextManager[Any]:
         """Return a context that has the function from inputs to the outputs of the model x."""
+        if isinstance(typical, torch.nn.Module):
+            return nullcontext(typical)
         if self.is_plain:
             return self.replica.evaluate(self.split_point(x), typical)
         parameters = self._unflatten(self._tensor(x))
@@ -301,12 +353,14 @@ class Copies:
         def copy_samples() -> list[torch.Tensor]:  # a pass may change them, and another may follow
             return [*given[:count], *(part.clone() for part in given[count:])]
 
-        if key not in self._recorded:
+        if key in self._recorded:
+            self._latest.clear()
+        elif self._is_worth_tracing(key):
             try:
                 self._recorded[key] = trace(self._compute_gradients, copy_samples())
             except Exception:  # fall back to eager execution if tracing fails
                 self._recorded[key] = None
-        repeated = self._recorded[key]
+        repeated = self._recorded.get(key)
         if repeated is not None:
             with torch.no_grad():
                 repeated(*into, *given)

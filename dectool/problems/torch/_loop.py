@@ -185,9 +185,10 @@ class Loop:
             batch = shard.source.collate([samples[j] for j in part], int(part[0]))
             yield len(part), partial(forward.evaluate, batch)
 
-    def _open_model(self, x: Any, rank: int | None = None) -> Any:
-        """Return a context with the model x in evaluation mode."""
-        return self._copies.on_device_of(x).open_replica(x, partial(self.list_typical, x, rank))
+    def _open_model(self, x: Any, rank: Any = None) -> Any:
+        """Return a context with the model x in evaluation mode, given a rank or its model."""
+        typical = rank if callable(rank) else partial(self.list_typical, x, rank)
+        return self._copies.on_device_of(x).open_replica(x, typical)
 
     def _find_weight(self, shard: Shard, like: Any) -> Any:
         """Return the weight of a shard's batches; it depends neither on x nor on other shards."""
@@ -240,7 +241,12 @@ class Loop:
             return {"objective": value}
         return {"objective": value, "correct": score.correct, "labeled": score.labeled}
 
-    def measure_accuracy(self, x: FloatArray, data: Any, rank: int | None) -> float:
+    def count_evaluated(self) -> int:
+        """Return the number of samples that the objective reads, of the shards that are open."""
+        shards = self._shards if self._loader is None else self._loader.single.values()
+        return sum(len(shard.evaluated) for shard in shards)
+
+    def measure_accuracy(self, x: FloatArray, data: Any, rank: Any) -> float:
         """Return the accuracy on a result of :meth:`open_data`, or on the default samples."""
         given = data or self._test
         shards: list[Shard] = [] if given is None else [given]

@@ -56,14 +56,21 @@ def list_trained(model: torch.nn.Module) -> list[torch.nn.Parameter]:
 
 
 def copy_trained(
-    model: torch.nn.Module, device: torch.device, *, shares_buffers: bool = True
+    model: torch.nn.Module,
+    device: torch.device,
+    *,
+    shares_buffers: bool = True,
+    memo: dict[int, Any] | None = None,
 ) -> torch.nn.Module:
-    """Return a copy on a device, which shares the frozen weights that are already there."""
+    """Return a copy on a device, which shares the frozen weights that are already there.
+
+    ``memo`` has tensors to use in place of others, by the ids of those.
+    """
     shared: list[torch.Tensor] = [p for p in model.parameters() if not p.requires_grad]
     for layer in model.modules():
         if shares_buffers and not isinstance(layer, NormBase):
             shared += layer.buffers(recurse=False)
-    memo = {id(tensor): tensor for tensor in shared if tensor.device == device}
+    memo = {id(tensor): tensor for tensor in shared if tensor.device == device} | (memo or {})
     # `to` also packs recurrent weights for cuDNN.
     return copy.deepcopy(model, memo | _move_frozen(model, device)).to(device)
 
@@ -134,27 +141,31 @@ def _refill(container: Any, items: Any) -> None:
         container.update(items)
 
 
-def check_classes(outputs: torch.Tensor, targets: torch.Tensor) -> None:
-    """Check that targets are valid class indices for the model's outputs.
+def check_classes(outputs: torch.Tensor, targets: torch.Tensor, name: str = "dataset") -> None:
+    """Check that targets are class indices or probabilities for the model's outputs.
 
     Args:
         outputs: The model's outputs for some samples, (b, classes, ...).
         targets: The targets of all samples.
+        name: Name of the argument, for messages.
 
     Raises:
         ArgumentError: They are not; the message gives the reason and the fix.
     """
     if targets.is_floating_point():
+        has_classes = targets.dim() > 1 and targets.shape[1:] == outputs.shape[1:] != (1,)
+        if has_classes and targets.min() >= 0 and (targets.sum(1) - 1).abs().max() < 1e-3:
+            return
         raise ArgumentError(
             "targets are not integers, so they are not class labels: pass loss=, such as "
-            "torch.nn.functional.mse_loss"
+            "torch.nn.functional.mse_loss, or cross_entropy for class probabilities"
         )
     classes = outputs.shape[1] if outputs.dim() > 1 else 0
     labels = targets.masked_fill(targets == IGNORED, 0)
     low, high = int(labels.min()), int(labels.max())
     if low < 0 or high >= classes:
         raise ArgumentError(
-            f"dataset has labels from {low} to {high}, but outputs of the model have shape "
+            f"{name} has labels from {low} to {high}, but outputs of the model have shape "
             f"{tuple(outputs.shape[1:])}: {classes} classes, numbered from 0. Renumber the "
-            "labels, change the number of outputs, or pass another loss="
+            "labels, change the number of outputs, or pass another loss= if they are no classes"
         )

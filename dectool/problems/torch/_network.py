@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import zlib
 from contextlib import nullcontext
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 import numpy as np
@@ -21,7 +22,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import enter_point
 from dectool.problems._overrides import overrides
-from dectool.problems._problem import Curvature
+from dectool.problems._problem import Curvature, Problem
 from dectool.problems._sampling import pass_generator
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._split import split
@@ -30,13 +31,13 @@ from dectool.problems.objectives._on_demand import Loader, LoadsShards
 from dectool.problems.partition import Partitioner
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     import torch
 
     from dectool.problems.torch._loop import Loop
     from dectool.problems.torch._pairs import Pairs
-    from dectool.problems.torch._reader import Reader
+    from dectool.problems.torch._reader import Probe, Reader
     from dectool.problems.torch._source import Source
 
 
@@ -71,7 +72,8 @@ class Network(LoadsShards):
     **Datasets.** A dataset is read once, unless it draws random numbers or does not fit into its
     process's share of the node's memory. Then each rank reads its own minibatches, and
     ``history.about["dataset"]`` says so. One fixed draw of about 2048 such samples (for pairs, at
-    most 64 MiB), evenly from all shards, stands for the training set in evaluations.
+    most 64 MiB), evenly from all shards, stands for the training set in evaluations. A run ends
+    with a warning if 64 probed samples of a dataset that was read once have changed.
 
     A function of the rank is called, seeded and watched for edits as in `from_functions`, and its
     datasets are checked at first use. A real process opens only its own. For a model with running
@@ -82,14 +84,16 @@ class Network(LoadsShards):
     evaluation mode, with running statistics from 256 training samples of all shards. A record takes
     a pass over the samples, so `dectool.solve` takes about 50 unless ``record_every`` is set. The
     optimum, L and mu are unknown, and the columns that need them are NaN. "accuracy" needs integer
-    labels. A record splits a shard into batches of 32 to 128 samples if a trial of about that size
-    shows that the result is the same. Otherwise, and for a full gradient from an ordinary pass,
-    memory must hold it as one batch.
+    labels from 0. A record splits a shard into batches of 32 to 128 samples if a trial of about
+    that size shows that the result is the same; under ``vmap``, into up to 4,096, as long as no
+    layer's output takes 128 MiB. Otherwise, and for a full gradient from an ordinary pass, memory
+    must hold it as one batch. With ``test``, your own metric "objective" spares that pass.
 
     Runs on CPUs are deterministic. They are bitwise identical on all backends if large models use
-    one thread each (``torch.set_num_threads(1)``), and, under ``vmap``, if the batch size and the
-    number of weights in each layer are multiples of four. Otherwise backends agree up to rounding,
-    because PyTorch's matrix products depend on memory alignment.
+    one thread each (``torch.set_num_threads(1)``), and, under ``vmap``, if the model has no
+    convolutions, and the batch size and the number of weights in each layer are multiples of four.
+    Otherwise "stacked" agrees with the others up to rounding, because PyTorch's matrix products
+    depend on memory alignment, and the convolutions of all ranks become one.
 
     Args:
         model: The model, which is copied; it trains in float32 or float64. A forward pass must not
@@ -97,7 +101,8 @@ class Network(LoadsShards):
         dataset: A `Dataset`, a tuple of arrays or tensors ``(X, y)``, or a map-style PyTorch
             dataset, which may have random transforms. Or a function of the rank that returns one.
         loss: Function of outputs and targets that returns the mean loss of a batch, which may be
-            weighted; default: ``torch.nn.functional.cross_entropy``, for classes starting at 0.
+            weighted; default: ``torch.nn.functional.cross_entropy``, for classes starting at 0 or
+            their probabilities.
         n: Number of ranks; not needed if ``partition`` is a list.
         partition: ``"shuffled"``, ``"contiguous"``, ``"by_class"``, ``"dirichlet"``, a partitioner
             from `dectool.problems.partition`, or one index array per rank; those may overlap, or
@@ -134,6 +139,7 @@ class Network(LoadsShards):
     _data: Pairs | Loop
     _files: ReadFiles | None = None
     """The files from which the constructor has read samples."""
+    _skips_objective = False
 
     def __init__(
         self,
@@ -183,6 +189,7 @@ class Network(LoadsShards):
             parts = split(partition, source.read_labels(partition), n, seed=seed, each_once=False)
             n = len(parts)
             self._divide(model, source, parts)
+            self._probes += source.probes
         if test is not None:
             with watch(), borrow_model(model, copies.template, copies.split_point(copies.start)):
                 self._data.add_test(test)
@@ -214,6 +221,7 @@ class Network(LoadsShards):
         from dectool.problems.torch._pairs import Pairs
 
         state = super().__getstate__()
+        state.pop("_probes", None)
         if isinstance(self._data, Pairs):
             state |= vars(state.pop("_data"))
         return state
@@ -324,6 +332,7 @@ class Network(LoadsShards):
         """Return the `accuracy` of each rank's model, with the running statistics of its own shard.
 
         As a metric, it records the mean over the ranks, and takes a pass over ``test`` for each.
+        If it is itself a metric of a ``TorchAlgorithm``, it evaluates each `local_model` instead.
 
         Args:
             X: The iterates of all ranks, of shape (n, dim).
@@ -352,16 +361,108 @@ class Network(LoadsShards):
         points = enter_point(X, self._shape).X[0]
         return np.array([self._measure_accuracy(x, None, rank) for rank, x in enumerate(points)])
 
+    def local_model(self, state: Mapping[str, Any], rank: int) -> torch.nn.Module:
+        """Return a copy of a rank's model, on the CPU and in evaluation mode.
+
+        For a ``TorchAlgorithm``, it has the rank's own buffers. For any other algorithm, its
+        running statistics are computed from the rank's shard, as in `model`.
+
+        Args:
+            state: ``history.state``, or the second argument of a metric.
+            rank: The rank.
+
+        Raises:
+            ArgumentError: The rank does not exist, or ``state`` is no such state.
+
+        Example:
+            >>> import torch, dectool
+            >>> from dectool import algorithms, problems
+            >>> p = problems.Network(torch.nn.Linear(1, 2), ([[-1.0], [1.0]], [0, 1]), n=2)
+            >>> p.local_model(dectool.solve(algorithms.ATC(lr=1.0), p, steps=2).state, 1)
+            Linear(in_features=1, out_features=2, bias=True)
+        """
+        from dectool.problems.torch.rounds._runner import load_model
+
+        self._check_rank(check_int("rank", rank, 0))
+        if not hasattr(state, "get") or np.shape(state.get("x", 0)) != (self.size, self.dim):
+            raise ArgumentError(
+                f"state is {state!r:.60}; pass the history.state of a run on this problem"
+            )
+        if "kinds" in state and "buffers" not in state:
+            raise ArgumentError(
+                "state has no buffers, since its run has ended early; use a checkpoint, or "
+                "model(x, rank=rank)"
+            )
+        if "kinds" not in state:
+            return self.model(state["x"][rank], rank=rank).eval()
+        model = copy.deepcopy(self._copies.template)
+        load_model(model, state, rank)
+        return model.eval()
+
+    def _measure_local_models(self, X: FloatArray, state: Mapping[str, Any]) -> list[float]:
+        """Return `local_accuracy` for the state of a ``TorchAlgorithm``."""
+        from dectool.problems.torch._model import copy_trained
+        from dectool.problems.torch.rounds._runner import load_model
+
+        open_device = metric_device.get()
+        copies = self._copies.on_device_of(open_device and open_device().upload(np.zeros(1)))
+        accuracies = []
+        for rank, x in enumerate(X):
+            model = copy_trained(copies.template, copies.forward.device)
+            load_model(model, state, rank)
+            for layer in model.modules():  # a layer's own eval() may change the shared weights
+                layer.training = False
+            accuracies.append(self._measure_accuracy(x, None, model))
+        return accuracies
+
     def _check_rank(self, rank: Any) -> int | None:
         if rank is not None and check_int("rank", rank, 0) >= self.size:
             raise ArgumentError(f"rank={rank} does not exist; the ranks are 0 to {self.size - 1}")
         return None if rank is None else int(rank)
 
-    def _measure_accuracy(self, x: FloatArray, samples: Any, rank: int | None) -> float:
+    def _measure_accuracy(self, x: FloatArray, samples: Any, rank: Any) -> float:
         """Return the accuracy on some samples or the default ones, on the device of the metrics."""
         if (open_device := metric_device.get()) is not None:
             x = open_device().upload(x)
-        return self._data.measure_accuracy(x, samples, rank)
+        return self._check_accuracy(self._data.measure_accuracy(x, samples, rank))
+
+    def _check_accuracy(self, value: float) -> float:
+        """Return an accuracy or a count; NaN if a label has no output, with a warning at first."""
+        if not value < 0.0:
+            return value
+        if not self._has_warned:
+            self._has_warned = True
+            warn(
+                f"the accuracy of {self.name} is NaN, because a label is beyond the model's "
+                "outputs; number the classes from 0 in the dataset and in test=, and mark "
+                "padding with -100"
+            )
+        return math.nan
+
+    @cached_property  # fingerprints leave out cached properties
+    def _has_warned(self) -> bool:
+        return False
+
+    @cached_property
+    def _probes(self) -> list[Probe]:
+        return []
+
+    def _list_probes(self) -> list[Probe]:
+        """Return the probes of the training sets that this process has read once."""
+        shards = () if self._loader is None else self._loader.single.values()
+        return [*self._probes, *(probe for shard in shards for probe in shard.source.probes)]
+
+    def _without_objective(self) -> Network:
+        """Return the problem for records that need only the accuracy."""
+        if self._data._test is None:
+            return self
+        other = object.__new__(Network)
+        vars(other).update(vars(self), _skips_objective=True)
+        return other
+
+    def _count_evaluated(self) -> int:
+        """Return the number of training samples that a record reads."""
+        return 0 if self._skips_objective else self._data.count_evaluated()
 
     @property
     def _is_editable(self) -> bool:
@@ -456,15 +557,20 @@ class Network(LoadsShards):
         return np.array([[self._data.compute_objective(x) for x in X[0]]])
 
     def _metrics(self, X: FloatArray) -> dict[str, float]:
+        if self._skips_objective:
+            accuracy = self._data.measure_accuracy(X[0, 0], None, None)
+            return {"objective": math.nan, "accuracy": self._check_accuracy(accuracy)}
         objective, accuracy = self._data.measure(X[0, 0])
         if overrides(self, "value") or overrides(self, "objective"):
             objective = float(self.objective(X.reshape(self._shape)))
         if math.isnan(accuracy):
             return {"objective": objective}
-        return {"objective": objective, "accuracy": accuracy}
+        return {"objective": objective, "accuracy": self._check_accuracy(accuracy)}
 
     def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
-        return self._data.measure_locally(X[0, 0], rank)
+        terms = self._data.measure_locally(X[0, 0], rank)
+        counts = terms.keys() & {"accuracy", "correct"}
+        return terms | {name: self._check_accuracy(terms[name]) for name in counts}
 
     def _starts(self, rows: Rows) -> FloatArray:
         return np.tile(self._copies.start, (self._ranks[rows].size, 1))
@@ -489,6 +595,22 @@ class Network(LoadsShards):
             f'{self!r} cannot provide {what} for a neural network; use the metrics "objective" '
             'and "accuracy", and a gradient-based algorithm with explicit hyperparameters'
         )
+
+
+def require_network(problem: Problem) -> Network:
+    """Return the problem of a ``TorchAlgorithm``, or raise an ``ArgumentError``."""
+    if not isinstance(problem, Network):
+        raise ArgumentError(
+            f"a TorchAlgorithm trains the model of a plain problems.Network, but the problem is "
+            f"{problem!r}; pass one, and add any penalty or noise in train_round"
+        )
+    return problem
+
+
+def use_local_models(metric: Any) -> Any:
+    """Return a metric of a ``TorchAlgorithm``, for which ``local_accuracy`` reads the state."""
+    is_local = getattr(metric, "__func__", None) is Network.local_accuracy
+    return metric.__self__._measure_local_models if is_local else metric
 
 
 def _is_function(dataset: Any) -> bool:

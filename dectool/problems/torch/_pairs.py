@@ -118,6 +118,13 @@ class Pairs:
     def add_test(self, dataset: Any) -> None:
         """Open and check the test set."""
         self._test = test = self.open_data(dataset, "test")
+        if (
+            self._copies.losses[0] is cross_entropy
+            and isinstance(test, tuple)
+            and not test[1].is_floating_point()
+        ):
+            batch = self._inputs[:PROBED], self._targets[:PROBED]
+            check_labels(self._copies.create_trial(), batch, test[1], "test")
         if math.isnan(self._classify(self._copies.start, test, slice(2))):
             raise ArgumentError(NO_CLASSIFIER)
 
@@ -210,7 +217,11 @@ class Pairs:
         objective, accuracy = self._evaluate_global(x)
         return objective, accuracy if self._test is None else self._evaluate_test(x, slice(None))
 
-    def measure_accuracy(self, x: FloatArray, data: Any, rank: int | None) -> float:
+    def count_evaluated(self) -> int:
+        """Return the number of samples that the objective reads."""
+        return self._order.size
+
+    def measure_accuracy(self, x: FloatArray, data: Any, rank: Any) -> float:
         """Return the accuracy on a result of :meth:`open_data`, or on the default samples."""
         if data is None and self._test is not None:
             return self._evaluate_test(x, slice(None), rank)
@@ -233,17 +244,15 @@ class Pairs:
         copies = self._copies.on_device_of(x)
         return copies.evaluate(x, [samples], len(samples[0]), typical, weights)
 
-    def _classify(
-        self, x: Any, samples: _Samples | Reader, part: slice, rank: int | None = None
-    ) -> float:
-        """Return the accuracy on a part of some samples, with a rank's or common statistics."""
+    def _classify(self, x: Any, samples: _Samples | Reader, part: slice, rank: Any = None) -> float:
+        """Return the accuracy on a part of some samples, given a rank, its model, or ``None``."""
         chunks: Iterable[_Samples]
         if isinstance(samples, tuple):
             chunks, count = [(samples[0][part], samples[1][part])], len(samples[1][part])
         else:
             indices = np.arange(len(samples))[part]
             chunks, count = samples.read_chunks(indices), len(indices)
-        typical = partial(self.list_typical, x, rank)
+        typical = rank if callable(rank) else partial(self.list_typical, x, rank)
         return self._copies.on_device_of(x).evaluate(x, chunks, count, typical)[1]
 
     def list_typical(self, like: Any, rank: int | None, size: int) -> Iterator[Pass]:
@@ -265,7 +274,7 @@ class Pairs:
         chosen = np.resize(chosen, max(2, len(chosen)))  # a variance needs two samples
         return _place_samples((self._inputs, self._targets), chosen, ("typical", rank), like)[0]
 
-    def _evaluate_test(self, x: Any, part: slice, rank: int | None = None) -> float:
+    def _evaluate_test(self, x: Any, part: slice, rank: Any = None) -> float:
         """Return the accuracy on a part of the test set."""
         assert self._test is not None
         if not isinstance(self._test, tuple):

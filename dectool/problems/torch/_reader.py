@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sized
 from functools import partial
 from typing import Any, final
 
@@ -15,6 +15,7 @@ from numpy.typing import DTypeLike, NDArray
 from torch.utils.data import Subset, TensorDataset
 
 from dectool._user_code._files import ReadFiles
+from dectool._user_code._inputs import ABSENT, Inputs, read_attributes
 from dectool._utils._memory import ALWAYS_FITS, memory_limit
 from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError
@@ -154,12 +155,66 @@ class Reader:
             return load_tensors(Subset(self._dataset, indices), self._name, self._dtype)
 
 
+_FEW = 64
+"""Most objects, and most items in one, that are compared in place of samples."""
+
+
+@final
+class Probe:
+    """A few samples of a dataset that was read once; its slots keep searches for code out."""
+
+    __slots__ = ("_indices", "_kept", "_reader", "_variables")
+
+    def __init__(self, reader: Reader, samples: Any) -> None:
+        self._reader = reader
+        self._variables = self._list_variables()
+        self._indices = indices = reader._select_probed()
+        if isinstance(samples, tuple):
+            self._kept = [part[indices] for part in samples]
+        else:
+            self._kept = [samples[index] for index in indices]
+
+    @property
+    def dataset(self) -> Any:
+        """The dataset."""
+        return self._reader._dataset
+
+    def _list_variables(self) -> Inputs:
+        return Inputs(self, {"": self.dataset}, _read_variables, most=_FEW)
+
+    def has_changed(self) -> bool:
+        """Return whether it has other samples now; an edited file has a warning of its own."""
+        if self._reader.files is not None and self._reader.files.find_changed():
+            return False
+        now = self._list_variables()
+        if now.is_complete and all(one.new is ABSENT for one in self._variables.list_changes(now)):
+            return False  # nothing was written, and a read may have side effects
+        try:
+            return not are_equal(self._kept, self._reader.read(np.array(self._indices), 0))
+        except Exception:  # its source has been freed, which the run does not need
+            return False
+
+
+def _read_variables(value: Any) -> dict[Any, Any] | None:
+    """Return a dataset's attributes; long data count as changed, since samples cost less."""
+    if isinstance(value, torch.utils.data.Dataset):
+        return read_attributes(value)
+    return {"": object()} if isinstance(value, Sized) and len(value) > _FEW else None
+
+
 def open_samples(
-    dataset: Any, name: str, dtype: DTypeLike, *, is_raw: bool = False, sharers: int = 1
+    dataset: Any,
+    name: str,
+    dtype: DTypeLike,
+    *,
+    is_raw: bool = False,
+    sharers: int = 1,
+    probes: list[Probe] | None = None,
 ) -> Any:
     """Return all samples of a dataset, or its reader if it is random or too large.
 
-    See `Reader` for the arguments, and :func:`load_tensors` for the errors.
+    See `Reader` for the arguments, and :func:`load_tensors` for the errors. The probe of a dataset
+    that is read once is added to ``probes``.
     """
     source: Any = opened(dataset, dtype)[0]
     if not len(source):
@@ -167,7 +222,10 @@ def open_samples(
     if type(source) in (TensorDataset, list):
         return copy.copy(source) if is_raw else load_tensors(dataset, name, dtype)
     reader = Reader(source, name, dtype, is_raw=is_raw, sharers=sharers)
-    return reader.read_if_constant(dataset) or reader
+    samples = reader.read_if_constant(dataset)
+    if samples and probes is not None:
+        probes.append(Probe(reader, samples))
+    return samples or reader
 
 
 def open_fixed_samples(dataset: Any, name: str, dtype: DTypeLike) -> Any:

@@ -20,7 +20,10 @@ from dectool.problems.torch._seeding import Seeder
 Pass = tuple[int, Callable[[torch.nn.Module], Any]]
 """The size of a batch, and a function that applies a model to it."""
 Typical = Callable[[int], Iterable[Pass]]
-"""Returns the passes from which running statistics are computed, given their largest size."""
+"""Returns the passes from which running statistics are computed, given their largest size.
+
+``Copies`` also takes a model that has its statistics, and evaluates that as it is.
+"""
 
 TYPICAL = 256
 """Number of samples from which running statistics are computed."""

@@ -16,7 +16,7 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import IndexArray
 from dectool.problems.torch._batches import copy_batch, find_labels, is_pair
 from dectool.problems.torch._datasets import by_label, opened, stack_samples
-from dectool.problems.torch._reader import Reader, open_samples
+from dectool.problems.torch._reader import Probe, Reader, open_samples
 from dectool.problems.torch._seeding import Seeder
 
 Collate = Callable[[list[Any]], Any]
@@ -57,13 +57,22 @@ class Source:
         self.collate_fn = collate_fn
         self.given_dtypes = find_pair_dtypes(dataset, name) if collate_fn is None else None
         is_raw = self.given_dtypes is None
-        self.samples: Any = open_samples(dataset, name, dtype, is_raw=is_raw, sharers=sharers)
+        self.samples: Any = open_samples(
+            dataset, name, dtype, is_raw=is_raw, sharers=sharers, probes=self.probes
+        )
 
     def __len__(self) -> int:
         return len(self.samples[0] if isinstance(self.samples, tuple) else self.samples)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "_seeder"}
+        return {
+            name: value for name, value in vars(self).items() if name not in ("_seeder", "probes")
+        }
+
+    @cached_property
+    def probes(self) -> list[Probe]:
+        """That of the dataset, if this process has read it once."""
+        return []
 
     @cached_property
     def _seeder(self) -> Seeder:

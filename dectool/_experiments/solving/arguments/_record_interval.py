@@ -9,9 +9,11 @@ from typing import Any, NamedTuple
 from dectool._utils._checks import check_int
 from dectool._utils._columns import COLUMNS
 from dectool._utils._memory import ALWAYS_FITS, memory_limit
+from dectool._utils._origin import is_builtin
 from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError
-from dectool.problems import Problem
+from dectool.history import History
+from dectool.problems import Network, Problem
 from dectool.problems._oracle import check_batch_size
 
 _COSTLY_RECORDS = 50
@@ -22,6 +24,8 @@ _LEAST_RATIO = 10
 """Samples that a record reads for each one that a step reads, from which records dominate."""
 _LEAST_SAMPLES = 2 * 10**7
 """Samples that all records read, from which they take seconds."""
+_LEAST_FORWARDS = 10**6
+"""The same for a neural network."""
 _LARGE_MODEL = 10**5
 """Elements of an iterate, from which the passes over it make a record cost more than a step."""
 _LEAST_ELEMENTS = 5 * 10**7
@@ -96,7 +100,10 @@ def advise_interval(
     ``ranks_per_meter`` is the number of ranks that one MPI process measures on its CPU, while it
     takes the steps of only one; it is 0 elsewhere.
     """
-    if usual_interval(problem, steps) > 1:
+    if (every := usual_interval(problem, steps)) > 1:
+        # A user's step may read any number of minibatches, which only its run shows.
+        if batch_size and all(_reads_one_batch(algorithm) for algorithm in algorithms):
+            _advise_passes(problem, steps // every, steps, steps * problem.size * batch_size)
         return
     if any(getattr(algorithm, "oracle", "") == "samples" for algorithm in algorithms):
         batch_size = batch_size or 1  # as in GTSAGA
@@ -112,6 +119,29 @@ def advise_interval(
         f"{cost.reason}, so recording will take most of the time. Pass record_every={every}"
         f"{multiple}, or record_every=1 to keep a record of each step"
     )
+
+
+def review_interval(algorithm: Any, problem: Problem, history: History) -> None:
+    """Warn after a run if the default records of a network have taken most of it."""
+    read = history.last["gradients"]
+    if not _reads_one_batch(algorithm) and usual_interval(problem, history.step) > 1 and read > 0:
+        _advise_passes(problem, len(history), history.step, int(read))
+
+
+def _reads_one_batch(algorithm: Any) -> bool:
+    return is_builtin(type(algorithm)) and getattr(algorithm, "oracle", "") == "gradient"
+
+
+def _advise_passes(problem: Problem, records: int, steps: int, read: int) -> None:
+    """Warn if a network's records read many more samples than its steps, which ``read`` some."""
+    samples = problem._source._count_evaluated() if isinstance(problem._source, Network) else 0
+    # A backward pass costs as much as three forward passes.
+    if records * samples >= max(_LEAST_FORWARDS, 3 * _LEAST_RATIO * read):
+        advise(
+            f"the steps read {read:,} samples, and each of the {records} records reads "
+            f"{samples:,}, so recording takes most of the time. Pass record_every={steps // 5}, or "
+            "test= to the Network and your own metric 'objective' on fewer samples"
+        )
 
 
 class _Cost(NamedTuple):

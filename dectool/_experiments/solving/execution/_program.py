@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
@@ -104,6 +104,7 @@ class Program:
         is_spread: Whether no process may evaluate the local function of another rank.
         mentions_gpus: Whether rank 0 logs that its GPUs are idle.
         reports_inputs: Whether the ranks report the files that their own processes read.
+        probes: Those of the datasets that the algorithm could change in another process.
     """
 
     algorithm: Algorithm
@@ -133,6 +134,7 @@ class Program:
     is_spread: bool = False
     mentions_gpus: bool = False
     reports_inputs: bool = False
+    probes: Sequence[Any] = ()
     instances: Instances = field(init=False)
     generators: OwnGenerators = field(init=False)
 

@@ -15,7 +15,13 @@ import numpy as np
 
 from dectool._batched._values import Batched, NotVectorized, stacked
 from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
-from dectool._experiments.solving._inputs import InputFiles, list_files, merge_files
+from dectool._experiments.solving._inputs import (
+    InputFiles,
+    describe_changed_samples,
+    list_files,
+    list_probes,
+    merge_files,
+)
 from dectool._experiments.solving._streams import Draws
 from dectool._experiments.solving.arguments._checkpoint import describe_unsaved
 from dectool._experiments.solving.execution._handles import WindowTracker, name_handles
@@ -23,7 +29,7 @@ from dectool._experiments.solving.execution._vectorize import draws_outside, gat
 from dectool._experiments.solving.records._report import Report
 from dectool._user_code._files import ReadFiles
 from dectool._utils._origin import is_builtin
-from dectool.algorithms import State
+from dectool.algorithms import State, TorchAlgorithm
 from dectool.algorithms._states import snapshot
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.errors import ArgumentError
@@ -153,7 +159,10 @@ class Reporter:
             if program.device is not None and not (self._stacked and program.common_duration):
                 values = map_arrays(to_host, values)
             # On "stacked" the recorder has read the state before the next step changes it.
-            values = snapshot(values) if keep or not self._stacked else values
+            if (keep or not self._stacked) and not self._is_left_alone(step):
+                values = snapshot(values)
+        if step == program.steps and self.comm.backend not in ("stacked", "sim"):
+            self.notes += describe_changed_samples([*program.probes, *list_probes(program.problem)])
         grad = self.grad
         streams = self.save_streams() if keep else []
         aliases = _find_aliases(state) if keep and not is_builtin(type(program.algorithm)) else {}
@@ -178,6 +187,12 @@ class Reporter:
             **fields,
         )
         self._clock.observe(step, report._replace(**self.held) if self.held else report)
+
+    def _is_left_alone(self, step: int) -> bool:
+        """Return whether this is the last state of a model and its optimizer, which are large."""
+        program = self.program
+        is_last = step == program.steps and not (program.duration or program.common_duration)
+        return is_last and isinstance(program.algorithm, TorchAlgorithm)
 
     def _find_new_inputs(self) -> InputFiles | None:
         blocks = [*list_files(self.program.problem), self.files]

@@ -1,0 +1,92 @@
+"""Labels that a network cannot score or has not seen, and what its passes cost."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import dectool
+from dectool import algorithms, problems
+from dectool.errors import ArgumentError
+from tests.problems import models
+from tests.problems.models import INPUTS, LABELS
+
+
+class Relabelled(torch.utils.data.Dataset):
+    def __init__(self):
+        self.targets = LABELS.clone()
+
+    def __len__(self):
+        return len(INPUTS)
+
+    def __getitem__(self, index):
+        return INPUTS[index], int(self.targets[index])
+
+
+@pytest.mark.parametrize("options", [{}, {"collate_fn": torch.utils.data.default_collate}])
+def test_a_run_warns_if_samples_that_were_read_once_have_changed(options):
+    dataset = Relabelled()
+    problem = models.create_problem(models.create_model(), dataset, **options)
+    models.solve(problem)
+    with pytest.warns(RuntimeWarning, match="the dataset has changed"):
+        models.solve(problem, on_record=lambda record: dataset.targets.zero_())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"loss": lambda outputs, labels: cross_entropy(outputs, labels - 1)},
+        {"compute_loss": lambda model, batch: cross_entropy(model(batch[0]), batch[1] - 1)},
+    ],
+)
+def test_labels_beyond_the_outputs_have_no_accuracy(options):
+    problem = models.create_problem(models.create_model(), (INPUTS, LABELS + 1), **options)
+    with pytest.warns(RuntimeWarning, match="a label is beyond"):
+        history = models.solve(problem, metrics={"local": problem.local_accuracy})
+    assert np.isnan([history["accuracy"], history["local"]]).all()
+    assert np.isfinite(history["objective"]).all()
+
+
+def test_shifted_test_labels_are_refused():
+    with pytest.raises(ArgumentError, match="test"):
+        models.create_problem(models.create_model(), test=(INPUTS, LABELS + 1))
+
+
+def test_the_default_loss_takes_soft_labels():
+    soft = nn.functional.one_hot(LABELS).double()
+    found = models.solve(models.create_problem(models.create_model(), (INPUTS, soft)))
+    expected = models.solve(models.create_problem(models.create_model()))
+    np.testing.assert_allclose(found.x, expected.x, atol=1e-12)
+
+
+def watch_sizes(model):
+    sizes = []
+    model.register_forward_pre_hook(lambda _, arguments: sizes.append(len(arguments[0])))
+    return sizes
+
+
+def test_a_record_takes_few_large_samples_at_once():
+    model = nn.Sequential(nn.Conv2d(3, 32, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten())
+    sizes = watch_sizes(model)
+    images = torch.rand(2048, 3, 32, 32)
+    labels = torch.arange(2048) % 32
+    problem = problems.Network(model, (images, labels), n=2)
+    value = problem.objective(nn.utils.parameters_to_vector(model.parameters()).detach().numpy())
+    assert max(sizes) <= 512
+    pooled = images.mean((2, 3), keepdim=True)
+    assert value == pytest.approx(cross_entropy(model(pooled), labels).item(), rel=1e-5)
+
+
+def test_costly_records_give_advice_that_spares_their_pass():
+    model = nn.Linear(1, 2)
+    sizes = watch_sizes(model)
+    inputs, labels = torch.rand(30_000, 1), torch.arange(30_000) % 2
+    problem = problems.Network(model, (inputs, labels), n=2, test=(inputs[:8], labels[:8]))
+    options = {"steps": 100, "batch_size": 2}
+    with pytest.warns(Warning, match="recording takes most of the time"):
+        whole = dectool.solve(algorithms.ATC(0.1), problem, **options)
+    sizes.clear()
+    own = dectool.solve(algorithms.ATC(0.1), problem, metrics={"objective": np.std}, **options)
+    assert sum(sizes) < len(inputs)
+    np.testing.assert_array_equal(own["accuracy"], whole["accuracy"])
