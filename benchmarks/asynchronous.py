@@ -1,6 +1,6 @@
-"""CPU time and memory of timed asynchronous runs, against a loop over a heap of events.
+"""CPU time and memory of timed asynchronous runs, against a heap of events and a SimPy model.
 
-The loop and ``solve`` take the same steps and the same 101 records, which each run checks: the
+They and ``solve`` take the same steps and the same 101 records, which each run checks: the
 distance, the consensus error, the change and the gradients. Ringmaster ASGD (Maranjyan, Tyurin and
 Richtárik, 2025) has the size of its paper, with worker i taking i + |N(0, i)| seconds for a noisy
 gradient. Each run has a process of its own, and its memory is the peak above that of a tiny run.
@@ -13,6 +13,7 @@ import heapq
 import multiprocessing
 import os
 import resource
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
 
 import numpy as np
+import simpy
 
 import dectool
 from benchmarks._table import Row, compare, main
@@ -142,27 +144,106 @@ def loop_push(setting: Setting, X: Any) -> Any:
         yield gradients
 
 
+def simulate_ringmaster(setting: Setting, X: Any) -> Any:
+    """The same as `loop_ringmaster`, with a SimPy process and a mailbox for each rank."""
+    env = simpy.Environment()
+    mailboxes = [simpy.Store(env) for _ in X]
+    gradients = [0] * len(X)
+
+    def serve() -> Any:
+        k = 0
+        sent_at = [0] * len(X)
+        while True:
+            i, g = yield mailboxes[0].get()
+            if k - sent_at[i] < MOST_DELAY:
+                X[0] -= LR * g
+                k += 1
+            sent_at[i] = k
+            mailboxes[i].put(X[0].copy())
+
+    def work(i: int) -> Any:
+        stream = generator(0, i, "noise")
+        while True:
+            noise = stream.normal(0, NOISE, X.shape[1])
+            yield env.timeout(setting.seconds[i])
+            gradients[i] += 1
+            mailboxes[0].put((i, setting.h * X[i] - setting.b + noise))
+            X[i] = yield mailboxes[i].get()
+
+    return _run_processes(env, [serve(), *map(work, range(1, len(X)))], setting, gradients)
+
+
+def simulate_push(setting: Setting, X: Any) -> Any:
+    """The same as `loop_push`, with a further process for each message."""
+    n = len(X)
+    env = simpy.Environment()
+    mailboxes = [simpy.Store(env) for _ in X]
+    gradients = [0] * n
+
+    def deliver(j: int, share: Any) -> Any:
+        yield env.timeout(LATENCY)
+        mailboxes[j].put(share)
+
+    def work(i: int) -> Any:
+        share = X[i].copy(), 1.0
+        yield env.timeout(LATENCY)
+        while True:
+            yield env.timeout(setting.seconds[i])
+            gradients[i] += 1
+            value, weight = share
+            while mailboxes[i].items:
+                received = yield mailboxes[i].get()
+                value = value + received[0]
+                weight += received[1]
+            value = value - LR * (setting.h * X[i] - setting.b)
+            X[i] = value / weight
+            share = value / 3, weight / 3
+            for j in (i - 1) % n, (i + 1) % n:
+                env.process(deliver(j, share))
+
+    return _run_processes(env, map(work, range(n)), setting, gradients)
+
+
+def _run_processes(env: Any, processes: Any, setting: Setting, gradients: list[int]) -> Any:
+    for process in processes:
+        env.process(process)
+    yield 0
+    for until in setting.times[1:]:
+        env.run(until)
+        yield sum(gradients)
+
+
 class Case(NamedTuple):
     method: type[Algorithm]
     ranks: int
     variables: int
     duration: float
-    goal: float
+    goal: float | None
+    goal_over_simpy: float | None = None
 
 
 CASES = {
+    "gradient push, 100 ranks": Case(GradientPush, 100, 100, 150.0, None, 5),
+    "Ringmaster, 100 workers": Case(Ringmaster, 101, 100, 1500.0, None, 7),
     "Ringmaster, 1,000 workers": Case(Ringmaster, 1001, 1729, 1000.0, 10),
     "Ringmaster, 6,174 workers": Case(Ringmaster, 6175, 1729, 1000.0, 10),
-    "gradient push, 100 ranks": Case(GradientPush, 100, 100, 150.0, 5),
 }
 
 
 def run_loop(case: Case) -> Any:
+    return _record(case, loop_ringmaster if case.method is Ringmaster else loop_push)
+
+
+def run_simpy(case: Case) -> Any:
+    return _record(case, simulate_ringmaster if case.method is Ringmaster else simulate_push)
+
+
+def _record(case: Case, loop: Callable[[Setting, Any], Any]) -> Any:
     setting = Setting(case)
     X = np.zeros((case.ranks, case.variables))
     before = np.full_like(X, np.nan)
     records = []
-    for gradients in (loop_ringmaster if case.method is Ringmaster else loop_push)(setting, X):
+    for gradients in loop(setting, X):
         change = np.linalg.norm(np.subtract(X, before, out=before))
         spread = np.linalg.norm(np.subtract(X, X.mean(axis=0), out=before))
         before[:] = X
@@ -191,6 +272,31 @@ def run_solve(case: Case) -> Any:
     return np.transpose([history[name] for name in COLUMNS])
 
 
+def count_calls(run: Callable[[], Any]) -> tuple[int, Any]:
+    """Return the number of calls of Python functions in a run, and its result."""
+    calls = 0
+
+    def note(frame: object, event: str, argument: object) -> None:
+        nonlocal calls
+        calls += event == "call"
+
+    sys.setprofile(note)
+    try:
+        result = run()
+    finally:
+        sys.setprofile(None)
+    return calls, result
+
+
+def count_calls_per_gradient(case: Case) -> float:
+    """Return the calls of each further gradient, which excludes the setup and the records."""
+    short, long = (case._replace(ranks=10, duration=seconds) for seconds in (500.0, 1000.0))
+    run_solve(short)
+    few, first = count_calls(lambda: run_solve(short))
+    many, second = count_calls(lambda: run_solve(long))
+    return (many - few) / (second[-1, -1] - first[-1, -1])
+
+
 class Cost(NamedTuple):
     seconds: float
     megabytes: float
@@ -210,30 +316,41 @@ def measure_run(run: Callable[[Case], Any], case: Case) -> Cost:
 def measure_case(name: str, case: Case, rounds: int) -> list[Row]:
     with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as pool:
         pairs = [
-            [pool.apply(measure_run, (run, case)) for run in (run_solve, run_loop)]
+            [pool.apply(measure_run, (run, case)) for run in (run_solve, run_simpy, run_loop)]
             for _ in range(rounds)
         ]
-    ours, loop = sorted(pairs, key=lambda pair: pair[0].seconds / pair[1].seconds)[rounds // 2]
+    pairs.sort(key=lambda pair: pair[0].seconds / pair[1].seconds)
+    ours, model, loop = pairs[rounds // 2]
     np.testing.assert_allclose(ours.records, loop.records, rtol=1e-9, atol=1e-9)
+    np.testing.assert_allclose(ours.records, model.records, rtol=1e-9, atol=1e-9)
+    print(f"{name}: {ours.seconds:.2f} s, SimPy {model.seconds:.2f} s", flush=True)
     return [
-        compare(f"{name}: CPU-s; loop", ours.seconds, loop.seconds, ratio_at_most=case.goal),
+        compare(
+            f"{name}: CPU-s; SimPy", ours.seconds, model.seconds, ratio_at_most=case.goal_over_simpy
+        ),
+        compare("    CPU-s; loop", ours.seconds, loop.seconds, ratio_at_most=case.goal),
         compare("    peak MB; loop", ours.megabytes, loop.megabytes, ratio_at_most=3),
     ]
 
 
 def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
-    rounds = PARSER.parse_args().rounds
+    options = PARSER.parse_args()
+    rounds = options.rounds
     rows = []
-    for name, case in CASES.items():
+    for name, case in [*CASES.items()][: options.cases]:
         tell(name)
         rows += measure_case(name, case, rounds)
         longer = case._replace(duration=10 * case.duration)
         rows += measure_case("  ten times as long", longer, rounds)
+    for case in [*CASES.values()][:2]:  # last, so that the forks above inherit no freed memory
+        calls = count_calls_per_gradient(case)
+        rows.append(compare(f"{case.method.__name__}: calls per gradient", calls, at_most=230))
     return rows, ["Each row is the round with the median ratio of CPU times."]
 
 
 PARSER = argparse.ArgumentParser(description=__doc__)
 PARSER.add_argument("--rounds", type=int, default=3, help="paired runs of each case")
+PARSER.add_argument("--cases", type=int, help="run only so many, the smallest first")
 
 if __name__ == "__main__":
     main("Asynchronous runs", measure, unit="the unit of each row", parser=PARSER)

@@ -67,6 +67,8 @@ class FaultReport:
         stalls: There, the (start, stop) times [s] in which a rank of this site waited because of a
             failure or a rejoin.
         goodput: There, the share of all ranks' time that was lost to neither.
+        notes: In a simulation, the crashes that ``most`` has suppressed, and the ranks that were
+            still waiting after a lost message.
 
     Example:
         >>> import numpy as np, dectool
@@ -89,6 +91,7 @@ class FaultReport:
     outages: Sequence[Outage] = ()
     stalls: Sequence[tuple[float, float]] = ()
     goodput: float | None = None
+    notes: Sequence[str] = ()
 
     def in_steps(self) -> Self:
         """Return the report on a clock on which every step takes one second.
@@ -152,7 +155,7 @@ class FaultReport:
         if self.slow:
             slowed = [(s.rank, f"{digits(s.seconds)} s", s.computations) for s in self.slow]
             lines += _table(("rank", "slowed by", "computations"), slowed)
-        return "\n".join(lines)
+        return "\n".join([*lines, *self.notes])
 
     def _describe_outages(self) -> str:
         lengths = [stop - start for start, stop in self.stalls]
@@ -189,6 +192,7 @@ class FaultReport:
             "messages": self.messages,
             "bytes": self.bytes,
             **({} if self.goodput is None else real),
+            **({"notes": list(self.notes)} if self.notes else {}),
         }
 
     @classmethod
@@ -208,6 +212,7 @@ class FaultReport:
             tuple(Outage(*outage) for outage in data.get("outages", ())),
             tuple((start, stop) for start, stop in data.get("stalls", ())),
             data.get("goodput"),
+            tuple(data.get("notes", ())),
         )
 
 

@@ -68,8 +68,10 @@ class History(ColumnTable):
             "among" if the metrics are those of some ranks, and
             "replaced" if your own metrics have the names of built-in columns.
         faults: Fault report, if faults were injected. Crashed ranks have NaN rows in ``state``.
+        trace: The :class:`dectool.sim.Trace` of a run with ``trace=True``. It is not saved.
     """
 
+    trace: Any = None
     _previous: _Array | None = None
     """For a checkpoint between two regular records, the iterates of the earlier one, (n, dim)."""
     _identity: dict[str, Any] | None = None

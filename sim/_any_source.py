@@ -52,6 +52,10 @@ class AnySource:
         self._arrivals = Arrivals(self._bring_forward)
         mailbox.index_in(self._arrivals)
 
+    def will_end(self, task: Task) -> bool:
+        """Return whether a task's wait has a timeout, or a message that is on its way."""
+        return any(wait.task is task and wait.time < math.inf for wait in self._waits.values())
+
     def find_sender(
         self, task: Task, channel: Channel, until: float, to_group: Callable[[int], int]
     ) -> int | None:

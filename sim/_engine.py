@@ -25,13 +25,13 @@ from dectool.sim._calibrated import narrow_bytes
 from dectool.sim._deadlock import describe, find_deadlocked
 from dectool.sim._device import SimDevice
 from dectool.sim._mailbox import Key, Mailbox
-from dectool.sim._scheduler import Scheduler
+from dectool.sim._scheduler import Scheduler, label_wait
 from dectool.sim._task import Gathering, RankState, Task
 from dectool.sim.compute import ComputeTimes
 from dectool.sim.fabric._fabric import Fabric
 from dectool.sim.fabric._meetings import Meetings
 from dectool.sim.fabric._traffic import Traffic
-from dectool.sim.network import Codec, NetworkModel
+from dectool.sim.network import Codec, NetworkModel, Transfer
 from dectool.sim.trace import Trace
 
 Carried = tuple[Key, int, Callable[[float], None], Callable[[str, float], None]]
@@ -64,6 +64,7 @@ class Engine(Scheduler):
 
     Attributes:
         uncounted: Messages that bypass the network, until their destinations take them.
+        transfer: That of the network; a random one needs the run's seed.
         meetings: Times the collectives, if the network has measurements of them.
         halves: Whether half precision is reduced in half precision, as by NCCL. Only times and
             counters follow this; the values are summed in float32, as on every backend.
@@ -91,7 +92,7 @@ class Engine(Scheduler):
         self._mailbox = Mailbox(network.receive_overhead)
         self.expect = self._mailbox.take
         self._any_source: AnySource | None = None
-        self._transfer = network.transfer
+        self.transfer: Transfer = network.transfer
         self._serial_send = network.serial_send
         self._serial_receive = network.serial_receive
         self._send_overhead = network.send_overhead
@@ -99,6 +100,7 @@ class Engine(Scheduler):
         self._incoming: dict[int, Callable[[], None]] = {}
         self._messages_taken = 0
         self._stopped = False
+        self._observed_at = 0.0
         self._traffic: Traffic | None = None
         self.meetings: Meetings | None = None
         on_gpus = compute.model is not None and compute.model.gpu(0) is not None
@@ -129,6 +131,28 @@ class Engine(Scheduler):
                 self.trace.links = self._traffic.usage(max(self.times))
         return values
 
+    def _find_end(self) -> float:
+        """Return the time up to which the run counts [s]."""
+        if self._stopped:
+            return min(self._observed_at, getattr(self._observer, "end", math.inf))
+        return max([self._observed_at, *self.times, *(task.clock for task in self._tasks)])
+
+    def _close(self) -> None:
+        if self.trace is not None and self._observer is not None:
+            end = self._find_end()
+            for task in self._blocked():
+                self._trace_open_wait(task, end)
+            if self._traffic is not None and (self._stopped or self._tasks):
+                self.trace.links = self._traffic.usage(end)
+        super()._close()
+
+    def _trace_open_wait(self, task: Task, end: float) -> None:
+        """Trace the wait of a solve's task that is never resumed, up to a time [s]."""
+        if self.trace is not None and self._observer is not None and task.waits:
+            kind = "background" if task.name else "wait"
+            end = end if task.missing else min(end, task.wake_at)
+            self.trace.span(task.state.rank, kind, task.clock, end, label_wait(task.waits))
+
     def _run_events(self) -> None:
         sampler = self.sampler
         if sampler is None:
@@ -137,12 +161,13 @@ class Engine(Scheduler):
         self.end = sampler.end
         env = self.env
         while not self._stopped:
-            while env.peek() <= sampler.deadline and self._failure is None:
-                env.step()
+            while self._failure is None and env.step_until(sampler.deadline):
+                pass
             if self._failure is not None:
                 return
             if env.peek() == math.inf and self._have_all_blocked(sampler.deadline):
                 raise DeadlockError(describe(self._blocked(), self.size))
+            self._observed_at = sampler.deadline
             self._stopped = sampler.sample(self._read_window)
         if sampler.deadline > self.end and self._find_deadlocked():
             self._land_messages()  # one of those may be what they wait for
@@ -224,7 +249,7 @@ class Engine(Scheduler):
                 continue
             if self._serial_send and state.send_port > start:
                 start = state.send_port
-            state.send_port, arrival = self._transfer(source, dest, nbytes, start)
+            state.send_port, arrival = self.transfer(source, dest, nbytes, start)
             if self._serial_receive:
                 self._take_in(key, nbytes, start, arrival, self._for_mailbox(key, message))
                 continue
@@ -320,7 +345,7 @@ class Engine(Scheduler):
             self._traffic.send(source, dest, nbytes, at, self._on_carried, token, slowdown)
             return
         start, released, arrival = self._set_out(source, dest, nbytes, at)
-        if self._goes_astray(key, nbytes, start, released, arrival, lost):
+        if self.faulty and self._goes_astray(key, nbytes, start, released, arrival, lost):
             return
         if self._serial_receive:
             self._take_in(key, nbytes, start, arrival, self._if_there(key, nbytes, come, lost))
@@ -349,7 +374,7 @@ class Engine(Scheduler):
         """Return when the port starts to send, when it is free again, and the arrival [s]."""
         state = self.ranks[source]
         start = state.send_port if self._serial_send and state.send_port > at else at
-        state.send_port, arrival = self._transfer(source, dest, nbytes, start)
+        state.send_port, arrival = self.transfer(source, dest, nbytes, start)
         return start, state.send_port, arrival
 
     def _goes_astray(
@@ -427,6 +452,7 @@ class Engine(Scheduler):
     def _hand_over(self, step: int) -> bool:
         """Pass a complete observation to the observer; return whether that ends the run."""
         observation = self._observations.pop(step).observation(step)
+        self._observed_at = observation.time
         if self._observer is None or not self._observer.collect(observation):
             return False
         self._stopped = True

@@ -32,6 +32,19 @@ class EventLoop(simpy.Environment):
             heapify(queue)
             self._cancellations = 0
 
+    def step_until(self, deadline: float) -> bool:
+        """Process the next event if it is due by a time [s]; return whether there was one."""
+        queue = self._queue
+        if not queue or queue[0][0] > deadline:
+            return False
+        time, _, _, event = heappop(queue)
+        if (callbacks := event.callbacks) is not _CANCELED:
+            self._now = time
+            event.callbacks = None  # type: ignore[assignment]
+            for callback in callbacks:
+                callback(event)
+        return True
+
     def peek(self) -> float:
         """Return the time of the next event [s], or ``inf`` if there is none."""
         queue = self._queue

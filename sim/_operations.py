@@ -238,7 +238,9 @@ class SimOperations(Calibrated):
         key = (*channel, number)
         window = windows.get(key)
         if window is None:
-            mass = Mass(opening.layout) if opening.push_sum and not opening.is_altered else None
+            # The audit checks the simulator itself, and would take a tenth of a timed run.
+            is_audited = opening.push_sum and not opening.is_altered and self.engine.sampler is None
+            mass = Mass(opening.layout) if is_audited else None
             window = windows[key] = WindowParts(opening.name, mass, lambda: windows.pop(key, None))
         return SimStore(self, opening, channel, window)
 

@@ -219,7 +219,7 @@ class Scheduler:
         # A task waits for one event at a time, so its event object can be reused.
         self._latest, self._latest_at = task.wake, at
         task.wake.callbacks = [task.resume]
-        delay = at - self.env.now
+        delay = at - self.env._now
         self.env.schedule(task.wake, delay=delay if delay > 0.0 else 0.0)
 
     def _suspend(self, task: Task) -> None:
@@ -269,7 +269,7 @@ class Scheduler:
             task.polls = 0
             if self.trace is not None:
                 kind = "background" if task.name else "wait"
-                self.trace.span(task.state.rank, kind, before, clock, _label(pending))
+                self.trace.span(task.state.rank, kind, before, clock, label_wait(pending))
         if clock > self.end:
             self._suspend(task)
         return contents
@@ -400,7 +400,8 @@ def _wrong_thread(task: Task) -> BackendError:
     )
 
 
-def _label(pending: Sequence[Any]) -> str:
+def label_wait(pending: Sequence[Any]) -> str:
+    """Return the label of a wait in a trace."""
     if pending[0].key[0] == ANY_RANK:
         return "wait for any rank"
     return f"wait for {pending[0].key[0]}" if len(pending) == 1 else f"wait for {len(pending)}"

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, final, overload
 
 from dectool.communicator import Communicator, Outcome, Settings, StopRun, _ambient, left_by_exit
+from dectool.errors import DeadlockError
 from dectool.sim._engine import Engine
 from dectool.sim._isolation import Isolation
 from dectool.sim._operations import SimOperations
@@ -32,10 +33,12 @@ def run_sim(program: Callable[..., Any], args: Sequence[Any], settings: Settings
     engine: Engine
     kind: type[SimOperations]
     log = take_requested_log()
+    if log is not None and network._is_random:
+        log.refuse("the latency is random")
     if settings.faults:
         if log is not None:
             log.refuse("what a fault does depends on the time at which it strikes")
-        plan = FaultPlan(settings.faults, settings.size, settings.seed)
+        plan = FaultPlan(settings.faults, settings.size, settings.seed, settings._end)
         limits = settings.detection, settings.min_workers
         engine = FaultyEngine(settings.size, network, compute, trace, observer, plan, *limits)
         kind = FaultyOperations
@@ -64,8 +67,13 @@ def run_sim(program: Callable[..., Any], args: Sequence[Any], settings: Settings
 
     isolation = Isolation(program, args, settings.size)
     engine.seed = settings.seed
+    engine.transfer = network._seed_transfer(settings.seed)
     try:
         values = engine.run([start] * settings.size)
+    except DeadlockError as error:  # these show best how a solve has come to that
+        if observer is not None:
+            vars(error).update(trace=trace, faults=getattr(engine, "report", None))
+        raise
     finally:
         isolation.end()
     for window in engine.windows.values():

@@ -235,7 +235,8 @@ class SimStore(Store):
         """Let all ranks catch up with this one's clock, then apply the writes that have arrived."""
         task = self._ops.task
         self._engine.catch_up(task)
-        self._drain(task.clock, by_owner=True)
+        if self._inbox:
+            self._drain(task.clock, by_owner=True)
         self._seen = None
 
     @property
@@ -284,7 +285,7 @@ class SimStore(Store):
     def _push(self, message: Arriving) -> None:
         """Apply a write if no rank can still observe it as pending; otherwise queue it."""
         arrival = message.arrival
-        if not self._reading:
+        if self._inbox and not self._reading:
             self._drain(self._engine.env.now * _PASSED)
         if message.remote.kind == "add":
             heapq.heappush(self._inbox, message)
@@ -573,6 +574,8 @@ class SimStore(Store):
         absent until it has opened the window again.
         """
         self.settle()
+        if not self._window.losses:
+            return {}
         clock, me = self._ops.task.clock, self._state.rank
         return {
             rank: Missing((part._state.rank, me, self._channel), *part.gone, peer=True)

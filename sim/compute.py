@@ -12,6 +12,7 @@ import math
 import operator
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
@@ -321,6 +322,7 @@ class ComputeTimes:
         self._factors: Times | None = None
         while type(model) is PerRank:
             model = model.base
+        self._is_constant = type(model) is Constant
         # A server or a straggler never uses its times. A built-in model can draw them again.
         self._most_kept = max(1, _KEPT_TIMES // size) if is_builtin(type(model)) else math.inf
 
@@ -334,6 +336,8 @@ class ComputeTimes:
         """Return the k-th time of one rank [s]; may be called once for each."""
         if self.model is None:
             return 0.0
+        if self._is_constant:
+            return self._constants[rank]
         if k not in self._drawn:
             self._drawn[k] = (self.drawn(k), [self._size])
             if len(self._drawn) > self._most_kept:
@@ -344,6 +348,10 @@ class ComputeTimes:
         if not left[0]:
             del self._drawn[k]
         return float(self.model.seconds(float(times[rank]), flops))
+
+    @cached_property
+    def _constants(self) -> list[float]:
+        return [*map(float, self.drawn(0))]
 
     def drawn(self, k: int) -> Times:
         """Return the k-th values of all ranks, before the model converts them to times."""

@@ -4,15 +4,22 @@ from __future__ import annotations
 
 import abc
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import Any, final
 
 import numpy as np
 
 from dectool._utils._checks import check_scalar
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.communicator import generator
+from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
+from dectool.sim.compute import Constant, Exponential, LogNormal, Pareto, ShiftedExponential
 
 Parameter = float | np.ndarray[Any, np.dtype[np.float64]]
+Transfer = Callable[[Any, Any, Any, Any], tuple[Any, Any]]
+
+_RANDOM = (Exponential, ShiftedExponential, LogNormal, Pareto)
 
 
 @final
@@ -85,6 +92,15 @@ class NetworkModel(abc.ABC):
             The time at which the port is free, and the time of arrival [s]; with
             ``serial_receive``, the arrival of the first byte.
         """
+
+    @property
+    def _is_random(self) -> bool:
+        return False
+
+    def _seed_transfer(self, seed: int) -> Transfer:
+        """Return :meth:`transfer` for the single messages of one run."""
+        del seed
+        return self.transfer
 
     def intake(self, nbytes: float) -> tuple[float, float]:
         """Return how long a message occupies the receiving port, and the gap after it [s]."""
@@ -212,7 +228,10 @@ class AlphaBeta(NetworkModel):
 
     Args:
         latency: α in seconds, non-negative; a scalar, or an array of shape (n, n) whose entry [i,
-            j] applies to messages from rank i to rank j.
+            j] applies to messages from rank i to rank j. It may also be a :class:`Constant`,
+            :class:`Exponential`, :class:`ShiftedExponential`, :class:`LogNormal` or
+            :class:`Pareto`, which the backend "sim" draws for each message from the run's seed. A
+            message never overtakes an earlier one between the same ranks.
         bandwidth: B in bytes per second, positive (``inf`` allowed); a scalar or an (n, n) array.
         port: "serial" (default): messages from one rank share its network interface and are sent
             sequentially; "parallel": each has the full bandwidth.
@@ -243,7 +262,9 @@ class AlphaBeta(NetworkModel):
         codec: Codec | None = None,
     ) -> None:
         self.codec = codec or Codec()
-        self.latency = _parameter("latency", latency, zero=True)
+        self.latency: Any = latency.time if isinstance(latency, Constant) else latency
+        if not self._is_random:
+            self.latency = _parameter("latency", self.latency, zero=True)
         self.bandwidth = _parameter("bandwidth", bandwidth, zero=False)
         if port not in ("serial", "parallel"):
             raise ArgumentError(f"port={port!r}: it must be 'serial' or 'parallel'")
@@ -268,11 +289,37 @@ class AlphaBeta(NetworkModel):
         if self._uniform:
             released = start + nbytes / self.bandwidth
             return released, released + self.latency
+        self._require_constant()
         released = start + nbytes / _between(self.bandwidth, source, dest)
         return released, released + _between(self.latency, source, dest)
 
+    @property
+    def _is_random(self) -> bool:
+        return isinstance(self.latency, _RANDOM)
+
+    def _require_constant(self) -> None:
+        if self._is_random:
+            raise UnsupportedOperation(
+                f"latency={self.latency!r} is random, which only a run with backend='sim' "
+                "supports; use that, or pass the mean latency as a number"
+            )
+
+    def _seed_transfer(self, seed: int) -> Transfer:
+        # Each sender has a stream, so the order in which ranks run does not matter.
+        get_stream = cache(partial(generator, seed, purpose="(latency)"))
+        arrivals: dict[tuple[int, int], float] = {}
+
+        def transfer(source: int, dest: int, nbytes: float, start: float) -> tuple[float, float]:
+            released = start + nbytes / _between(self.bandwidth, source, dest)
+            latency = self.latency.draw(get_stream(int(source)), 1).item()
+            arrivals[source, dest] = max(released + latency, arrivals.get((source, dest), 0.0))
+            return released, arrivals[source, dest]
+
+        return transfer if self._is_random else self.transfer
+
     def slowest(self, ranks: int) -> tuple[Any, Any]:
         """Return all links if latency or bandwidth is an array."""
+        self._require_constant()
         given = next((v for v in (self.latency, self.bandwidth) if not isinstance(v, float)), None)
         if given is None:
             return super().slowest(ranks)
@@ -282,7 +329,7 @@ class AlphaBeta(NetworkModel):
         """Raise if an array is not of shape (size, size)."""
         for name in ("latency", "bandwidth"):
             value = getattr(self, name)
-            if not isinstance(value, float) and value.shape != (size, size):
+            if isinstance(value, np.ndarray) and value.shape != (size, size):
                 raise ArgumentError(
                     f"{name} is an array of shape {value.shape}, but there are {size} ranks: "
                     f"its shape must be ({size}, {size})"
@@ -381,6 +428,14 @@ class _Scaled(NetworkModel):
         """Return when the port is free again and when the larger message arrives."""
         return self._network.transfer(source, dest, nbytes * self._factor, start)
 
+    @property
+    def _is_random(self) -> bool:
+        return self._network._is_random
+
+    def _seed_transfer(self, seed: int) -> Transfer:
+        transfer = self._network._seed_transfer(seed)
+        return lambda source, dest, size, start: transfer(source, dest, size * self._factor, start)
+
     def intake(self, nbytes: float) -> tuple[float, float]:
         """Return the time to receive the scaled message, and the gap after it [s]."""
         return self._network.intake(nbytes * self._factor)
@@ -428,4 +483,6 @@ def _format_codec(codec: Codec) -> str:
 
 
 def _format(value: Parameter) -> str:
-    return repr(value) if isinstance(value, float) else f"<{value.shape[0]}x{value.shape[1]} array>"
+    return (
+        f"<{len(value)}x{value.shape[1]} array>" if isinstance(value, np.ndarray) else repr(value)
+    )

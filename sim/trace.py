@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import bisect
 import json
 import math
 import operator
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
@@ -19,6 +21,7 @@ from dectool.sim._breakdown import intervals
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
+    from dectool.fault_report import RankEvent
     from dectool.sim.fabric import LinkUsage
 
 _DRAWN = 20_000
@@ -63,7 +66,7 @@ class WindowUse(NamedTuple):
 
 @final
 class Trace:
-    """Timeline of a run, recorded by ``run(..., trace=True)`` on backend "sim" or "mpi".
+    """Timeline of a run, recorded by ``trace=True`` of ``run`` or ``solve``, on "sim" or "mpi".
 
     On "mpi", each process keeps its events in memory until the run ends, and the trace differs from
     a simulated one in these ways:
@@ -152,6 +155,23 @@ class Trace:
     def use(self, rank: int, source: int, time: float, age: float, window: str) -> None:
         """Record the use of a neighbor's value in a window."""
         self.uses.append(WindowUse(rank, source, time, age, window))
+
+    def _cut(self, end: float, events: Sequence[RankEvent]) -> None:
+        """Remove what lies beyond the end of a run [s], or beyond the crash of a rank."""
+        ends: list[list[float]] = [[end] for _ in range(self.size)]
+        for rank, kind, time in events:
+            if kind in ("crash", "left out"):
+                bisect.insort(ends[rank], time)
+
+        def cut(span: Span) -> Span:
+            own = ends[span.rank]
+            return span._replace(end=min(span.end, own[bisect.bisect_right(own, span.start)]))
+
+        self.spans = [cut(span) for span in self.spans if span.start < min(span.end, end)]
+        sent = [message for message in self.messages if message.start <= end]
+        self.messages = [message._replace(arrival=min(message.arrival, end)) for message in sent]
+        self.uses = [use for use in self.uses if use.time <= end]
+        self.links = [link._cut(end) for link in self.links if link.times[0] < end]
 
     def intervals(self) -> list[dict[str, list[tuple[float, float]]]]:
         """Return for each rank the (start, end) intervals [s] that :meth:`breakdown` adds up."""

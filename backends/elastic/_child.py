@@ -112,6 +112,9 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
         self._signals = SignalLog()
         # `progress` is the descriptor of a file, which the launcher reads if this process dies.
         self._progress = mmap.mmap(progress, PROGRESS.size)
+        # The launcher resets only that part of the file.
+        self._progress_file = progress
+        self.earlier_steps = int.from_bytes(os.pread(progress, 8, PROGRESS.size))
 
     def send(self, *fields: object) -> None:
         """Send a message to the launcher; its first field names its kind."""
@@ -130,6 +133,9 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
 
     def record_progress(self, start: int, steps: int) -> None:
         PROGRESS.pack_into(self._progress, 0, start, steps)
+
+    def record_own_steps(self, steps: int) -> None:
+        os.pwrite(self._progress_file, (self.earlier_steps + steps).to_bytes(8), PROGRESS.size)
 
     def was_terminated(self) -> bool:
         return self._signals.read()

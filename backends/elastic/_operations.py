@@ -416,6 +416,15 @@ class FallibleOperations(ElasticOperations, Fallible):
         return self.mailbox.me.start
 
     @property
+    def earlier_steps(self) -> int:
+        """The steps that those have taken at their own pace."""
+        return self.worker.host.earlier_steps
+
+    def reach_step(self, steps: int) -> None:
+        """Keep the number of such steps for the next worker."""
+        self.worker.host.record_own_steps(steps)
+
+    @property
     def gone(self) -> tuple[int, ...]:
         """Ranks without a member; one that has finished is not gone."""
         peers = [self.mailbox.peers.get(self.world(rank)) for rank in range(self.size)]

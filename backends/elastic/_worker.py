@@ -65,6 +65,12 @@ class WorkerProcess(abc.ABC):
     def record_progress(self, start: int, steps: int) -> None:  # noqa: B027 (only a launcher keeps them)
         """Keep the worker's number and its steps where they outlive it."""
 
+    earlier_steps = 0
+    """The total of :meth:`record_own_steps` over the slot's earlier workers."""
+
+    def record_own_steps(self, steps: int) -> None:  # noqa: B027 (as above)
+        """Keep the steps that the worker has taken at its own pace, for its successor."""
+
     def was_terminated(self) -> bool:
         """Return whether the process has received SIGTERM; called in every step."""
         return False

@@ -73,8 +73,11 @@ def checked_local_size(ranks_per_node: Any, node_sizes: tuple[int, ...] | None) 
 
 
 def default_backend(*networks: Any) -> str:
-    """Return "stacked", or "sim" if one of the network models is a fabric."""
-    return "sim" if any(getattr(model, "node_sizes", None) for model in networks) else "stacked"
+    """Return "stacked", or "sim" if one of the network models is a fabric or is random."""
+    needs = [
+        getattr(model, name, None) for model in networks for name in ("node_sizes", "_is_random")
+    ]
+    return "sim" if any(needs) else "stacked"
 
 
 def checked_model(name: str, model: Any, kind: str) -> Any:

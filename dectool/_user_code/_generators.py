@@ -92,11 +92,16 @@ class OwnGenerators:
         self._holder = holder
         if holder in self._states:
             self.restore(self._states[holder])
-            return
-        for index, generator in enumerate(generators):
+        else:
+            self.start()
+
+    def start(self, restarts: int = 0) -> None:
+        """Give the present holder its first states, or new ones for each restart."""
+        holder = (self._holder, restarts) if restarts else self._holder
+        for index, generator in enumerate(self._generators):
             initial, is_seeded = self._initial[index]
             _set_state(generator, initial)
-            if is_seeded:
+            if is_seeded or restarts:
                 origin = index if self._reseeds else _freeze(initial)
                 key = repr((self._seed, holder, origin)).encode()
                 _seed(generator, int.from_bytes(hashlib.sha256(key).digest()[:8], "little"))

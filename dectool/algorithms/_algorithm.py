@@ -224,6 +224,9 @@ class Algorithm(abc.ABC):
         asynchronous: Whether ranks step at their own pace, which "stacked" does not support.
         waits: Whether a step may wait for a step of another rank. Then all ranks must take the same
             number of steps, also in a run with a ``duration``.
+        measured_rank: The rank whose model the built-in metrics judge, such as a server's, in place
+            of the mean. They refer to the whole problem even if ranks crash, and are NaN while it
+            is down. "consensus_error" and "alive" still cover all ranks.
         evenly: Whether a step evaluates the same number of gradients on every rank, as required by
             a training loop with the same number of batches per rank.
         resumable: Whether a run can resume from the state; false if values are pending in windows.
@@ -256,6 +259,8 @@ class Algorithm(abc.ABC):
         - In ``AsynchronousRelaySGD``, a crash partitions the tree, and the sums that were relayed
           through the crashed rank are retained.
         - Methods with a compressed neighbor average, such as ``CHOCO`` and ``LEAD``, raise.
+
+        If a built-in algorithm cannot continue under a fault, the error names both.
     """
 
     needs: ClassVar[Needs] = Needs()
@@ -273,6 +278,9 @@ class Algorithm(abc.ABC):
     is_gossip: ClassVar[bool] = False
     shards: ClassVar[Literal["elements", "blocks"] | None] = None
     needs_whole: ClassVar[str] = ""
+    measured_rank: ClassVar[int | None] = None
+    _draws_by_step: ClassVar[bool] = False
+    """Whether the state's ``k`` selects random peers, so that a restart must not reset it."""
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)

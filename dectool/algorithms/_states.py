@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from itertools import chain
 from numbers import Number
 from typing import Any, final
 
@@ -24,6 +25,7 @@ from dectool.communicator._request import BaseRequest
 from dectool.errors import ArgumentTypeError
 
 _SCALARS = (type(None), bool, int, float, complex, str, bytes, np.generic)
+_IMMUTABLE = frozenset({*_SCALARS, np.float32, np.float64, np.int32, np.int64, np.bool_})
 
 
 @final
@@ -81,6 +83,15 @@ def is_plain(value: Any) -> bool:
     return type(value) is np.ndarray or isinstance(value, _SCALARS)
 
 
+def is_flat(value: Any) -> bool:
+    """Return whether a container has only scalars, or only tuples of them, as a long log does."""
+    if type(value) not in (list, tuple, deque, set, dict):
+        return False
+    items = value.values() if type(value) is dict else value
+    kinds = set(map(type, items))
+    return _IMMUTABLE.issuperset(map(type, chain(*items)) if kinds == {tuple} else kinds)
+
+
 def snapshot(value: Any) -> Any:
     """Return a copy that later changes in place do not affect; it shares windows and requests."""
     if type(value) is np.ndarray and not value.dtype.hasobject:
@@ -88,7 +99,10 @@ def snapshot(value: Any) -> Any:
     if isinstance(value, _SCALARS) or type(value) is Window:
         return value
     if type(value) is State:
-        return _state({name: snapshot(item) for name, item in value._values.items()})
+        items = value._values.items()
+        return _state({k: one if type(one) in _IMMUTABLE else snapshot(one) for k, one in items})
+    if is_flat(value):
+        return copy.copy(value)
     parts = _parts(value)
     return copy.deepcopy(value) if parts is None else _like(value, [*map(snapshot, parts[1])])
 

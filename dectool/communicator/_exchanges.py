@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, final
@@ -83,7 +84,7 @@ class ExchangeLog:
         self._peers.clear()
 
     def _settle(self) -> None:
-        if self.graphs is not None:
+        if self.graphs is not None and not self.graphs.is_settled:
             self.graphs.settle()
 
     def _begin_transfer(self) -> None:
@@ -99,8 +100,9 @@ class ExchangeLog:
 
     def _count_transfers(self, direction: str, peers: Collection[int]) -> None:
         """Begin a round at a step's first transfer, and whenever a peer and direction recur."""
-        self._begin_transfer()
-        transfers = {(direction, peer) for peer in peers}
+        if self.before_next is not None:
+            self._begin_transfer()
+        transfers = set(zip(itertools.repeat(direction), peers))
         if self._peers and self._peers.isdisjoint(transfers):
             self._peers |= transfers
         elif transfers:

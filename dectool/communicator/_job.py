@@ -156,6 +156,11 @@ class Settings(NamedTuple):
     deterministic: bool = False
     min_workers: int = 1
 
+    @property
+    def _end(self) -> float:
+        """The time at which the observer ends the run [s]; ``inf`` if that is unknown."""
+        return getattr(self.observer, "end", float("inf"))
+
 
 class Outcome(NamedTuple):
     """Result of a run.

@@ -166,13 +166,18 @@ class Oracle:
         self.batch_size = check_batch_size(problem, batch_size)
         self._has_positions = sizes is not None
         self._sizes = np.ones(len(self._ranks), np.intp) if sizes is None else sizes
-        create_sampler = SAMPLERS[check_sampler(sampler)]
-        self._sampler = create_sampler(comm._clock.seed, self._ranks[0], self._sizes)
+        self._seed_sampler()
         self._has_samples = self._smooth._has_samples
         self._selects_itself = self._has_samples and not self._has_positions
         self._dim = problem.dim
         self._lead = (problem.size,) if self._stacked else ()
         self._shape = (*self._lead, self._dim)
+
+    def _seed_sampler(self) -> None:
+        create_sampler = SAMPLERS[check_sampler(self._sampler_name)]
+        self._sampler = create_sampler(self._comm._clock.own_seed, self._ranks[0], self._sizes)
+        for other in self._further.values():
+            other._seed_sampler()
 
     @property
     def step(self) -> int:
@@ -250,7 +255,8 @@ class Oracle:
             ArgumentError: ``size`` is below 1.
         """
         size = self.batch_size if size is None else check_int("grad.sample: size", size, 1)
-        number, self.number = self.number, self.number + 1
+        number = self._counts.number
+        self._counts.number = number + 1
         if size is None or self._selects_itself:
             return Batch(None, size, number)
         drawn = self._sampler.positions(number, size)
@@ -506,7 +512,7 @@ class Oracle:
         if not self._smooth._is_costly:
             return _UNSEEDED
         key = ("pass", batch.number) if isinstance(batch, Batch) else ("step's pass", self.step)
-        return _set_pass_generator(lambda rank: generator(self._comm._clock.seed, rank, *key))
+        return _set_pass_generator(lambda rank: generator(self._comm._clock.own_seed, rank, *key))
 
     def _unflatten(self, x: Any) -> Any:
         shape = self._problem.shape
@@ -528,12 +534,12 @@ class Oracle:
         def source(j: int, purpose: str) -> Any:
             if purpose == "minibatch":
                 return self._sampler.generator(self._ranks[j], number, batch.size)
-            return generator(self._comm._clock.seed, self._ranks[j], purpose, number)
+            return generator(self._comm._clock.own_seed, self._ranks[j], purpose, number)
 
         def sources(purpose: str) -> Iterable[Any]:
             if not self._stacked:
                 return [source(0, purpose)]
-            return create_streams(self._comm._clock.seed, len(self._ranks), purpose, number)
+            return create_streams(self._comm._clock.own_seed, len(self._ranks), purpose, number)
 
         if self._selects_itself and (not drawn or (each and batch.size is not None)):
             raise ArgumentError(

@@ -40,6 +40,20 @@ class LinkUsage(NamedTuple):
             f"utilization, limiting for {self.limiting:.6g} s>"
         )
 
+    def _cut(self, end: float) -> LinkUsage:
+        """Return the usage up to a time [s], after which a simulation may have run on."""
+        if self.times[-1] <= end and not self.rates[-1]:
+            return self
+        times = [*(time for time in self.times if time < end), end]
+        rates = [*self.rates[: len(times) - 1], 0.0]
+        periods = [(rate, b - a) for rate, a, b in zip(rates, times, times[1:], strict=False)]
+        carried = sum(rate * seconds for rate, seconds in periods)
+        mean = min(1.0, carried / self.bandwidth / end)
+        limiting = min(self.limiting, sum(seconds for rate, seconds in periods if rate))
+        return LinkUsage(
+            self.name, self.bandwidth, min(self.nbytes, carried), mean, limiting, times, rates
+        )
+
 
 @dataclass(slots=True)
 class _WireLog:
@@ -107,6 +121,8 @@ class WireMeter:
         used = []
         for index, log in sorted(self._logs.items()):
             name, _, capacity, _ = self._wires[index]
+            if log.rate:  # the run has ended during a transfer
+                log.update(duration, self._wires[index])
             if log.carried:
                 mean = min(1.0, log.carried / capacity / duration)
                 used.append(

@@ -5,7 +5,7 @@ Invariant: nothing that is counted here changes the course or the times of a run
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from typing import final
 
 from dectool.fault_report import FaultReport, LostMessages, RankEvent, SlowRank
@@ -17,10 +17,14 @@ class Account:
 
     Attributes:
         received: Number of messages that were received.
+        unanswered: For each rank, the peers of the messages lost since its last wait has ended.
+        notes: Those of the report.
     """
 
     def __init__(self) -> None:
         self.received = 0
+        self.unanswered: defaultdict[int, set[int]] = defaultdict(set)
+        self.notes: list[str] = []
         self._events: list[RankEvent] = []
         self._messages: Counter[tuple[int, int, str]] = Counter()
         self._bytes: Counter[tuple[int, int, str]] = Counter()
@@ -40,6 +44,8 @@ class Account:
         """Count a lost message."""
         self._messages[source, dest, reason] += 1
         self._bytes[source, dest, reason] += nbytes
+        self.unanswered[source].add(dest)
+        self.unanswered[dest].add(source)
 
     def slow(self, rank: int, seconds: float) -> None:
         """Count a computation that took ``seconds`` longer."""
@@ -60,4 +66,5 @@ class Account:
             ),
             messages=messages,
             bytes=nbytes,
+            notes=tuple(self.notes),
         )

@@ -19,7 +19,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, final
 
+from dectool._utils._text import listing
 from dectool.communicator import Channel, Message, Pending
+from dectool.communicator._report import ANY_RANK
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Reliable
 from dectool.errors import MessageLostError
@@ -56,13 +58,48 @@ class FaultyEngine(MortalEngine):
             self.plan.triggers.warn_of_unreached()
         return values
 
+    def _close(self) -> None:
+        end = self._find_end()
+        for fault, time in self.plan.suppressed.items():
+            if time <= end:
+                self.account.notes.append(
+                    f"most={fault.most} of RandomCrashes has suppressed crashes from t = "
+                    f"{time:.4g} s on; for no limit, pass most=None"
+                )
+        for task in () if self.sampler is None else self._blocked():
+            self._note_starvation(task, end)
+        super()._close()
+
+    def _note_starvation(self, task: Task, end: float) -> None:
+        """Report a task that has waited for longer than ever, after a message was lost."""
+        life = self._life(task)
+        sources = {receipt.key[0] for receipt in task.waits or () if receipt.content is MISSING}
+        peers = self.account.unanswered[life.rank]
+        if peers and ANY_RANK in sources:
+            assert self._any_source is not None
+            sources = peers
+            has_others = any(self._sent[j, life.rank] for j in range(self.size) if j not in peers)
+            if has_others or self._any_source.will_end(task):
+                return
+        peers = peers & sources
+        if peers and end - task.clock > life.longest_wait:
+            self.account.notes.append(
+                f"rank {life.rank} has waited since t = {task.clock:.4g} s, after a message to or "
+                f"from rank {listing(sorted(peers))} was lost"
+            )
+
     # -- what tasks do -----------------------------------------------------------------------
 
     def wait(self, task: Task, pending: Sequence[Pending]) -> list[Any]:
         """Block a task until all receipts are complete; raise the error of a background task."""
         self._exit_if_crashed(task)
+        began = task.clock
         contents = super().wait(task, pending)
         self._exit_if_crashed(task)
+        if pending and self.sampler is not None:
+            life = self._life(task)
+            life.longest_wait = max(life.longest_wait, task.clock - began)
+            self.account.unanswered.pop(life.rank, None)
         for content in contents:
             if isinstance(content, MessageLostError):
                 raise content
@@ -204,7 +241,7 @@ class FaultyEngine(MortalEngine):
             self._deliver(key, content, seen)
 
         self._incoming[number] = come
-        self.at(max(gap.stop for gap in self.plan.gaps[dest] if gap.stop <= arrival), come)
+        self.at(self.plan.last_start(dest, arrival), come)
 
     def _expect(self, keys: Sequence[Key]) -> list[Receipt]:
         """Return a receipt per key, completed with :class:`Missing` if no message can arrive."""

@@ -39,11 +39,14 @@ class Incarnation(RankState):
         missed: Highest number of a neighbor operation whose messages it may have missed.
         replaying: Whether its loop is catching up with the others, which takes no time.
         has_worked_alone: Whether it has run a collective or a step by itself, before it joined.
+        own_steps, earlier_steps: Those that it and its predecessors have taken at their own pace.
+        longest_wait: The longest of its waits that have ended [s].
     """
 
     __slots__ = (
         "admitted",
         "dies_at",
+        "earlier_steps",
         "finished",
         "first_step",
         "floor",
@@ -51,10 +54,12 @@ class Incarnation(RankState):
         "has_worked_alone",
         "joined",
         "joins",
+        "longest_wait",
         "missed",
         "number",
         "optimizer_steps",
         "over",
+        "own_steps",
         "replaying",
         "restarts",
         "silent",
@@ -74,6 +79,8 @@ class Incarnation(RankState):
         self.admitted = True
         self.trained = self.missed = -1
         self.replaying = self.has_worked_alone = False
+        self.own_steps = self.earlier_steps = 0
+        self.longest_wait = 0.0
         self.step = -1
         self.first_step = 0.0
         self.joined = True
@@ -87,6 +94,7 @@ class Incarnation(RankState):
         life.messages, life.bytes = self.messages, self.bytes
         life.computations = self.computations
         life.restarts = self.restarts + crashed
+        life.earlier_steps = self.earlier_steps + self.own_steps
         life.number = self.number + 1
         life.joined = life.admitted = False
         return life

@@ -304,6 +304,7 @@ class MortalEngine(Engine):
             self.account.event(rank, "crash", gap.start)
         own = [task for task in self._tasks if task.state is life]
         for task in sorted(own, key=lambda task: task.name):  # a set has no reproducible order
+            self._trace_open_wait(task, gap.start)
             task.clock = max(task.clock, gap.start)
             self._end_task(task, life)
             task.kill()

@@ -88,8 +88,14 @@ class FaultyOperations(SimOperations, Fallible):
 
     def reach_step(self, steps: int) -> None:
         """Begin and end the faults that wait for this rank to complete so many steps."""
+        self._life.own_steps = steps
         if self._world_engine.plan.triggers.pending and self._life.joined:
             self._world_engine.reach_step(self.task, steps)
+
+    @property
+    def earlier_steps(self) -> int:
+        """The steps that this rank has completed before its restarts."""
+        return self._life.earlier_steps
 
     def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
         """Return a channel that ends in the number of the call, and that number."""

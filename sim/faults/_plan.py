@@ -7,12 +7,17 @@ time.
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
 from typing import NamedTuple, final
 
 import numpy as np
 
+from dectool.errors import ArgumentError
 from dectool.sim.faults._fault import Fault, Steps
 from dectool.sim.faults._keyed_random import Periods, exponential, uniform
 from dectool.sim.faults._messages import (
@@ -32,6 +37,10 @@ from dectool.sim.faults._ranks import (
 from dectool.sim.faults._triggers import Trigger, Triggers
 
 LOST_AT_RANDOM = "lost at random"
+
+_Index = defaultdict[int | None, list[tuple[int, Fault]]]
+"""Faults with their positions, by a rank that they name, or ``None``; a trace has thousands."""
+_get_start, _get_stop = attrgetter("start"), attrgetter("stop")
 
 
 class Gap(NamedTuple):
@@ -70,23 +79,36 @@ class FaultPlan:
         faults: The faults, as given to ``run``.
         size: Number of ranks.
         seed: Seed of the run.
+        end: Its duration [s], if it has one.
 
     Attributes:
         triggers: The times that are given in steps; :meth:`fire` changes the answers from then on.
         returns: Number of planned restarts and late joins.
+        suppressed: For each ``RandomCrashes``, the time of the first crash beyond its ``most`` [s].
 
     Raises:
-        ArgumentError: A fault names a rank that does not exist.
+        ArgumentError: A fault names a rank that does not exist, or would never end.
     """
 
-    def __init__(self, faults: Sequence[Fault], size: int, seed: int) -> None:
+    def __init__(
+        self, faults: Sequence[Fault], size: int, seed: int, end: float = math.inf
+    ) -> None:
         for fault in faults:
             fault.check_size(size)
         self._seed = seed
-        self._faults = list(enumerate(faults))
+        self._end = end
+        self._of_ranks: _Index = defaultdict(list)
+        self._of_links: _Index = defaultdict(list)
+        for index, fault in enumerate(faults):
+            if hasattr(fault, "rank"):
+                self._of_ranks[fault.rank].append((index, fault))
+            elif hasattr(fault, "source"):
+                self._of_links[fault.source].append((index, fault))
+        self.suppressed: dict[RandomCrashes, float] = {}
         self.triggers = Triggers(faults)
         self.gaps = [self.list_timed_gaps(rank) for rank in range(size)]
         self.partitions = [fault for fault in faults if isinstance(fault, Partition)]
+        self._index_partitions()
         planned = [(rank, gap) for rank, gaps in enumerate(self.gaps) for gap in gaps]
         planned += _outline_gaps_in_steps(faults)
         self.returns = sum(gap.stop < math.inf for _, gap in planned)
@@ -102,8 +124,20 @@ class FaultPlan:
         """Give a trigger its time [s], at which the period of its fault begins or ends."""
         self.triggers.fire(trigger, time)
         self._links.clear()
+        self._index_partitions()
         if trigger.rank is not None:
             self._slow[trigger.rank] = self._slow_of(trigger.rank)
+
+    def _index_partitions(self) -> None:
+        """List for each rank the groups in which it is cut off, with their periods."""
+        periods = defaultdict(list)
+        for one in self.partitions:
+            periods[one.ranks].append(self._get_period(one))
+        self._cuts: defaultdict[int, list[_Union]] = defaultdict(list)
+        for ranks, own in periods.items():
+            union = _Union(own)
+            for rank in ranks:
+                self._cuts[rank].append(union)
 
     def _get_period(self, fault: Fault) -> _Once:
         start, stop = (self.triggers.get_time(fault, name) for name in ("start", "stop"))
@@ -111,9 +145,10 @@ class FaultPlan:
 
     def _hazards(self, faults: Sequence[Fault], planned: list[tuple[int, Gap]]) -> frozenset[str]:
         """Return what the faults can cause; see :attr:`Membership.hazards`."""
+        planned = planned.copy()
         for one in self.partitions:
             stop = math.inf if one.stop == math.inf else 0.0
-            planned = [*planned, *((rank, Gap(0.0, stop, crashed=True)) for rank in one.ranks)]
+            planned += [(rank, Gap(0.0, stop, crashed=True)) for rank in one.ranks]
         gaps = [gap for _, gap in planned]
         lossy = (MessageLoss, LinkDown, RandomLinkDown, Partition)
         found = {
@@ -157,17 +192,21 @@ class FaultPlan:
 
     def reconnects(self, rank: int, time: float) -> float:
         """Return the first time from ``time`` on at which no partition cuts a rank off [s]."""
-        for one in sorted(self._get_period(cut) for cut in self.partitions if rank in cut.ranks):
+        for one in sorted(period for cut in self._cuts[rank] for period in cut.periods):
             if one.start <= time < one.stop:
                 time = one.stop
         return time
 
     def gap(self, rank: int, time: float) -> Gap | None:
         """Return the period around ``time`` in which a rank is down, or ``None``."""
-        for gap in self.gaps[rank]:
-            if gap.start <= time < gap.stop:
-                return gap
-        return None
+        gaps = self.gaps[rank]
+        k = bisect_right(gaps, time, key=_get_stop)
+        return gaps[k] if k < len(gaps) and gaps[k].start <= time else None
+
+    def last_start(self, rank: int, time: float) -> float:
+        """Return the time of the latest restart or join of a rank that has had one by then [s]."""
+        gaps = self.gaps[rank]
+        return gaps[bisect_right(gaps, time, key=_get_stop) - 1].stop
 
     def absent(self, time: float, noticed: float) -> frozenset[int]:
         """Return the ranks that are down at ``time`` and have been for ``noticed`` seconds."""
@@ -177,7 +216,9 @@ class FaultPlan:
 
     def next_death(self, rank: int, time: float) -> float:
         """Return the time of a rank's next crash at or after ``time`` [s]; ``inf`` for never."""
-        return next((gap.start for gap in self.gaps[rank] if gap.start >= time), math.inf)
+        gaps = self.gaps[rank]
+        k = bisect_left(gaps, time, key=_get_start)
+        return gaps[k].start if k < len(gaps) else math.inf
 
     def delay(self, rank: int, start: float, seconds: float) -> float:
         """Return by how many seconds slow periods prolong a computation begun at ``start``."""
@@ -194,29 +235,40 @@ class FaultPlan:
     def list_timed_gaps(self, rank: int) -> list[Gap]:
         """Return the gaps of a rank that are given in seconds."""
         found = []
-        for index, fault in self._faults:
+        for index, fault in _select(self._of_ranks, rank):
             if isinstance(fault, LateJoin) and fault.rank == rank:
                 found += [] if isinstance(fault.at, Steps) else [Gap(0.0, fault.at, crashed=False)]
             elif isinstance(fault, Crash) and fault.rank == rank:
                 found += [] if isinstance(fault.at, Steps) else [make_gap(fault, fault.at)]
             elif isinstance(fault, RandomCrashes) and fault.rank in (None, rank):
-                time = 0.0
-                for number in range(fault.most):
-                    key = (self._seed, "crash", index, rank, number)
-                    time += exponential(fault.mean_uptime, *key)
-                    found.append(make_gap(fault, time))
-                    time = found[-1].stop
-                    if time == math.inf:
-                        break
+                found += self._draw_gaps(fault, index, rank)
         gaps: list[Gap] = []
         for gap in sorted(found):
             if not gaps or gap.start >= gaps[-1].stop:  # a rank that is down cannot crash
                 gaps.append(gap)
         return gaps
 
+    def _draw_gaps(self, fault: RandomCrashes, index: int, rank: int) -> Iterator[Gap]:
+        if fault.most is None and self._end == math.inf:
+            raise ArgumentError(
+                f"{fault!r} has no limit, so it needs solve(duration=...); in other runs, pass a "
+                "number, such as most=100"
+            )
+        time = 0.0
+        for number in itertools.count():
+            time += exponential(fault.mean_uptime, self._seed, "crash", index, rank, number)
+            if number == fault.most:
+                self.suppressed[fault] = min(time, self.suppressed.get(fault, math.inf))
+                return
+            gap = make_gap(fault, time)
+            yield gap
+            time = gap.stop
+            if time == math.inf or (fault.most is None and time > self._end):
+                return
+
     def _slow_of(self, rank: int) -> list[tuple[float, Periods | _Once]]:
         slow: list[tuple[float, Periods | _Once]] = []
-        for index, fault in self._faults:
+        for index, fault in _select(self._of_ranks, rank):
             if isinstance(fault, SlowPeriod) and fault.rank == rank:
                 slow.append((fault.factor, self._get_period(fault)))
             elif isinstance(fault, RandomSlowPeriods) and fault.rank in (None, rank):
@@ -289,9 +341,9 @@ class FaultPlan:
         return link
 
     def _new_link(self, source: int, dest: int) -> _Link:
-        link = _Link([], [], [], [])
+        link = _Link([], [], {*self._cuts[source]} ^ {*self._cuts[dest]}, [])
         ends = (source, dest)
-        for index, fault in self._faults:
+        for index, fault in _select(self._of_links, *ends):
             if isinstance(fault, MessageLoss):
                 back = fault.both and _matches(fault, dest, source)
                 if back or _matches(fault, source, dest):
@@ -301,9 +353,6 @@ class FaultPlan:
                 named = (fault.source, fault.dest)
                 if ends == named or (fault.both and ends == named[::-1]):
                     link.down.append(self._get_period(fault))
-            elif isinstance(fault, Partition):
-                if (source in fault.ranks) != (dest in fault.ranks):
-                    link.cuts.append(self._get_period(fault))
             elif isinstance(fault, RandomLinkDown):
                 if _matches(fault, source, dest) or _matches(fault, dest, source):
                     key = (self._seed, "link", index, min(ends), max(ends))
@@ -318,7 +367,7 @@ class _Link(NamedTuple):
 
     losses: list[tuple[tuple[object, ...], float]]
     down: list[Periods | _Once]
-    cuts: list[_Once]
+    cuts: set[_Union]
     slow: list[tuple[float, Periods | _Once]]
 
 
@@ -337,6 +386,24 @@ class _Once(NamedTuple):
     def meets(self, start: float, stop: float) -> bool:
         """Return whether the period overlaps the interval from ``start`` to ``stop``."""
         return start < self.stop and stop >= self.start
+
+
+@final
+class _Union:
+    """Some periods, which may overlap."""
+
+    def __init__(self, periods: Iterable[_Once]) -> None:
+        self.periods = sorted(periods)
+        self._latest_stops = [*itertools.accumulate(map(_get_stop, self.periods), max)]
+
+    def meets(self, start: float, stop: float) -> bool:
+        """Return whether one of them overlaps the interval from ``start`` to ``stop``."""
+        begun = bisect_right(self.periods, stop, key=_get_start)
+        return begun > 0 and start < self._latest_stops[begun - 1]
+
+
+def _select(faults: _Index, *ranks: int) -> list[tuple[int, Fault]]:
+    return sorted(one for rank in {None, *ranks} for one in faults[rank])
 
 
 def _product(slow: Sequence[tuple[float, Periods | _Once]], time: float) -> tuple[float, float]:

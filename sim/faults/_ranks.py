@@ -144,7 +144,8 @@ class RandomCrashes(Fault):
     Args:
         mean_uptime: Mean time from a start to the next crash [s].
         restart_after: Seconds until a rank restarts; default: never.
-        most: Maximum number of crashes per rank.
+        most: Maximum number of crashes per rank. ``None`` means no limit, which needs
+            ``solve(duration=...)``.
         rank: The rank; default: every rank, independently.
 
     Raises:
@@ -157,7 +158,7 @@ class RandomCrashes(Fault):
 
     mean_uptime: float
     restart_after: float | None = None
-    most: int = 1
+    most: int | None = 1
     rank: int | None = None
 
     def _check(self) -> None:
@@ -165,9 +166,11 @@ class RandomCrashes(Fault):
         if self.restart_after is not None:
             check_durations(self, "restart_after")
         check_ranks(self, "rank", optional=True)
-        most: object = self.most
+        most: object = 1 if self.most is None else self.most
         if isinstance(most, bool) or not isinstance(most, (int, np.integer)) or most < 1:
-            raise ArgumentError(f"RandomCrashes: most={most!r} must be an integer, at least 1")
+            raise ArgumentError(
+                f"RandomCrashes: most={most!r} must be an integer, at least 1, or None"
+            )
 
 
 @final

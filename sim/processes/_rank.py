@@ -334,6 +334,7 @@ class FaultyRemoteOperations(RemoteOperations, Fallible):
     """The operations of a process in a run with faults; the agreement runs in the process."""
 
     restarts = _read_attribute("restarts")
+    earlier_steps = _read_attribute("earlier_steps")
     gone = _read_attribute("gone")
     rejoining = _read_attribute("rejoining")
     hazards = _read_attribute("hazards")

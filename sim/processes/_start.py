@@ -157,7 +157,8 @@ def _most_restarts(settings: Settings) -> int:
     """Return a bound on the restarts, with those of ranks that are left out or lose their node."""
     if not settings.faults:
         return 0
-    plan, local = FaultPlan(settings.faults, settings.size, settings.seed), settings.local_size or 1
+    plan = FaultPlan(settings.faults, settings.size, settings.seed, settings._end)
+    local = settings.local_size or 1
     returns = plan.returns
     together = local if local < settings.size else 1
     return (returns + min(returns, 4)) * together + 2 * settings.size * len(plan.partitions)

@@ -69,8 +69,11 @@ class EventLoop:
         heapq.heappush(self.heap, (time, next(self.order), call, args))
 
     def start(self, i):
-        self.ranks[i] = Rank(self, i)
+        self.ranks[i] = self.create_rank(i)
         self.schedule(self.now, self.wake, i)
+
+    def create_rank(self, i):
+        return Rank(self, i)
 
     def crash(self, i):
         del self.ranks[i]

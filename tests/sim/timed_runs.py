@@ -105,7 +105,7 @@ class Generated(Algorithm):
     def step(self, comm, s, grad):
         for action in self.programs[comm.rank]:
             if action == "descend":
-                s.x[:] -= LR * grad(s.x)  # records must not see a change in place early
+                s.x[:] -= self.descend(comm, s, grad)  # records must not see this change early
             elif action == "pause":
                 comm.elapse(self.patience[comm.rank] * (s.k % 3))
             elif self.has_window:
@@ -113,6 +113,9 @@ class Generated(Algorithm):
             else:
                 s = self.exchange(comm, s, action)
         return s.replace(k=s.k + 1)
+
+    def descend(self, comm, s, grad):
+        return LR * grad(s.x)
 
     def choose_neighbor(self, comm, s):
         neighbors = sorted(comm.topology.out_neighbors(comm.rank))

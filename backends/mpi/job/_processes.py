@@ -429,10 +429,10 @@ class _ActiveRun:
 
     @contextmanager
     def keep_history(self) -> Iterator[None]:
-        """Give a ``KeyboardInterrupt`` that leaves the block the records that rank 0 has sent."""
+        """Give the exception of a signal the records that rank 0 has sent."""
         try:
             yield
-        except KeyboardInterrupt as interrupt:
+        except BaseException as interrupt:
             unpack_history(interrupt, self._history)
             raise
 

@@ -10,7 +10,7 @@ slower rank has yet to take.
 
 After an interrupt, rank 0 gets the records that are left once all ranks have ended. Ranks that
 measure their own records cannot do so then, so they pause about once per second, as do those whose
-records the caller monitors.
+records the caller monitors, or a timed run writes to a file.
 """
 
 from __future__ import annotations
@@ -121,7 +121,9 @@ class StepRecorder:
         self.is_asynchronous = observer is not None and observer.asynchronous
         self._has_blocks = observer is not None and (observer.asynchronous or not observer.live)
         self._is_first = engine.comm.rank == 0
-        self._is_monitored = self._is_first and getattr(observer, "monitor", None) is not None
+        self._is_monitored = self._is_first and any(
+            getattr(observer, name, None) for name in ("monitor", "file")
+        )
         senders = engine.comm.size if self._is_first else 0
         self._waiting = [deque[StepRecord]() for _ in range(senders)]
         self._length = 1  # the first pause determines it

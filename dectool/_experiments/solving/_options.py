@@ -46,6 +46,7 @@ class Options:
     record_interval: float | None
     stop: Any
     on_record: Callable[[dict[str, Any]], object] | None
+    trace: bool
     check: bool
     progress: bool | None
     resume: History | str | os.PathLike[str] | None

@@ -8,12 +8,17 @@ from typing import Any, final
 
 from dectool._experiments.solving._identity import Identity, list_parts
 from dectool._experiments.solving._options import Options
-from dectool._experiments.solving.arguments._among import check_among, judged_by
+from dectool._experiments.solving.arguments._among import (
+    check_among,
+    check_measured_rank,
+    judged_by,
+)
 from dectool._experiments.solving.arguments._channel import UsersChannel
 from dectool._experiments.solving.arguments._checkpoint import (
     blank_redefined,
     check_checkpoint,
     check_nodes,
+    check_record_file,
     check_resume,
     find_continuation,
     has_stopped,
@@ -77,6 +82,7 @@ class Request:
         identity: The keys of the run, if it writes a checkpoint or resumes one.
         is_over: Whether that history has met the thresholds already.
         sampler, checkpoint, channel, device, faults: Those options in their internal forms.
+        record_file: In place of ``checkpoint`` for a timed run, which keeps only its records.
         start: The starting points.
         is_spread: Whether no process may evaluate the local function of another rank.
     """
@@ -101,7 +107,7 @@ class Request:
         self.problem = problem
         if isinstance(problem, Problem):
             check_caches(problem)
-        counted = options.pick("record_every", "resume", "checkpoint")
+        counted = options.pick("record_every", "resume")
         self.duration = check_duration(
             self.algorithm, options.steps, options.duration, options.record_interval, counted
         )
@@ -133,7 +139,8 @@ class Request:
             self.metrics = {name: use_local_models(metric) for name, metric in self.metrics.items()}
         self.among = check_among(options.among, self.problem.size)
         self.measured = _select_measured(self.problem, self.metrics)
-        self.judged = judged_by(self.measured, self.among)
+        rank = check_measured_rank(self.algorithm, self.problem.size)
+        self.judged = judged_by(self.measured, self.among, rank)
         self.stop = stop_rule(options.stop, self.measured, self.metrics)
         self.limits = options.stop if isinstance(options.stop, Mapping) else {}
 
@@ -142,7 +149,8 @@ class Request:
         options = self.options
         backend = options.backend
         if backend is None:
-            backend = "sim" if self.algorithm.asynchronous else default_backend(options.network)
+            needs_events = self.algorithm.asynchronous or options.trace
+            backend = "sim" if needs_events else default_backend(options.network)
         has_own_pace = self.duration is not None and not self.algorithm.waits
         if backend == "stacked" and has_own_pace and not self.algorithm.asynchronous:
             backend = "sim"  # "stacked" cannot give its ranks different numbers of steps
@@ -181,7 +189,11 @@ class Request:
         check = partial(
             check_checkpoint, options.checkpoint, options.checkpoint_every, self.record_every
         )
-        self.checkpoint = check() if tasks is None else tasks.call_on_first(check)
+        if self.duration is not None:
+            check = partial(check_record_file, options.checkpoint, options.checkpoint_every)
+        file = check() if tasks is None else tasks.call_on_first(check)
+        self.checkpoint = file if self.duration is None else None
+        self.record_file = None if self.duration is None else file
         has_keys = history is not None and history._identity is not None
         needs_keys = self.place.records_here and (has_keys or self.checkpoint is not None)
         self.identity: Identity | None = None
@@ -199,7 +211,7 @@ class Request:
     def _check_assumptions(self) -> None:
         """Check that the algorithm, the problem and the options fit together."""
         algorithm, options = self.algorithm, self.options
-        check_pace(algorithm, self.backend, options.resume, options.checkpoint)
+        check_pace(algorithm, self.backend, options.resume, self.checkpoint)
         if options.record_every is None and self.duration is None and self.place.records_here:
             lengths = self.steps - self.first, options.batch_size, options.checkpoint_every
             advise_interval([algorithm], self.measured, *lengths, self._count_ranks_per_meter())
@@ -208,7 +220,7 @@ class Request:
             check_needs(algorithm.name, algorithm.needs, self.schedule)
         check_oracle(algorithm, self.problem, options.batch_size, options.check)
         for name, value in options.pick("resume", "checkpoint").items():
-            if options.faults and value is not None:
+            if options.faults and value is not None and self.duration is None:
                 raise UnsupportedOperation(
                     f"{name}= is not supported with faults=: checkpoints do not store which ranks "
                     f"are alive or when they fail; omit {name}"
@@ -242,6 +254,8 @@ class Request:
             offload=options.offload,
             has_channel=has_channel,
         )
+        if self.device is not None and self.device.stacks_ranks and self.judged.rank is not None:
+            raise UnsupportedOperation("offload=False does not support measured_rank; omit offload")
         self.start = self.place.find_start(problem, self._given.x0, self.resume)
         could_stay = self.device is not None and self.backend == "stacked" and not has_channel
         if could_stay and options.offload is None and self.first < self.steps:

@@ -97,7 +97,7 @@ class Resumption:
         if request.is_spread or not request.place.records_here:
             return None
         judged = request.judged
-        X = judged.rows(np.asarray(self.history.state["x"], np.float64))
+        X = judged.models(np.asarray(self.history.state["x"], np.float64))
         return describe_other_objective(
             self.history.last["objective"],
             lambda: measure(judged.problem, X, optimum=False)["objective"],

@@ -11,6 +11,7 @@ import numpy as np
 
 from dectool._display._live_curve import LiveCurve
 from dectool._display._progress import _in_notebook, is_shown, show_status
+from dectool._experiments.solving._ending import cut_trace, describe_mean_accuracy, name_faults
 from dectool._experiments.solving._inputs import (
     InputFiles,
     current_sources,
@@ -45,6 +46,7 @@ from dectool._user_code._effects import is_stateless
 from dectool._utils._warnings import warn
 from dectool.algorithms import TorchAlgorithm
 from dectool.backends._jobs._report import deadlock
+from dectool.communicator._supervision import RunStoppedError, cleanup_on_sigterm
 from dectool.errors import BackendError, DeadlockError, MessageLostError
 from dectool.metrics import _list_replaced, _select_measured, _takes_state
 from dectool.problems.objectives._on_device import evaluate_on
@@ -56,9 +58,10 @@ if TYPE_CHECKING:
 
 _OF_BACKENDS = (
     "network", "compute", "faults", "detection", "missing", "seed", "ranks_per_node",
-    "timeout", "env", "hosts", "launcher",
+    "timeout", "env", "hosts", "launcher", "trace",
 )  # fmt: skip
 """The options that go to the backend as they are, as those of :func:`dectool.run` do."""
+_KEEP_RECORDS = (KeyboardInterrupt, SystemExit, RunStoppedError, DeadlockError, MessageLostError)
 
 
 @final
@@ -108,21 +111,34 @@ class PreparedSolve:
         begin = partial(start, n=request.problem.size, topology=request.schedule, **settings)
         quiet = np.errstate(over="ignore", invalid="ignore")  # an overflow is a divergence
         frees_gpu = nullcontext() if request.device is None else closing(request.device)
-        with frees_gpu, quiet:
+        with frees_gpu, quiet, cleanup_on_sigterm(self._interrupt):
             new_recorder = partial(self._create_recorder, advance)
             try:
                 conclusion = execute(self._program, request.backend, begin, new_recorder)
-            except (KeyboardInterrupt, DeadlockError, MessageLostError) as error:
-                history = getattr(error, "history", None)  # another process may have recorded it
-                if history is None and self._recorder is not None:
-                    history = self._recorder.interrupted()
-                if history is not None and self._monitor is not None:
-                    self._monitor.finish(history, request.resume)
-                attach_history(error, history)
+            except BaseException as error:
+                named = name_faults(error, request)
+                if isinstance(error, _KEEP_RECORDS) or request.record_file is not None:
+                    attach_history(named, self._salvage(error))
+                if named is not error:
+                    raise named from error
                 raise
         if conclusion.history is not None:
+            cut_trace(conclusion.history, request)
             self._finish_watching(conclusion.history, advance)
         return conclusion
+
+    def _interrupt(self) -> History | None:
+        return None if self._recorder is None else self._recorder.interrupted()
+
+    def _salvage(self, error: BaseException) -> History | None:
+        """Return the history up to an error; another process may have recorded it."""
+        history: History | None = getattr(error, "history", None) or self._interrupt()
+        if history is not None and isinstance(error, DeadlockError):
+            history.trace = vars(error).pop("trace", None)
+            history.faults = vars(error).pop("faults", None)
+        if history is not None and self._monitor is not None:
+            self._monitor.finish(history, self._request.resume)
+        return history
 
     def _finish_watching(self, history: History, advance: Callable[[int], None]) -> None:
         """Pass on the last records, and raise what ``on_record`` has raised."""
@@ -159,7 +175,8 @@ class PreparedSolve:
             conclusion.describe_split(request.schedule, least) if request.options.check else None
         )
         changed = describe_changed_samples(list_probes(request.problem))
-        for message in filter(None, dict.fromkeys([split, *conclusion.warnings, *changed])):
+        mean = describe_mean_accuracy(conclusion.history, request)
+        for message in filter(None, dict.fromkeys([split, *conclusion.warnings, *changed, mean])):
             warn(message)
         if request.options.record_every is None and request.duration is None:
             review_interval(request.algorithm, request.measured, conclusion.history)
@@ -217,7 +234,9 @@ class PreparedSolve:
         algorithm, checkpoint = request.algorithm, request.checkpoint
         common = request.duration if algorithm.waits else None
         losses = None
-        needs_ranks = algorithm.asynchronous or isinstance(algorithm, TorchAlgorithm)
+        needs_ranks = (
+            algorithm.asynchronous or isinstance(algorithm, TorchAlgorithm) or options.trace
+        )
         if request.backend == "sim" and request.channel is None and not needs_ranks:
             losses = find_losses(
                 request.faults, options.detection, options.missing, options.network
@@ -323,6 +342,7 @@ class PreparedSolve:
             advance=advance,
             feed=RecordFeed(takes_all=options.on_record is not None),
             monitor=None if self._monitor is None else self._monitor.receive,
+            record_file=request.record_file,
         )
         self._recorder.identity = request.identity
         return self._recorder
@@ -369,6 +389,8 @@ def _describe(request: Request) -> dict[str, Any]:
         "keys": get_keys(options.checkpoint),
     }
     about |= {name: value for name, value in optional.items() if value}
+    if request.judged.rank is not None:
+        about["measured_rank"] = request.judged.rank
     if request.duration is not None:
         about |= {"duration": options.duration, "record_interval": request.duration.interval}
     if options.faults:

@@ -60,6 +60,7 @@ def solve(
     record_interval: float | None = None,
     stop: Stop | None = None,
     on_record: Callable[[dict[str, Any]], object] | None = None,
+    trace: bool = False,
     check: bool = True,
     progress: bool | None = None,
     resume: History | str | os.PathLike[str] | None = None,
@@ -90,10 +91,11 @@ def solve(
         backend: "stacked" (fast, synchronous), "sim" (discrete-event simulation), "sim-processes"
             (the same with a process per rank), "mpi" (real processes), "elastic" (the same without
             MPI), or an open :class:`dectool.Cluster`.
-            Default: "sim" if the algorithm is asynchronous or ``network`` is a
-            :class:`dectool.sim.Fabric`, and otherwise "stacked". If your algorithm does something
-            that "stacked" cannot do for all ranks at once, it runs on "sim", and
-            ``history.about["fallback"]`` names the line; see :doc:`/custom_algorithms`.
+            Default: "sim" if the algorithm is asynchronous, ``trace`` is set, or ``network`` is
+            random or a :class:`dectool.sim.Fabric`, and otherwise "stacked".
+            If your algorithm does something that "stacked" cannot do for all ranks at once, it runs
+            on "sim", and ``history.about["fallback"]`` names the line; see
+            :doc:`/custom_algorithms`.
         device: "cpu" (default) or "cuda", which needs PyTorch. On "mpi", each rank keeps its shard,
             state and messages on its own GPU. The other backends compute the gradients and the
             objective there. Results agree with the CPU's up to rounding; see :doc:`/gpus`.
@@ -108,8 +110,9 @@ def solve(
             default: zero. The run warns if its steps have neither.
         faults: Faults to inject, on "sim" or "sim-processes"; see :func:`dectool.run`. Metrics are
             those of the surviving ranks, relative to their own optimum. A rank that restarts begins
-            at its initial point, and joins at the next step that no rank has begun. Faults cannot
-            be combined with ``resume`` or ``checkpoint``. If the only faults are ``MessageLoss``
+            at its initial point, and its steps get new random numbers; see
+            :doc:`/reference/timed_runs`. Faults cannot be combined with ``resume``, or with the
+            ``checkpoint`` of a run in steps. If the only faults are ``MessageLoss``
             and ``missing`` is "self", a synchronous algorithm stays vectorized.
         detection: Failure detection delay [s]; see :func:`dectool.run`.
         missing: Policy for lost messages in neighbor averages: "error", "renormalize" or "self".
@@ -161,6 +164,8 @@ def solve(
             goes on. It is called in this process, or in rank 0's under ``mpiexec``. On "mpi",
             records come about once per second. If it raises, the run ends, and the exception has
             the records so far as its ``history``.
+        trace: Whether to keep the timeline of :func:`dectool.run` as ``history.trace``. A simulated
+            one ends at the last record, and has the waits that are still open.
         check: Whether to raise if the topology or the local functions violate the algorithm's
             assumptions, and to warn if a resumed run has other settings, if the tasks of an MPI job
             have built different runs, if the graphs that the run has used do not connect its ranks,
@@ -179,8 +184,10 @@ def solve(
             atomically and loads like any history, with status "unfinished" until the run ends. A
             run that diverges keeps its last finite checkpoint. Only rank 0 writes it. Without
             ``resume``, the run starts anew, warns of an unfinished checkpoint, and keeps that as
-            ``NAME.step-K.npz``. For signals, see the note below.
-        checkpoint_every: Steps between checkpoints, a multiple of ``record_every``.
+            ``NAME.step-K.npz``. For signals, see the note below. With ``duration``, the file has
+            only the records and x, and cannot be resumed.
+        checkpoint_every: Steps between checkpoints, a multiple of ``record_every``. With
+            ``duration``, the records between them; default: about a second of wall-clock time.
         ranks_per_node: Number of ranks per node; see :func:`dectool.run`.
         timeout: Maximum wall-clock time [s] that a rank waits for a message before raising ("mpi"
             only).
@@ -204,7 +211,7 @@ def solve(
             With ``offload=False``, also if the GPU runs out of memory.
         TopologyError: The topology violates an assumption of the algorithm.
         UnsupportedOperation: The algorithm is asynchronous and ``backend`` is "stacked", or it
-            cannot be resumed.
+            cannot be resumed, or it is built in and cannot continue under the ``faults``.
         DeadlockError: Ranks wait for messages that cannot arrive. The exception's ``history`` has
             the records so far, or is ``None``. Real processes raise it after ``timeout``, or at the
             end of ``duration`` if all of them have then been waiting for 0.5 s.

@@ -23,7 +23,7 @@ UNUSED: dict[str, Any] = {"comm": {}, "global": {}}
 """The streams of a rank that has drawn nothing."""
 
 _GLOBAL, _OWN = "a global random generator", "a random generator of its own"
-_SHARED = "(shared) "
+SHARED = "(shared) "
 _T = TypeVar("_T")
 
 
@@ -140,7 +140,7 @@ def restore_streams(
     """Continue the streams that :func:`save_streams` returned, given by rank."""
     for row, rank in enumerate(np.atleast_1d(comm.rank).tolist() if saved else ()):
         for name, state in saved[rank]["comm"].items():
-            rng = comm.rng(name.removeprefix(_SHARED), shared=name.startswith(_SHARED))
+            rng = comm.rng(name.removeprefix(SHARED), shared=name.startswith(SHARED))
             _of_row(rng, row).bit_generator.state = state
         set_global_states(saved[rank]["global"])
         own.restore(saved[rank].get("own"))

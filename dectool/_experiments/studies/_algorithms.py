@@ -81,6 +81,8 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
     refuse("training", {**given.judging, "control": given["control"] or None, **given.large})
     given.check_settings([field.name for field in dataclasses.fields(Options)])
     places, settings, execution = given.places, dict(given.settings), given.execution
+    if settings.pop("trace", False):
+        raise ArgumentError("compare keeps no traces; pass trace=True to dectool.solve")
     if settings.pop("on_record", None) is not None:
         raise ArgumentError(
             "compare has no on_record=, since it joins runs; use dectool.study, and pass on_record "

@@ -49,7 +49,7 @@ class JointOracle(Oracle):
         self._by_seed: list[tuple[_SeedOracle, slice]] = []
         self._by_member: list[tuple[_SeedOracle, slice]] = []
         for seed, members in itertools.groupby(range(len(seeds)), seeds.__getitem__):
-            clock = SimpleNamespace(seed=seed, virtual=True)
+            clock = SimpleNamespace(own_seed=seed, virtual=True)
             ranks: Any = SimpleNamespace(rank=problem.ranks, _clock=clock)
             oracle = _SeedOracle(ranks, problem, batch_size, sampler=sampler)
             rows = [slice(member * n, (member + 1) * n) for member in members]

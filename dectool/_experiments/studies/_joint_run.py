@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._batched._values import Batched, NotVectorized, stacked
-from dectool._experiments.solving.arguments._among import Judged, judged_by
+from dectool._experiments.solving.arguments._among import Judged, check_measured_rank, judged_by
 from dectool._experiments.solving.arguments._oracle import check_oracle
 from dectool._experiments.solving.arguments._start import starting_points
 from dectool._experiments.solving.execution._vectorize import (
@@ -81,7 +81,8 @@ class JointRun:
         self._members = members
         self._problem = members[0].problem
         self._options = members[0].options
-        judged = judged_by(self._problem, self._options.get("among"))
+        rank = check_measured_rank(members[0].algorithm, self._problem.size)
+        judged = judged_by(self._problem, self._options.get("among"), rank)
         self.records = [member.create_records(judged) for member in members]
         shape = (self._problem.size, self._problem.dim)
         self._block = max(1, min(_RECORDS, _BLOCK // (len(members) * math.prod(shape))))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dectool.communicator import Communicator
+from dectool.communicator import Communicator, generator
 from dectool.communicator.altered._access import unaltered
 from dectool.errors import UnsupportedOperation
 from dectool.topology import Topology
@@ -24,6 +24,8 @@ def broadcast_seed(comm: Communicator) -> int:
             f"ranks communicate on independent clocks, but backend {comm.backend!r} runs them in "
             "lockstep; use backend='sim' or 'mpi'"
         )
+    if comm.rejoining:  # it is alone in collectives
+        return int(generator(comm._clock.seed, 0, "clocks").integers(2**32, size=1)[0])
     drawn = comm.rng("clocks").integers(2**32, size=1)
     # The seed stands for the ranks' clocks; with different ones they would deadlock.
     return int(unaltered(comm).broadcast(drawn)[0])

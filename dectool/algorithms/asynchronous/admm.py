@@ -73,6 +73,7 @@ class AsynchronousADMM(Algorithm):
     needs: ClassVar[Needs] = PAIRS
     asynchronous: ClassVar[bool] = True
     evenly: ClassVar[bool] = False
+    _draws_by_step: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the parameters."""

@@ -61,6 +61,7 @@ class ADPSGD(CompressingWindowAlgorithm):
 
     needs: ClassVar[Needs] = PAIRS
     exact: ClassVar[bool] = False
+    _draws_by_step: ClassVar[bool] = True
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""

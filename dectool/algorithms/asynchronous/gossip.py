@@ -54,6 +54,7 @@ class RandomizedGossip(Algorithm):
     needs: ClassVar[Needs] = PAIRS
     uses_gradient: ClassVar[bool] = False
     asynchronous: ClassVar[bool] = True
+    _draws_by_step: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the parameters."""
@@ -112,6 +113,7 @@ class BroadcastGossip(Algorithm):
     uses_gradient: ClassVar[bool] = False
     exact: ClassVar[bool] = False
     asynchronous: ClassVar[bool] = True
+    _draws_by_step: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the parameters."""

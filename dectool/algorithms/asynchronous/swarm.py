@@ -55,6 +55,7 @@ class SwarmSGD(WindowAlgorithm):
 
     needs: ClassVar[Needs] = PAIRS
     exact: ClassVar[bool] = False
+    _draws_by_step: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the parameters."""
@@ -115,6 +116,7 @@ class BlockingSwarmSGD(Algorithm):
     exact: ClassVar[bool] = False
     asynchronous: ClassVar[bool] = True
     evenly: ClassVar[bool] = False
+    _draws_by_step: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the parameters."""

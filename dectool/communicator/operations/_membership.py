@@ -112,7 +112,7 @@ class Membership(abc.ABC):
         """Whether this group can lose a member while this rank lives; the same on all members."""
 
     def reach_step(self, steps: int) -> None:  # noqa: B027
-        """Tell injected faults how many steps this rank has completed, where nothing else does."""
+        """Note the steps that this rank has completed since its start, where nothing else does."""
 
     # -- agreement -------------------------------------------------------------------------------
 

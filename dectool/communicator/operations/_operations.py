@@ -151,6 +151,11 @@ class Operations(abc.ABC):
         return 0
 
     @property
+    def earlier_steps(self) -> int:
+        """Number of steps that it has taken at its own pace before those restarts."""
+        return 0
+
+    @property
     def gone(self) -> tuple[int, ...]:
         """Ranks known to be gone, in ascending order."""
         return ()

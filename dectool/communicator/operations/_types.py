@@ -62,8 +62,12 @@ class Clock(abc.ABC):
     on_read: Callable[[str], None] | None = None
     """Is told what a program reads that depends on the network, if the run is logged."""
 
+    on_shared: Callable[[str], None] | None = None
+    """Is told the purpose of each shared stream that is used without a number."""
+
     def __init__(self, seed: int, rank: int) -> None:
         self.seed = seed
+        self.own_seed = seed  # of the rank's minibatches and streams; solve changes it at a restart
         self._me = rank
         self._generators: dict[str, Any] = {}
         self.attachments: dict[type, Any] = {}
@@ -126,7 +130,7 @@ class Clock(abc.ABC):
         if number is not None:
             return generator(self.seed, self._me, purpose, number)
         if purpose not in self._generators:
-            self._generators[purpose] = generator(self.seed, self._me, purpose)
+            self._generators[purpose] = generator(self.own_seed, self._me, purpose)
         return self._generators[purpose]
 
     def shared_rng(self, purpose: str, number: int | None = None) -> Any:
@@ -134,6 +138,8 @@ class Clock(abc.ABC):
         name = f"(shared) {purpose}"  # checkpoints save it by this name, like a rank's own
         if number is not None:
             return generator(self.seed, NO_RANK, purpose, number)
+        if self.on_shared is not None:
+            self.on_shared(purpose)
         if name not in self._generators:
             self._generators[name] = generator(self.seed, NO_RANK, purpose)
         return self._generators[name]

@@ -243,7 +243,8 @@ class Window:
         Raises:
             PeerLostError: One is down, and ``comm.missing`` is "error".
         """
-        absent = self._store.absent()
+        if not (absent := self._store.absent()):
+            return [*self._plan.destinations]
         self._check_present([absent[dest] for dest in self._plan.destinations if dest in absent])
         return [dest for dest in self._plan.destinations if dest not in absent]
 

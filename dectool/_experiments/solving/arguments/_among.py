@@ -22,21 +22,38 @@ class Judged(NamedTuple):
     Attributes:
         problem: The mean of their local functions, which keeps its optimum once that is found.
         mask: Which ranks they are, (n,); ``None`` for all.
+        rank: The ``measured_rank``, whose model is judged in place of theirs.
     """
 
     problem: Problem
     mask: _Array | None
+    rank: int | None = None
 
     def rows(self, X: _Array) -> _Array:
         """Return their rows of an array with one row per rank."""
         return X if self.mask is None else X[self.mask]
 
+    def models(self, X: _Array) -> _Array:
+        """Return the rows of the models that are judged."""
+        return self.rows(X) if self.rank is None else X[[self.rank]]
 
-def judged_by(problem: Problem, ranks: Collection[int] | None) -> Judged:
+
+def judged_by(problem: Problem, ranks: Collection[int] | None, rank: int | None = None) -> Judged:
     """Return one or more distinct ranks, by default all, with their problem."""
     if ranks is None or len(ranks) == problem.size:
-        return Judged(problem, None)
-    return Judged(restrict(problem, ranks), np.isin(problem.ranks, list(ranks)))
+        return Judged(problem, None, rank)
+    return Judged(restrict(problem, ranks), np.isin(problem.ranks, list(ranks)), rank)
+
+
+def check_measured_rank(algorithm: Any, size: int) -> int | None:
+    """Return an algorithm's ``measured_rank``, or raise an ``ArgumentError``."""
+    if (rank := algorithm.measured_rank) is None:
+        return None
+    if not (is_int(rank) and 0 <= rank < size):
+        raise ArgumentError(
+            f"{algorithm.name} has measured_rank = {rank!r}; use a rank from 0 to {size - 1}"
+        )
+    return int(rank)
 
 
 def check_among(among: Any, size: int) -> list[int] | None:

@@ -98,6 +98,13 @@ def check_checkpoint(path: Any, every: Any, record_every: int) -> Checkpoint | N
     return Checkpoint(_check_target(_check_path("checkpoint", path)), int(every))
 
 
+def check_record_file(path: Any, every: Any) -> Checkpoint | None:
+    """Return the file of a timed run, and the records between two writes; 0 if not given."""
+    if path is not None and every is None:
+        return Checkpoint(_check_target(_check_path("checkpoint", path)), 0)
+    return check_checkpoint(path, every, 1)
+
+
 def _check_path(name: str, path: Any) -> Path:
     """Return the file; for a folder, :data:`NAME` in it."""
     if not isinstance(path, (str, os.PathLike)):

@@ -295,6 +295,7 @@ class _Attempts:
             return Conclusion(None, [], [])
         if conclusion.history is not None:
             conclusion.history.faults = outcome.faults if losses is None else losses.report(outcome)
+            conclusion.history.trace = outcome.trace
         return conclusion
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
 import numpy as np
 
 from dectool._device_arrays._placement import leave_device
-from dectool.algorithms._states import is_plain, map_leaves
+from dectool.algorithms._states import is_flat, is_plain, map_leaves
 from dectool.communicator import Window
 from dectool.communicator._request import BaseRequest
 from dectool.communicator.arrays._devices import all_of_host, is_on_device
@@ -46,7 +46,9 @@ def name_handles(values: Mapping[str, Any]) -> NamedState:
         return leaf
 
     named = {
-        name: value if is_plain(value) else map_leaves(partial(describe, name), value)
+        name: value
+        if is_plain(value) or is_flat(value)
+        else map_leaves(partial(describe, name), value)
         for name, value in values.items()
     }
     return NamedState(named, [*windows], [*requests])
@@ -93,6 +95,8 @@ class WindowTracker:
         Their value equals x. Zeros are also the value of an empty sum, so they count only for a
         window that has held the model before. Those in ``known`` are not compared.
         """
+        if not self._windows:
+            return []
         self._models = [
             window
             for window in self._windows

@@ -86,9 +86,10 @@ def until_ended(
     ops = unaltered(comm)._operations
     membership = ops if isinstance(ops, Membership) else None
     standstill = _create_standstill(comm, duration)
+    first = ops.earlier_steps
     publish(0, state)
     for k in itertools.count():
-        state = step(k, state)
+        state = step(first + k, state)
         standstill.check(comm.now())
         publish(k + 1, state)
         if membership is not None:

@@ -41,6 +41,7 @@ from dectool._experiments.solving.execution._pace import (
 )
 from dectool._experiments.solving.execution._process_report import ProcessReporter
 from dectool._experiments.solving.execution._reporter import Reporter
+from dectool._experiments.solving.execution._restart import renew_streams
 from dectool._experiments.solving.execution._vectorize import (
     VectorizedCommunicator,
     VectorizedOracle,
@@ -52,6 +53,7 @@ from dectool._experiments.solving.records._shard_meter import Measurement, creat
 from dectool._user_code._caches import hold_caches
 from dectool._user_code._generators import OwnGenerators
 from dectool._utils._origin import is_builtin, is_vectorized
+from dectool._utils._warnings import warn
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import snapshot
 from dectool.backends._jobs._records import WallClock
@@ -137,6 +139,7 @@ class Program:
     probes: Sequence[Any] = ()
     instances: Instances = field(init=False)
     generators: OwnGenerators = field(init=False)
+    warned: set[str] = field(init=False, default_factory=set)
 
     def __post_init__(self) -> None:
         """Keep the algorithm's attributes and generators as they are before the run."""
@@ -206,6 +209,7 @@ class Program:
         algorithm_at = bind_hyperparameters(algorithm)
         static = self.schedule.at(0) if self.schedule.period == 1 else None
         size = comm.size
+        is_late = algorithm._draws_by_step and not stacked and comm.rejoining
 
         def call(k: int, name: str, value: Any) -> Any:
             current = algorithm_at(k)
@@ -222,11 +226,11 @@ class Program:
             comm._topology = self.schedule.at(k) if static is None else static
             grad.step = k
             comm._exchanges.begin_step(graphs)
-            if self.duration is not None and not self.is_sampled:
+            if self.duration is not None and not (self.is_sampled or is_process):
                 on_host.hold_counts(k)
             if self.duration is not None and has_own_code:
                 state = snapshot(state)  # the state before a step may be recorded after it
-            return call(k, "step", state)
+            return call(k, "step", state.replace(k=k) if is_late else state)
 
         save = partial(save_streams, comm._clock, np.size(comm.rank), draws)
         windows = WindowTracker(comm)
@@ -239,14 +243,20 @@ class Program:
             placed = values if device is None else device.upload_state(values)
             return batch_state(placed) if batched else placed
 
+        def init(x: Any) -> Any:
+            state = windows.watch_init(partial(call, 0, "init"), wrap(x))
+            if not stacked and comm.restarts:
+                renew_streams(comm, grad, state, partial(self._warn_once, comm))
+                self.generators.start(comm.restarts)
+            return state
+
         comm.topology = self.schedule.at(self.first)
         if process is not None and self.duration is not None:
             with process.record_times(self.duration, start.x) as publish:
-                init = partial(windows.watch_init, partial(call, 0, "init"), wrap(start.x))
-                until_ended(comm, step, publish, _join_after(comm, init), self.duration)
+                until_ended(comm, step, publish, _join_with(comm, init(start.x)), self.duration)
             return
         if self.resume is None:
-            state = windows.watch_init(partial(call, 0, "init"), wrap(start.x))
+            state = init(start.x)
         else:
             if is_guarded and (kind := name_saved(self.resume._streams)):
                 raise draws_outside(kind)
@@ -266,6 +276,15 @@ class Program:
             else:
                 every_step = process is not None and process.sees_every_step
                 self.take_steps(comm, step, report, take_state, every_step=every_step)
+
+    def _warn_once(self, comm: Communicator, message: str) -> None:
+        if message in self.warned:
+            return
+        self.warned.add(message)
+        if comm.backend == "sim":
+            warn(message)
+        else:
+            comm._clock.warnings += (message,)
 
     def _prepare_process(self, comm: Communicator) -> RankStart:
         """Load a real process's shard, and return what it starts from; that takes no run time."""
@@ -346,6 +365,8 @@ class Program:
             return
         turn = partial(self.generators.turn, comm.rank)
         turn()
+        if comm.restarts:
+            self.generators.start()
         if comm.backend == "sim":  # the ranks share the objects
             operations: Any = comm._operations
             operations.task.state.own = SimpleNamespace(turn=turn)
@@ -361,9 +382,8 @@ def bind_hyperparameters(algorithm: Algorithm) -> Callable[[int], Algorithm]:
     return partial(algorithm._evaluate_schedules, names) if names else lambda k: algorithm
 
 
-def _join_after(comm: Communicator, init: Callable[[], State]) -> State:
+def _join_with(comm: Communicator, state: State) -> State:
     """Return the first state; a restarted rank joins once it has opened its windows again."""
-    state = init()
     if comm.rejoining:
         comm._operations.enter(0)
     return state

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
@@ -29,7 +30,7 @@ from dectool._experiments.solving.execution._vectorize import draws_outside, gat
 from dectool._experiments.solving.records._report import Report
 from dectool._user_code._files import ReadFiles
 from dectool._utils._origin import is_builtin
-from dectool.algorithms import State, TorchAlgorithm
+from dectool.algorithms import State
 from dectool.algorithms._states import snapshot
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.errors import ArgumentError
@@ -78,6 +79,7 @@ class Reporter:
         self._stacked = bool(np.ndim(self.comm.rank))
         self._shape = (*np.shape(self.comm.rank), self.program.problem.dim)
         self.held: dict[str, Any] = {}  # fields of a report, as they were at the time of its record
+        self._is_remote = self.comm.backend not in ("stacked", "sim")
         self._records = 0
         self.files = ReadFiles(only_users=True)  # what the steps of a real process read
         self._reported_files = 0
@@ -159,9 +161,8 @@ class Reporter:
             if program.device is not None and not (self._stacked and program.common_duration):
                 values = map_arrays(to_host, values)
             # On "stacked" the recorder has read the state before the next step changes it.
-            if (keep or not self._stacked) and not self._is_left_alone(step):
-                values = snapshot(values)
-        if step == program.steps and self.comm.backend not in ("stacked", "sim"):
+            values = snapshot(values) if keep or not self._stacked else values
+        if step == program.steps and self._is_remote:
             self.notes += describe_changed_samples([*program.probes, *list_probes(program.problem)])
         grad = self.grad
         streams = self.save_streams() if keep else []
@@ -187,12 +188,6 @@ class Reporter:
             **fields,
         )
         self._clock.observe(step, report._replace(**self.held) if self.held else report)
-
-    def _is_left_alone(self, step: int) -> bool:
-        """Return whether this is the last state of a model and its optimizer, which are large."""
-        program = self.program
-        is_last = step == program.steps and not (program.duration or program.common_duration)
-        return is_last and isinstance(program.algorithm, TorchAlgorithm)
 
     def _find_new_inputs(self) -> InputFiles | None:
         blocks = [*list_files(self.program.problem), self.files]
@@ -222,26 +217,38 @@ class Reporter:
         """Show a sampler the state after a number of steps; it must not change afterwards."""
         assert self.windows is not None
         x = self.read_iterate(state)
-        values, windows, _ = name_handles(state)
+        models = self.windows.find_models(x)
+        counts, rounds = self.grad._counts, self.comm._exchanges.rounds
+        create = partial(
+            self._create_report, state, x, counts.number, counts.evaluations, rounds, models
+        )
+        if self._is_remote:
+            create = partial(Report, *create())
+        self._clock.observe(step, (rounds, create))
+
+    def _create_report(
+        self, state: State, x: Any, draws: int, gradients: int, rounds: int, models: list[Any]
+    ) -> Report:
+        """Return the report of a published step, once a record shows it."""
+        values, windows, _ = name_handles(state._values if type(state) is State else state)
         values["x"] = x
         device = self.program.device
         log = self.comm._exchanges
-        report = Report(
+        return Report(
             values,
-            self.grad.number,
-            self.grad.evaluations,
+            draws,
+            gradients,
             streams=[],
             aliases={},
             windows=windows,
             is_whole=True,
             is_at_time=True,
             warnings=[*self._clock.warnings, *(() if device is None else device.fallbacks)],
-            rounds=log.rounds,
+            rounds=rounds,
             graphs=() if log.graphs is None else (log.graphs,),
             work=self._clock.work,
-            model_windows=[window._channel for window in self.windows.find_models(x)],
+            model_windows=[window._channel for window in models],
         )
-        self._clock.observe(step, report)
 
     def _gathered(self, state: State) -> dict[str, Any]:
         return dict(gather_state(dict(state), self.comm.size) if self.batched else state)

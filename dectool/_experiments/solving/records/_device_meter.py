@@ -51,7 +51,7 @@ class DeviceMeter:
         X = self._device.upload(X)
         mean, squares, is_finite = self._reduce_columns(X)
         self._previous = X
-        problem, mask = self._judged
+        problem, mask, _ = self._judged
         has_optimum = self._optimum is not None
         measure = partial(_measure_means, problem, mean[None], optimum=has_optimum)
         columns: dict[str, Any] = self._call(measure) if problem._has_own_code else measure()

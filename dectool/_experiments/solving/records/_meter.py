@@ -36,7 +36,7 @@ _get_ndim = operator.attrgetter("ndim")
 _ROUNDING = 1e-11
 """Generous relative error of an objective."""
 _NOBODY = dict.fromkeys(("consensus_error", "distance", "worst_distance", "change"), math.nan)
-_NOBODY |= {"worst_rank": -1, "alive": 0}
+_NOBODY |= {"worst_rank": -1}
 
 
 @final
@@ -105,9 +105,10 @@ class Meter:
         self._values.append({name: columns.pop(name) for name in _OF_MEANS if name in values})
         self._spreads.append(columns)
 
-    def add_unjudged(self, X: _Array) -> None:
-        """Add a record at which none of the judged ranks is alive."""
-        self.add_measured(_NOBODY | dict.fromkeys(("objective", "gap", "grad_norm"), math.nan))
+    def add_unjudged(self, X: _Array, alive: int) -> None:
+        """Add a record at which no model can be judged."""
+        values = dict.fromkeys(("objective", "gap", "grad_norm"), math.nan)
+        self.add_measured(_NOBODY | values | {"alive": alive})
         self._previous = X
 
     def complete(self) -> Columns:
@@ -135,13 +136,13 @@ class Meter:
         if not (self._iterates or self._means):  # all have been measured
             return False
         problem = self._judged.problem
-        X = np.asarray(self._judged.rows(X), np.float64)
+        X = np.asarray(self._judged.models(X), np.float64)
         if name == "distance":
             away = X - np.reshape(problem.optimum, -1)
         elif name == "consensus_error":
             away = X - _average_ranks(X)
         elif name == "change" and before is not None:
-            away = X - self._judged.rows(before)
+            away = X - self._judged.models(before)
         elif name == "gap" and self._call is None and _has_own_gap(problem):
             mean = _average_ranks(X)[None, None]
             gap = problem._gap(mean) if self._most_means > 1 else gap_of(problem, mean)
@@ -181,11 +182,17 @@ class Meter:
             self._measure_block(X, waiting[-1])
 
     def _measure_block(self, X: _Array, last: _Array) -> None:
-        problem, mask = self._judged
+        problem, mask, rank = self._judged
         previous = self._previous
         # NumPy widens these without a copy, in chunks that would reorder the sum of one column.
         is_single = X.dtype == np.float32 and problem.dim > 1
         X = np.ascontiguousarray(X, None if is_single else np.float64)
+        of_all = {}
+        if rank is not None:
+            rows = X if mask is None else X.compress(mask, axis=1)
+            spread = _measure_spread(rows, None, None, widens=is_single)[1]
+            of_all = {name: spread[name] for name in ("consensus_error", "alive")}
+            mask = np.arange(X.shape[1]) == rank
         if mask is not None:
             ranks = np.flatnonzero(mask)
             X = X.take(ranks, axis=1)
@@ -195,7 +202,7 @@ class Meter:
         means, columns = _measure_spread(X, previous, optimum, widens=is_single)
         if mask is not None:
             columns["worst_rank"] = ranks[columns["worst_rank"]]
-        self._spreads += [columns]
+        self._spreads += [columns | of_all]
         self._means += [means]
         self._iterates = []
         self._previous = last

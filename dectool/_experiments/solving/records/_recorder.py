@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -25,6 +26,7 @@ from dectool._experiments.solving.arguments._start import repeat_start
 from dectool._experiments.solving.records._costs import Costs, Total
 from dectool._experiments.solving.records._interrupt import attach_history
 from dectool._experiments.solving.records._monitor import Numbered, RecordFeed
+from dectool._experiments.solving.records._record_file import RecordFile
 from dectool._experiments.solving.records._records import Records
 from dectool._experiments.solving.records._report import Reports
 from dectool._experiments.solving.records._sampler import RunSampler
@@ -86,6 +88,7 @@ class HistoryRecorder:
         advance: Gets the number of each record.
         feed: Selects the records for ``monitor``.
         monitor: Gets them in the caller's process, and returns whether the run is to end.
+        record_file: The file of a timed run.
     """
 
     records: Records
@@ -100,6 +103,7 @@ class HistoryRecorder:
     advance: Callable[[int], None]
     feed: RecordFeed
     monitor: Callable[[Numbered], bool] | None
+    record_file: Checkpoint | None = None
 
     def __post_init__(self) -> None:
         records = self.records
@@ -123,8 +127,10 @@ class HistoryRecorder:
         self._inputs = InputFiles()
         self.identity: Identity | None = None  # that of a run with a checkpoint
         self._caller = os.getpid()
-        if self.checkpoint is not None:
-            remove_drafts(self.checkpoint.path)
+        self.end = math.inf if self.duration is None else self.duration.end
+        self.file = None if self.record_file is None else RecordFile(self.record_file, self._save)
+        if (target := self.checkpoint or self.record_file) is not None:
+            remove_drafts(target.path)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return the state without the bar and the monitor, which stay with the caller."""
@@ -205,6 +211,8 @@ class HistoryRecorder:
             records.truncate(count, before)
         elif first.is_whole or records.status != "stopped":
             self._write_checkpoint(reports)
+        if self.file is not None:
+            self.file.write_if_due(number, self._create_partial_history)
         # A job may be killed after a checkpoint, and the next one has only the later records.
         is_saved = self.checkpoint is not None and number % self.checkpoint.every == 0
         self._show(number, is_urgent=is_saved or first.is_saved)
@@ -309,6 +317,8 @@ class HistoryRecorder:
         is_modeled = about["network"] != "None" or about["compute"] != "None"
         if "faults" in about and not is_modeled and "elapsed" not in work:
             history.about["untimed"] = True  # only the failure detector has moved the clocks
+        if self.file is not None:
+            self.file.write(history)
         graphs = [used for report in reports for used in report.graphs]
         stalls = tuple(report.stall for report in reports)
         return Conclusion(history, messages, graphs, stalls if all(stalls) else (), self._inputs)
@@ -316,13 +326,20 @@ class HistoryRecorder:
     def interrupted(self) -> History | None:
         """Return the history up to an interrupt, which may have come in the middle of a record.
 
-        It is ``None`` if this process has taken no record. Iterates that it lacks are NaN.
+        It is ``None`` if this process has taken no record. Iterates that it lacks are NaN. A timed
+        run writes it to its file, since a signal may end the process next.
         """
-        records = self.records
-        last = self._last
-        if last is None:
+        if self._last is None:
             return None
-        records.truncate(len(records.rows), records.x)
+        self.records.truncate(len(self.records.rows), self.records.x)
+        history = self._create_partial_history()
+        if self.file is not None:
+            self.file.write(history)
+        return history
+
+    def _create_partial_history(self) -> History:
+        records, last = self.records, self._last
+        assert last is not None
         history = self._create_history("interrupted")
         if last.observation.step != records.latest or not last.first.is_whole:
             # Only x was copied, and the next step may have changed the rest in place.

@@ -156,13 +156,18 @@ class Records:
             norm = summary.norm
             nonfinite = summary.nonfinite
         elif judged is None:
-            self._meter.add_unjudged(x)
+            alive = (
+                0
+                if reports is None or reports.alive is None
+                else self.among.rows(reports.alive).sum()
+            )
+            self._meter.add_unjudged(x, int(alive))
         else:
             self._meter.add(x, judged)
-            rows = judged.rows(x)
+            rows = judged.models(x)
             norm = _norm(rows)
             if not norm < math.inf and not (is_finite := np.isfinite(rows).all(axis=1)).all():
-                nonfinite = judged.rows(self.problem.ranks)[np.argmin(is_finite)]
+                nonfinite = judged.models(self.problem.ranks)[np.argmin(is_finite)]
         own = {}
         if self.metrics:
             state = self.gather_state(reports) if self._of_state and reports else {}
@@ -207,7 +212,7 @@ class Records:
 
     def extend(self, X: _Array, costs: Columns) -> None:
         """Add the iterates (records, n, dim) and their costs, up to the end of the run."""
-        mask = self.among.mask
+        mask = self.among.mask if self.among.rank is None else np.array([self.among.rank])
         judged = np.asarray(X if mask is None else X[:, mask], np.float64)
         is_finite = np.isfinite(judged).all(axis=(1, 2))
         finite = len(X) if is_finite.all() else int(is_finite.argmin())
@@ -237,10 +242,10 @@ class Records:
             variance = self.problem.smooth._variance
             cause = find_far_away(self.complete(), self.among.problem, variance, scales)
         else:
-            first = _norm(self.among.rows(repeat_start(self.start, self.problem.size)))
+            first = _norm(self.among.models(repeat_start(self.start, self.problem.size)))
             early = [row.norm for row in self.rows if 2 * row.number <= self.steps]
             if self.previous is not None and 2 * self.first <= self.steps:
-                early.insert(0, _norm(self.among.rows(self.previous)))
+                early.insert(0, _norm(self.among.models(self.previous)))
             cause = find_growth(self.complete(), first, max([first, *early]), self.rows[-1].norm)
         if cause:
             self.status = "diverged"
@@ -305,6 +310,9 @@ class Records:
     def _find_survivors(self, alive: _Array | None) -> Judged | None:
         """Return the ranks to measure, given those that live; ``None`` if none of them is left."""
         chosen = self.among.mask
+        if alive is not None and (rank := self.among.rank) is not None:
+            mask = alive if chosen is None else alive & chosen
+            return self.among._replace(mask=mask) if alive[rank] and mask.any() else None
         if alive is None or (chosen is not None and alive[chosen].all()):
             return self.among
         ranks = tuple(np.flatnonzero(alive if chosen is None else alive & chosen).tolist())

@@ -23,6 +23,9 @@ from dectool._experiments.solving.records._report import Report, Reports
 from dectool.communicator import Observation
 from dectool.communicator._job import WindowReader
 
+_Lazy = Report | Callable[[], Report] | None
+"""A rank's report, or what creates it, since most steps are in no record."""
+
 
 @dataclass(slots=True)
 class _Changes:
@@ -34,7 +37,7 @@ class _Changes:
         presence: The time of a start or a crash [s], with 1 or -1.
     """
 
-    reports: dict[int, Report | None] = field(default_factory=dict)
+    reports: dict[int, _Lazy] = field(default_factory=dict)
     steps: list[tuple[float, int, int]] = field(default_factory=list)
     presence: list[tuple[float, int]] = field(default_factory=list)
     messages: int = 0
@@ -83,7 +86,7 @@ class RunSampler:
         self._rounds = [0] * len(start)
         self._reported_at = [-math.inf] * len(start)
         # The run at the time of the record that is due.
-        self._reports: list[Report | None] = [None] * len(start)
+        self._reports: list[_Lazy] = [None] * len(start)
         self._spent = _Changes()
         self._alive = 0
         self._steps_by_alive: Counter[int] = Counter()
@@ -110,18 +113,21 @@ class RunSampler:
         changes.messages += messages
         changes.bytes += nbytes
 
-    def note_value(self, rank: int, time: float, value: Report | int) -> None:
-        """Note the report of a finished ``init`` or step, or a number of finished gradients."""
-        if not isinstance(value, Report):
+    def note_value(
+        self, rank: int, time: float, value: tuple[int, Callable[[], Report]] | int
+    ) -> None:
+        """Note the rounds and the report of a finished ``init`` or step, or finished gradients."""
+        if not isinstance(value, tuple):
             self._changes[self._find_record(rank, time)].gradients += value
             return
-        changes = self._file_report(rank, time, value)
+        rounds, create = value
+        changes = self._file_report(rank, time, create)
         blank = self._starting.pop(rank, None)
         if blank is not None and self._needs_state:
-            blank.state.update(value.state | blank.state)
+            blank.state.update(create().state | blank.state)
         steps = 1 if blank is None else 0
-        changes.steps.append((time, steps, value.rounds - self._rounds[rank]))
-        self._rounds[rank] = value.rounds
+        changes.steps.append((time, steps, rounds - self._rounds[rank]))
+        self._rounds[rank] = rounds
         self._reported_at[rank] = time
 
     def _find_record(self, rank: int, time: float) -> int:
@@ -129,7 +135,7 @@ class RunSampler:
         first = self._due if self._due or rank in self._starting else 1
         return bisect.bisect_left(self._deadlines, time, first)
 
-    def _file_report(self, rank: int, time: float, report: Report | None) -> _Changes:
+    def _file_report(self, rank: int, time: float, report: _Lazy) -> _Changes:
         record = self._find_record(rank, time)
         changes = self._changes[record]
         if record == self._due:  # this frees the state before it
@@ -162,7 +168,8 @@ class RunSampler:
         return self._needs_state and any(reports[rank] is blank for rank, blank in starting)
 
     def _read_ranks(self, read_window: WindowReader) -> Reports:
-        reports = self._reports.copy()
+        reports = [one() if callable(one) else one for one in self._reports]
+        self._reports = [*reports]
         for rank, report in enumerate(reports if self._due else ()):
             if report is None:
                 continue

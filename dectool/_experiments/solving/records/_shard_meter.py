@@ -109,6 +109,7 @@ class ShardMeter:
         self._interrupts = interrupts
         self._judged = measurement.judged.problem
         self._ranks = measurement.judged.rows(problem.ranks)
+        self._models = measurement.judged.models(problem.ranks)
         self._optimum = self._upload(self._judged.optimum.ravel()) if measurement.optimum else None
         self._previous = self._upload(previous)
         self._streams = SideStreams(problem, comm._clock.seed, problem.size)
@@ -175,19 +176,22 @@ class ShardMeter:
         else:
             _call_on(None, self._comm.barrier)  # on the host, where a rank still serves the others
             wide = [x.astype(np.float64, copy=False) for x in iterates]
-        means = [mean.reshape(1, 1, -1) for mean in self._average(wide)]
+        centers = self._average(wide, self._ranks)
+        judges_mean = np.array_equal(self._models, self._ranks)
+        judged = centers if judges_mean else self._average(wide, self._models)
+        means = [mean.reshape(1, 1, -1) for mean in judged]
         records = [self._evaluate_shard(X, is_last=X is means[-1]) for X in means]
         if "gradient" in records[0]:
-            gradients = self._average([own.pop("gradient") for own in records])
+            gradients = self._average([own.pop("gradient") for own in records], self._ranks)
             for own, X, gradient in zip(records, means, gradients, strict=True):
                 if isinstance(self._judged, Composite):
                     gradient = self._judged._map_gradient(X, gradient)
                 own["grad_norm"] = np.linalg.norm(gradient)
         rows = []
-        for own, x, X, previous in zip(records, wide, means, earlier, strict=True):
+        for own, x, X, center, previous in zip(records, wide, means, centers, earlier, strict=True):
             own["is_finite"] = np.isfinite(x).all()
             own["norm"] = np.linalg.norm(x)
-            origins = _list_origins(X.reshape(-1), previous, self._optimum)
+            origins = _list_origins(center, previous, self._optimum)
             own |= {name: self._measure_distance(x, origin) for name, origin in origins.items()}
             if self._optimum is not None and (gap := self._judged._gap(X)) is not None:
                 own["gap"] = gap[0, 0]
@@ -213,11 +217,11 @@ class ShardMeter:
             return np.linalg.norm(x - origin)
         return np.linalg.norm(np.subtract(x, origin, out=empty(x.shape, np.float64)))
 
-    def _average(self, vectors: list[Any]) -> list[Any]:
-        """Return the means of the judged ranks' vectors, each bitwise as if it were sent alone."""
-        if self._comm.rank not in self._ranks:
+    def _average(self, vectors: list[Any], ranks: Any) -> list[Any]:
+        """Return the means of some ranks' vectors, each bitwise as if it were sent alone."""
+        if self._comm.rank not in ranks:
             vectors = [np.zeros_like(vector) for vector in vectors]
-        count = len(self._ranks)
+        count = len(ranks)
         if self._device is not None:
             totals = [self._communicate("allreduce", vector.read(), "sum") for vector in vectors]
             return [self._device.wrap(total) / count for total in totals]
@@ -243,11 +247,12 @@ class ShardMeter:
 
     def _combine(self, by_rank: dict[str, Any], distances: Iterable[str]) -> Summary:
         """Return the summary of the numbers of all ranks, each (n,)."""
-        judged = {name: values[self._ranks] for name, values in by_rank.items()}
+        judged = {name: values[self._models] for name, values in by_rank.items()}
         columns: dict[str, Any] = dict.fromkeys(AGAINST_OPTIMUM, math.nan)
         columns |= {name: np.linalg.norm(judged[name]) for name in distances}
         columns["alive"] = len(self._ranks)
-        columns["objective"] = judged["objective"].mean()
+        columns["consensus_error"] = np.linalg.norm(by_rank["consensus_error"][self._ranks])
+        columns["objective"] = by_rank["objective"][self._ranks].mean()
         if "accuracy" in by_rank:
             columns["accuracy"] = by_rank["accuracy"].mean()
         elif "correct" in by_rank:
@@ -260,10 +265,10 @@ class ShardMeter:
             columns["gap"] = judged["gap"][0] if "gap" in judged else subtracted
             columns |= _find_worst(judged["distance"])
             worst = columns["worst_rank"]
-        columns["worst_rank"] = self._ranks[worst]
+        columns["worst_rank"] = self._models[worst]
         nonfinite = None
         if not judged["is_finite"].all():
-            columns["worst_rank"] = nonfinite = int(self._ranks[judged["is_finite"].argmin()])
+            columns["worst_rank"] = nonfinite = int(self._models[judged["is_finite"].argmin()])
         columns = {name: np.asarray(value).item() for name, value in columns.items()}
         norm = float(np.linalg.norm(judged["norm"]))
         return Summary(columns, norm, nonfinite, self._scales, warning=self._effects.warning)

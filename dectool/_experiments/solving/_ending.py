@@ -1,0 +1,67 @@
+"""What a solve adds to its history or its error, once the ranks have ended."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from dectool._utils._origin import is_builtin
+from dectool._utils._text import listing
+from dectool.errors import DeadlockError, LivelockError, MessageLostError, UnsupportedOperation
+from dectool.sim import RandomSlowPeriods, SlowLink, SlowPeriod
+
+if TYPE_CHECKING:
+    from dectool._experiments.solving._request import Request
+    from dectool.history import History
+
+_OF_FAULTS = (DeadlockError, LivelockError, MessageLostError, UnsupportedOperation)
+_HARMLESS = (SlowPeriod, RandomSlowPeriods, SlowLink)
+_APART = 0.9
+"""Spread of the models, relative to the progress of their mean, from which that stands for none."""
+
+
+def name_faults(error: BaseException, request: Request) -> BaseException:
+    """Return the error to raise; that of a built-in algorithm names it, and the faults."""
+    faults = [fault for fault in request.faults if not isinstance(fault, _HARMLESS)]
+    if not (faults and is_builtin(type(request.algorithm)) and isinstance(error, _OF_FAULTS)):
+        return error
+    if request.place.backend not in ("sim", "sim-processes"):  # others refuse all faults
+        return error
+    name, given = request.algorithm.name, f"faults=[{listing(faults, 3)}]"
+    if isinstance(error, DeadlockError):  # its advice is for the author of the algorithm
+        return UnsupportedOperation(
+            f"{name} cannot continue under {given}, because its ranks wait for each message that "
+            "they expect; use a method that tolerates these faults, such as DGD or ADPSGD"
+        )
+    error.args = (f"{error} (in {name}, with {given})",)
+    return error
+
+
+def cut_trace(history: History, request: Request) -> None:
+    """End a simulated trace at the last record, beyond which some ranks have run ahead."""
+    if history.trace is not None and request.place.backend not in ("mpi", "elastic"):
+        begin = 0.0 if request.resume is None else request.resume.last["time"]
+        events = () if history.faults is None else history.faults.events
+        history.trace._cut(history.last["time"] - begin, events)
+
+
+def describe_mean_accuracy(history: History, request: Request) -> str | None:
+    """Return a warning if the user judges one model, but "accuracy" a mean far from it."""
+    last, metrics = history.last, request.metrics
+    is_mixed = "objective" in metrics and "accuracy" in last and "accuracy" not in metrics
+    if not is_mixed or request.judged.rank is not None or "x" not in history.state:
+        return None
+    rows = request.judged.rows
+    moves = rows(history.x - history.x0)
+    moves = moves[np.isfinite(moves).all(axis=1)]
+    if not len(moves):
+        return None
+    progress = math.sqrt(len(moves)) * np.linalg.norm(moves.mean(axis=0))
+    if not last["consensus_error"] > _APART * progress > 0.0:
+        return None
+    return (
+        "'accuracy' is that of the mean of the ranks' models, which lie far apart. To judge one "
+        f"model, such as a server's, set measured_rank = 0 in the class {request.algorithm.name}"
+    )
