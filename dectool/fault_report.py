@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Self, final
 
+from dectool._utils._fields import OPTIONAL
 from dectool._utils._text import digits, format_table
 
 _MOST_LINKS = 24
@@ -91,7 +92,7 @@ class FaultReport:
     outages: Sequence[Outage] = ()
     stalls: Sequence[tuple[float, float]] = ()
     goodput: float | None = None
-    notes: Sequence[str] = ()
+    notes: Sequence[str] = field(default=(), metadata=OPTIONAL)
 
     def in_steps(self) -> Self:
         """Return the report on a clock on which every step takes one second.

@@ -79,7 +79,8 @@ def _parse_mean(text: str) -> float:
 
 
 _PARSERS: dict[str, Convert] = {
-    **dict.fromkeys(("rank", "source", "dest", "most"), parse_int),
+    **dict.fromkeys(("rank", "source", "dest"), parse_int),
+    "most": lambda text: None if text.lower() == "none" else parse_int(text),
     **dict.fromkeys(("probability", "factor"), parse_float),
     "ranks": _parse_ranks,
     "both": parse_bool,

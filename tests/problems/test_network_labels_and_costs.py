@@ -60,6 +60,20 @@ def test_the_default_loss_takes_soft_labels():
     np.testing.assert_allclose(found.x, expected.x, atol=1e-12)
 
 
+def test_only_a_batch_size_that_recurs_is_traced():
+    problem = models.create_problem(models.create_model())
+
+    def differentiate(comm, sizes):
+        grad = problems.Oracle(comm, problem)
+        return [grad(problem._copies.start, np.arange(size)) for size in sizes][-1]
+
+    eager = dectool.run(differentiate, models.N, args=(range(2, 8),)).values
+    assert len(problem._copies._recorded) <= 1
+    traced = dectool.run(differentiate, models.N, args=([7] * 20,)).values
+    assert len(problem._copies._recorded) == 2
+    np.testing.assert_array_equal(eager, traced)
+
+
 def watch_sizes(model):
     sizes = []
     model.register_forward_pre_hook(lambda _, arguments: sizes.append(len(arguments[0])))

@@ -2,6 +2,7 @@
 
 import copy
 import inspect
+import os
 import random
 from collections import defaultdict
 from dataclasses import dataclass, replace
@@ -135,6 +136,31 @@ def test_init_repeats_its_draws_and_steps_do_not(backend):
     assert np.unique(drawn).size == drawn.size
     expected = solve_with_restarts(Drawing(), metrics=metrics)
     np.testing.assert_array_equal(history["drawn"], expected["drawn"])
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_an_elastic_worker_continues_the_steps_of_its_predecessor():
+    class Crashing(Drawing):
+        def init(self, comm, x, grad):
+            return State(x=x)
+
+        def step(self, comm, s, grad):
+            comm.elapse(0.05)
+            if (comm.rank, comm.restarts, grad.step) == (1, 0, 7):
+                os._exit(1)
+            is_first_after_restart = comm.restarts and not s.x.any()
+            return State(x=s.x + 1 + grad.step) if is_first_after_restart else s
+
+    history = dectool.solve(
+        Crashing(),
+        problems.Quadratic.random(3, 1, kappa=1.0),
+        duration=100.0,
+        backend="elastic",
+        missing="self",
+        stop=lambda record: record["consensus_error"] > 0.0,
+    )
+    assert history.x.ravel().tolist() == [0, 8, 0]
 
 
 def test_only_numbered_shared_draws_agree():
