@@ -29,7 +29,8 @@ def name_faults(error: BaseException, request: Request) -> BaseException:
         return error
     if request.place.backend not in ("sim", "sim-processes"):  # others refuse all faults
         return error
-    name, given = request.algorithm.name, f"faults=[{listing(faults, 3)}]"
+    name = request.algorithm.name
+    given = f"faults=[{listing(faults, 3)}]"
     if isinstance(error, DeadlockError):  # its advice is for the author of the algorithm
         return UnsupportedOperation(
             f"{name} cannot continue under {given}, because its ranks wait for each message that "
@@ -49,7 +50,8 @@ def cut_trace(history: History, request: Request) -> None:
 
 def describe_mean_accuracy(history: History, request: Request) -> str | None:
     """Return a warning if the user judges one model, but "accuracy" a mean far from it."""
-    last, metrics = history.last, request.metrics
+    last = history.last
+    metrics = request.metrics
     is_mixed = "objective" in metrics and "accuracy" in last and "accuracy" not in metrics
     if not is_mixed or request.judged.rank is not None or "x" not in history.state:
         return None

@@ -218,7 +218,8 @@ class Reporter:
         assert self.windows is not None
         x = self.read_iterate(state)
         models = self.windows.find_models(x)
-        counts, rounds = self.grad._counts, self.comm._exchanges.rounds
+        counts = self.grad._counts
+        rounds = self.comm._exchanges.rounds
         create = partial(
             self._create_report, state, x, counts.number, counts.evaluations, rounds, models
         )

@@ -28,7 +28,8 @@ class RecordFile:
 
     def write_if_due(self, record: int, create: Callable[[], History]) -> None:
         """Write the history up to the record with this index, unless a write was recent."""
-        every, began = self._checkpoint.every, time.monotonic()
+        every = self._checkpoint.every
+        began = time.monotonic()
         if record and (record % every == 0 if every else began >= self._due_at):
             self.write(create())
             self._due_at = began + max(_INTERVAL, (time.monotonic() - began) / _SHARE)

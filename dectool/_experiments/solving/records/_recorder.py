@@ -338,7 +338,8 @@ class HistoryRecorder:
         return history
 
     def _create_partial_history(self) -> History:
-        records, last = self.records, self._last
+        records = self.records
+        last = self._last
         assert last is not None
         history = self._create_history("interrupted")
         if last.observation.step != records.latest or not last.first.is_whole:

@@ -168,7 +168,7 @@ class RunSampler:
         return self._needs_state and any(reports[rank] is blank for rank, blank in starting)
 
     def _read_ranks(self, read_window: WindowReader) -> Reports:
-        reports = [one() if callable(one) else one for one in self._reports]
+        reports = [report() if callable(report) else report for report in self._reports]
         self._reports = [*reports]
         for rank, report in enumerate(reports if self._due else ()):
             if report is None:
