@@ -12,6 +12,7 @@ import zlib
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from importlib import metadata
+from pathlib import Path
 
 import psutil
 import pytest
@@ -37,6 +38,11 @@ def has_cuda_build() -> bool:
     return all(any(metadata.distributions(name=name)) for name in needed)
 
 
+def has_slurm() -> bool:
+    """Return whether ``.ci/slurm`` has unpacked Slurm, and this user can start its hosts."""
+    return (Path(__file__).parents[1] / ".slurm/root").is_dir() and os.geteuid() == 0
+
+
 def has_large_memory() -> bool:
     return psutil.virtual_memory().total >= 14 << 30
 
@@ -46,7 +52,7 @@ REQUIREMENTS = {
     "etcd": lambda: shutil.which("etcd"),
     "gpu": has_gpu,
     "large": has_large_memory,
-    "slurm": lambda: shutil.which("slurmctld") and shutil.which("munged") and os.geteuid() == 0,
+    "slurm": has_slurm,
 }
 """By marker, whether this machine can run its tests."""
 

@@ -1,95 +1,177 @@
-"""A real Slurm with two nodes, in a private network of this machine.
+"""A real Slurm on three hosts of this machine: ``login``, and the nodes ``n1`` and ``n2``.
 
-``python -m tests.hosts.slurm FOLDER MPI_DEFAULT`` runs it until its input ends, and prints a line
-when it is ready. It needs new network and mount namespaces. Each node sees its own
-``FOLDER/NODE/local`` as ``FOLDER/local``.
+Each host has its own name, network, processes, ``/dev/shm`` and ``$TMPDIR``, and no route out.
+All see the machine's files. It needs root, and the packages that ``.ci/slurm`` unpacks.
 """
 
+from __future__ import annotations
+
 import os
-import socket
 import subprocess
 import sys
-import time
+import tempfile
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Self, final
 
-INTERFACES = 16
-"""As on a GPU node. UCX's address grows with each, and then exceeds what Slurm's PMI reads."""
+PACKAGES = Path(__file__).resolve().parents[2] / ".slurm/root"
+OPEN_MPI = PACKAGES.with_name("openmpi")
+"""A Python environment with the packages of the tests, and Open MPI."""
 
-CONFIGURATION = """
+_SCRIPT = Path(__file__).resolve().with_suffix(".sh")
+_NAMESPACES = ("--net", "--mount", "--uts", "--ipc", "--pid")
+
+_HOSTS = """
+127.0.0.1 localhost
+10.9.0.1 n1
+10.9.0.2 n2
+10.9.0.9 login
+"""
+_CONFIGURATION = """
 ClusterName=test
-SlurmctldHost={host}(127.0.0.1)
+SlurmctldHost=login
 SlurmUser=root
-AuthInfo=socket={folder}/munge.socket
-StateSaveLocation={folder}
-SlurmdSpoolDir={folder}/%n
-TmpFS={folder}/%n
-SlurmctldPidFile={folder}/controller.pid
-SlurmdPidFile={folder}/%n.pid
+StateSaveLocation=/run/spool
+SlurmdSpoolDir=/run/spool
+TmpFS=/run/tmp
+MailProg=/bin/true
 ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 SlurmdParameters=config_overrides
 SchedulerParameters=batch_sched_delay=0
-MpiDefault={default}
-NodeName=first NodeHostname={host} NodeAddr=127.0.0.1 Port=7001 CPUs=8
-NodeName=second NodeHostname={host} NodeAddr=127.0.0.1 Port=7002 CPUs=8
-PartitionName=all Nodes=first,second Default=YES
+ReturnToService=2
+SlurmdTimeout=40
+# A requeued job waits this long [s].
+AuthInfo=cred_expire=20
+NodeName=n[1-2] CPUs={cpus} RealMemory=8000
+PartitionName=all Nodes=ALL Default=YES
+"""
+_ACCOUNTING = """
+AccountingStorageType=accounting_storage/slurmdbd
+AccountingStorageHost=login
+"""
+_DATABASE = """
+DbdHost=login
+SlurmUser=root
+StorageType=accounting_storage/mysql
+StorageHost=127.0.0.1
 """
 
 
-def build_network():
-    # UCX lists interfaces from /sys, and Slurm must not touch the machine's control groups.
-    subprocess.run(["mount", "-t", "sysfs", "sysfs", "/sys"], check=True)
-    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/sys/fs/cgroup"], check=True)
-    commands = ["link set lo up"]
-    for k in range(INTERFACES):
-        commands.append(f"link add eth{k} up type veth peer name switch{k}")
-        commands.append(f"link set switch{k} up")
-        commands.append(f"address add 10.0.{k}.1/24 dev eth{k}")
-    subprocess.run(["ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
+@final
+class Slurm:
+    """A context manager of a cluster. Its exit ends all of its processes and deletes ``home``.
 
+    Args:
+        venv: The Python environment on the ``PATH`` of commands.
+        cpus: Number of CPUs that each node claims to have.
+        accounting: Whether ``sacct`` works, which submitit needs.
+        settings: Further lines of ``slurm.conf``.
 
-def await_condition(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "Slurm has not started"
-        time.sleep(0.05)
+    Attributes:
+        home: The home and working directory of commands, which all hosts share.
+        env: The environment variables of commands.
+    """
 
+    def __init__(
+        self,
+        venv: str | Path = sys.prefix,
+        *,
+        cpus: int = 8,
+        accounting: bool = False,
+        settings: str = "",
+    ) -> None:
+        self.env = {
+            "PATH": f"{Path(venv).absolute()}/bin:/usr/sbin:/usr/bin",
+            "USER": "root",
+            "LANG": "C.UTF-8",
+            "TMPDIR": "/run/tmp",
+            "OMP_NUM_THREADS": "1",
+        }
+        self._files = {
+            "munge.key": os.urandom(64).hex(),
+            "etc/hosts": _HOSTS,
+            "etc/resolv.conf": "",
+            "etc/slurm/slurm.conf": f"{_CONFIGURATION.format(cpus=cpus)}{settings}\n",
+            "etc/slurm/cgroup.conf": "CgroupPlugin=cgroup/v1\n",
+        }
+        if accounting:
+            self._files["etc/slurm/slurm.conf"] += _ACCOUNTING
+            self._files["etc/slurm/slurmdbd.conf"] = _DATABASE
 
-def is_idle():
-    states = subprocess.run(["sinfo", "-h", "-o", "%D %t"], capture_output=True, text=True)
-    return states.stdout.strip() == "2 idle"
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            self._state = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="slurm-")))
+            self.home = self._state / "home"
+            self.env["HOME"] = str(self.home)
+            for name in ("etc/slurm", "home/local", "n1", "n2"):
+                (self._state / name).mkdir(parents=True)
+            for name, text in self._files.items():
+                (self._state / name).touch(0o600)
+                (self._state / name).write_text(text)
+            log = self._state / "log"
+            unshare = ["unshare", *_NAMESPACES, "--kill-child", "--mount-proc"]
+            login = subprocess.Popen(
+                [*unshare, "bash", _SCRIPT, "login", PACKAGES],
+                cwd=self._state,
+                env=self.env,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=stack.enter_context(log.open("a")),
+                start_new_session=True,
+            )
+            stack.enter_context(login)
+            assert login.stdout.readline(), log.read_text()
+            self._pid = int(Path(f"/proc/{login.pid}/task/{login.pid}/children").read_text())
+            self._stack = stack.pop_all()
+        return self
 
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
 
-def main(folder, default):
-    build_network()
-    host = socket.gethostname().partition(".")[0]
-    configuration = CONFIGURATION.format(host=host, folder=folder, default=default)
-    (folder / "slurm.conf").write_text(configuration)
-    (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
-    (folder / "munge.key").write_bytes(os.urandom(1024))
-    with ExitStack() as stack, (folder / "daemons.log").open("w") as log:
+    def command(self, line: str) -> list[str]:
+        """Return the arguments that run a shell command on the login host, for ``Popen``."""
+        enter = ["nsenter", f"--target={self._pid}", *_NAMESPACES]
+        variables = [f"{name}={value}" for name, value in self.env.items()]
+        return [*enter, "env", "-i", f"--chdir={self.home}", *variables, "bash", "-c", line]
 
-        def start(*command):
-            daemon = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-            stack.enter_context(daemon)
-            stack.callback(daemon.terminate)
+    def run(self, line: str, text: str = "", timeout: float = 150.0) -> tuple[int, str]:
+        """Run a shell command on the login host, with ``text`` as its input.
 
-        files = [f"--{name}-file={folder}/munge.{name}" for name in ("key", "pid", "seed")]
-        start("munged", "--foreground", "--force", f"--socket={folder}/munge.socket", *files)
-        await_condition((folder / "munge.socket").exists)
-        start("slurmctld", "-D")
-        (folder / "local").mkdir()
-        for node in ("first", "second"):
-            (folder / node / "local").mkdir(parents=True)
-            mount = f"mount --bind {folder / node / 'local'} {folder / 'local'}"
-            start("unshare", "--mount", "sh", "-c", f"{mount} && exec slurmd -D -N {node}")
-        await_condition(is_idle)
-        print("ready", flush=True)
-        sys.stdin.read()
-        subprocess.run(["scancel", "--signal=KILL", "--full", "--partition=all"], check=False)
+        Returns:
+            Its exit status, and its output and errors.
+        """
+        try:
+            done = subprocess.run(
+                self.command(line),
+                input=text,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+                timeout=timeout,
+            )
+        except subprocess.TimeoutExpired as error:
+            error.add_note((error.output or b"").decode(errors="replace"))
+            raise
+        return done.returncode, done.stdout
 
+    def read_logs(self) -> str:
+        """Return what batch jobs have written so far."""
+        return "".join(file.read_text() for file in sorted(self.home.glob("slurm-*.out")))
 
-if __name__ == "__main__":
-    main(Path(sys.argv[1]), sys.argv[2])
+    def disk(self, node: str) -> Path:
+        """Return the directory that only one node sees as ``~/local``."""
+        return self._state / node
+
+    def crash(self, node: str) -> None:
+        """End all processes of a node as a power failure does, without a message to the others."""
+        self._call("crash", node)
+
+    def boot(self, node: str) -> None:
+        """Start a node that has crashed; Slurm then requeues the jobs that ran on it."""
+        self._call("boot", node)
+
+    def _call(self, function: str, node: str) -> None:
+        status, output = self.run(f"cd .. && bash '{_SCRIPT}' {function} {node}")
+        assert status == 0, output

@@ -21,12 +21,12 @@ def find_block(page, language, text):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("slurm", ["none"], indirect=True)
 def test_a_run_survives_two_time_limits(slurm, monkeypatch):  # noqa: F811
-    folder = slurm.folder
+    folder = slurm.home
     for rank in range(RANKS):
         rng = np.random.default_rng(rank)
         shard = {"A": rng.normal(size=(100 + rank, DIM)), "y": rng.choice([-1, 1], 100 + rank)}
-        for place in (folder, folder / ("first" if rank < RANKS // 2 else "second")):
-            np.savez(place / "local" / f"shard-{rank}.npz", **shard)
+        for place in (folder / "local", slurm.disk("n1" if rank < RANKS // 2 else "n2")):
+            np.savez(place / f"shard-{rank}.npz", **shard)
     tracking = find_block("README.md", "python", "class Tracking").partition("\n\nmine,")[0]
     (folder / "tracking.py").write_text(tracking)
     script = find_block("docs/mpi.md", "python", "load_shard")
@@ -42,7 +42,8 @@ def test_a_run_survives_two_time_limits(slurm, monkeypatch):  # noqa: F811
 
     steps = [0]
     for text in (batch.replace("@60", "@20"), batch.replace("#SBATCH --signal=USR1@60\n", "")):
-        status, output = slurm("sbatch", "--wait", text=text)
+        status, output = slurm.run("sbatch --wait", text)
+        output += slurm.read_logs()
         saved = dectool.History.load(folder / "run.npz")
         print(f"status {status}, {saved!r}: {output}")
         assert status != 0
@@ -50,8 +51,8 @@ def test_a_run_survives_two_time_limits(slurm, monkeypatch):  # noqa: F811
         steps.append(saved.step)
     assert any(step % 1000 for step in steps)
     (folder / "experiment.py").write_text(script)
-    status, output = slurm("sbatch", "--wait", text=batch.replace("--time=1", "--time=9"))
-    assert status == 0, output
+    status, output = slurm.run("sbatch --wait", batch.replace("--time=1", "--time=9"))
+    assert status == 0, output + slurm.read_logs()
     real = dectool.History.load(folder / "run.npz")
 
     (folder / "run.npz").unlink()
