@@ -7,6 +7,7 @@ connection always means that the worker has died. No process outlives the caller
 from __future__ import annotations
 
 import abc
+import atexit
 import logging
 import os
 import pickle
@@ -219,6 +220,35 @@ class WorkerPool:
         return self._latest is not None and self._latest.code == -signal.SIGTERM
 
 
+@final
+class ResidentWorker:
+    """One worker that stays between calls, with its imports and caches, until the caller exits."""
+
+    def __init__(self, owner: str) -> None:
+        self._pool = WorkerPool(owner)
+        self._worker: _WorkerHandle | None = None
+        atexit.register(self.close)
+
+    def call(self, job: Job) -> Any:
+        """Return the value of a job, or raise its exception; a dead worker is replaced."""
+        if self._worker is None or self._worker.has_ended.is_set():
+            self.close()
+            self._worker = self._pool._start(b"", [1, 2])
+        self._worker.unsent_jobs = pack_code([job], {})
+        self._worker.submit(0, simulation_cores())
+        while isinstance(result := self._worker.receive(self._pool._owner), str):
+            advise(result)
+        assert isinstance(result, _JobResult)
+        return result.unwrap()
+
+    def close(self) -> None:
+        """End the worker and its server."""
+        if self._worker is not None:
+            self._worker.close()
+            self._pool.close()
+            self._worker = None
+
+
 def call_in_new_process(function: Callable[..., _T], *args: Any) -> _T:
     """Return ``function(*args)`` from a new process, with its output, warnings and exception.
 
@@ -252,16 +282,16 @@ class _WorkerHandle(abc.ABC):
         self.has_ended = threading.Event()
         self._is_busy = False
         # The pickled batch is sent with the first submission, and the worker keeps it.
-        self._unsent_jobs: bytes | None = jobs
+        self.unsent_jobs: bytes | None = jobs
 
     def submit(self, number: int, cores: int) -> None:
         """Start job ``number`` of the batch, with this many cores for its simulations."""
         self._is_busy = True
         submission = _Submission(number, cores)
         # Only a worker's first submission carries the pickled batch and the command line.
-        if self._unsent_jobs is not None:
-            submission = _Submission(number, cores, sys.argv, self._unsent_jobs)
-            self._unsent_jobs = None
+        if self.unsent_jobs is not None:
+            submission = _Submission(number, cores, sys.argv, self.unsent_jobs)
+            self.unsent_jobs = None
         with suppress(OSError):  # receive() reports its death
             self.connection.send(submission)
 
@@ -447,10 +477,11 @@ def _run_jobs(caller: Connection) -> None:
         submission: _Submission = unpickle(caller.recv_bytes(), "parent or child")
         # This limits the cores that the job's simulations use.
         os.environ["DECTOOL_CORES"] = str(submission.cores)
-        # Only the first submission carries the command line and the pickled batch of jobs.
+        # Only the first submission of a batch carries the command line and its pickled jobs.
         if submission.argv is not None:
             sys.argv = submission.argv
             packed = submission.jobs
+            jobs = []
         with record_runtime_warnings() as warned:
             try:
                 with UsersTraceback():

@@ -178,7 +178,8 @@ def compare(
         ranks_per_node: Ranks on each node; default: 1, or as a fabric places them.
         directory: Where to store each finished run, under a key of its code and settings. A later
             call repeats only the runs that are missing there, or whose input files have changed;
-            :func:`dectool.study` lists the edits that go unnoticed.
+            :func:`dectool.study` lists the edits that go unnoticed. Processes that compare
+            algorithms on one directory divide the runs; see :doc:`/reference/shared_studies`.
         processes: Number of worker processes, or 1 to run in the calling process; default: one per
             core, and 1 for training on "mpi" and on a cluster. Functions and classes defined in a
             script or notebook are sent to the workers.

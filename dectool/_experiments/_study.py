@@ -37,9 +37,9 @@ def study(
     "refused". Any other exception ends the study, and the finished runs stay in ``directory``. If
     an executor refuses or loses a job, the other runs finish first.
 
-    Under ``mpiexec``, ``srun`` or torchrun, the tasks share a study whose runs use their MPI job:
-    all must call it, all get every run, and only rank 0 uses ``directory``. Any other study is the
-    task's own.
+    Processes that call a study on one ``directory``, such as the tasks of a job array, divide its
+    runs, and each returns all of them. Under ``mpiexec``, ``srun`` or torchrun, all tasks must call
+    a study whose runs use their MPI job. See :doc:`/reference/shared_studies`.
 
     Args:
         experiment: A function ``experiment(method, seed, **values)`` that returns the history of
@@ -57,8 +57,8 @@ def study(
             later call repeats only the runs that are missing there, or whose input files have
             changed; see :doc:`/reference/edits`.
         processes: Number of worker processes, or 1 to run in the calling process; default: one per
-            core. Pass 1 if ``experiment`` launches MPI processes or uses a GPU. The runs of a
-            shared study are always made in the tasks themselves.
+            core. Pass 1 if ``experiment`` launches MPI processes or uses a GPU. Runs that use a
+            launcher's job are always made in the tasks themselves.
         executor: A ``concurrent.futures`` executor to run on instead; see :func:`dectool.compare`.
         progress: Whether to show a progress bar; default: on a terminal and in a notebook.
             Elsewhere, ``True`` prints lines.

@@ -47,13 +47,16 @@ def require_posix(feature: str) -> None:
 # -- files -----------------------------------------------------------------------------------------
 
 
-def try_lock(descriptor: int, byte: int | None = None) -> bool:
+def try_lock(descriptor: int, byte: int | None = None, *, is_shared: bool = False) -> bool:
     """Lock a file, or one byte of it, until it is closed; return false if it is locked already.
 
-    On a file system without locks, such as some network file systems, it returns true.
+    On a file system without locks, such as some network file systems, it returns true. A shared
+    lock of a whole file conflicts only with an exclusive one, and on Windows with none.
     """
     try:
         if sys.platform == "win32":
+            if is_shared:
+                return True
             position = os.lseek(descriptor, 0, os.SEEK_CUR)
             os.lseek(descriptor, _LOCK_OFFSET + (byte or 0), os.SEEK_SET)
             try:
@@ -61,7 +64,7 @@ def try_lock(descriptor: int, byte: int | None = None) -> bool:
             finally:
                 os.lseek(descriptor, position, os.SEEK_SET)
         elif byte is None:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         else:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
     except OSError as error:

@@ -35,7 +35,7 @@ def test_batches_share_one_count(tmp_path, capsys):
 def test_the_estimate_counts_parallel_runs_and_no_stored_ones(capsys):
     times = iter([0.0, 60.0, 60.0, 120.0])
     progress = StudyProgress(True, lambda: next(times))
-    progress.plan(16, 5, is_training=True)
+    progress.plan(16, 5)
     progress.start(workers=2)
     for status in ("completed", "diverged", "completed"):
         progress.finish(make_run(0, status), "steps=8")

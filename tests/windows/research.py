@@ -102,7 +102,7 @@ def test_a_study_on_two_processes_is_stored_under_legal_names(capsys):
     names = sorted(file.parent.name[:6] for file in Path("study/runs").glob("*/result.json"))
     assert names == ["a-b-c-", "aux-.1"]
     with lock_directory(Path("study/runs")), pytest.raises(ValueError, match="another study"):
-        study()
+        lock_directory(Path("study/runs")).__enter__()
 
 
 @pytest.mark.nightly

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
@@ -10,16 +11,19 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast, final
 
-from dectool._experiments.studies._dispatch import DOUBT
+from dectool._experiments.studies._claims import (
+    BUSY,
+    LOADED,
+    POLL_INTERVAL,
+    Slot,
+    create_slots,
+    look_up,
+    run_claimed,
+    run_remotely,
+)
 from dectool._experiments.studies._families import Families, Source
 from dectool._experiments.studies._progress import StudyProgress
-from dectool._experiments.studies._storage import (
-    Reader,
-    describe_unkeyed,
-    name_run,
-    save,
-    start_job,
-)
+from dectool._experiments.studies._storage import DOUBT, Reader, name_run, run_job, save, start_job
 from dectool._experiments.studies._trial import Outcome, Stored, Trial
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._workers import Job, Results, WorkerPool
@@ -62,6 +66,8 @@ class Batch:
         self._names = [name_run(t.run, place) for t, place in zip(trials, places, strict=True)]
         self._families = Families(trials)
         self._runs: dict[int, Run] = {}
+        self._slots: list[Slot | None] = []
+        self._busy: set[int] = set()  # the trials that another process had begun
         self._is_doubted = False
 
     def load(self, found: Sequence[Stored]) -> None:
@@ -85,12 +91,29 @@ class Batch:
     def run(self, execution: Execution, parts: Mapping[str, Any], workers: WorkerPool) -> list[Run]:
         """Make the missing runs, and return all runs in the order of the trials."""
         numbers = range(len(self._trials))
-        is_training = any(trial.run.training for trial in self._trials)
-        self._progress.plan(len(numbers), len(self._runs), is_training=is_training)
-        # A trial that may be timed from another's log waits for a later round.
+        self._progress.plan(len(numbers), len(self._runs))
+        places = [None if number in self._runs else self._places[number] for number in numbers]
+        self._slots = create_slots(self._trials, places)
+        is_waiting = False
+        # A trial that may be timed from another's log waits for a later round, as does a busy one.
         while missing := [number for number in numbers if number not in self._runs]:
-            self._run_round(missing, execution, parts, workers)
+            if due := [number for number in missing if self._is_due(number)]:
+                self._run_round(due, execution, parts, workers)
+            if self._busy.issuperset(missing) and self._runs.keys().isdisjoint(missing):
+                if not is_waiting:
+                    self._progress.say(f"waiting for other processes, runs left: {len(missing)}")
+                is_waiting = True
+                time.sleep(POLL_INTERVAL)
         return [self._runs[number] for number in numbers]
+
+    def _is_due(self, number: int) -> bool:
+        """Return whether to start a trial; complete it if another process has stored it."""
+        slot = self._slots[number]
+        if number not in self._busy or slot is None or (other := look_up(slot)) is None:
+            return True
+        if LOADED in other:
+            self._complete(number, other)
+        return False
 
     def _run_round(
         self,
@@ -104,16 +127,16 @@ class Batch:
         ready = {number: made[number] for number in missing if number in made}
         turns = self._families.select_next([*ready] or missing)
         self._progress.start(execution.count_workers(len(turns)))
-        due = [(self._trials[number], self._places[number]) for number, _ in turns]
-        # Before the jobs, which may freeze or unfreeze the parameters of a global model.
-        unkeyed = [describe_unkeyed(trial) if place else {} for trial, place in due]
-        is_grouped = execution.executor is None and all(trial.group for trial, _ in due)
+        due = [(self._trials[number], self._slots[number]) for number, _ in turns]
+        is_local = execution.executor is None
         if ready:
             results: Results = ((k, partial(dict, one)) for k, one in enumerate(ready.values()))
-        elif is_grouped:
-            results = execution.run_groups(due, parts, workers)
+        elif is_local and all(trial.group for trial, _ in due):
+            results = execution.run_groups(due, parts, workers, is_first_pass=not self._busy)
         else:
-            results = execution.run_jobs([self._create_job(turn) for turn in turns], parts, workers)
+            jobs = [self._create_job(turn, execution) for turn in turns]
+            results = execution.run_jobs(jobs, parts, workers)
+        is_saved = execution.shares_runs and is_local and not ready
         with closing(results):
             for index, result in results:
                 number, source = turns[index]
@@ -128,31 +151,49 @@ class Batch:
                 if DOUBT in outcome and not self._is_doubted:
                     self._is_doubted = True  # later runs may have had the same process
                     warn(outcome[DOUBT])
-                if source is None:
-                    outcome = self._store(number, outcome, unkeyed[index], is_saved=is_grouped)
-                    self._add(number, self._finish(self._names[number], outcome))
+                if BUSY in outcome:
+                    self._busy.add(number)
+                elif source is None:
+                    stored = outcome if is_saved else self._store(number, outcome, execution)
+                    self._complete(number, stored)
                 elif not self._families.is_refused(number, outcome):
                     name = replace(self._names[number], directory=source.directory)
                     self._add(number, self._finish(name, outcome), "timed again")
 
-    def _create_job(self, turn: _Turn) -> Job:
+    def _create_job(self, turn: _Turn, execution: Execution) -> Job:
         number, source = turn
         if source is not None:
             return source.job
-        return partial(start_job, self._trials[number].job, self._places[number])
+        job = self._trials[number].job
+        slot = self._slots[number]
+        if not execution.shares_runs:
+            return partial(start_job, job, self._places[number])
+        if slot is None or self._is_doubted:
+            return partial(run_job, job, self._places[number])
+        run = run_claimed if execution.executor is None else run_remotely
+        return partial(run, job, slot, number not in self._busy)
 
-    def _store(
-        self, number: int, outcome: Outcome, unkeyed: Mapping[str, Any], *, is_saved: bool
-    ) -> Outcome:
-        """Save an outcome unless its group has, offer it to its family, and return it as stored."""
-        place = None if self._is_doubted else self._places[number]
-        outcome = self._families.label(number, outcome, is_stored=bool(place))
-        if place is not None and not is_saved:
-            outcome = save(place, {**outcome, **unkeyed})
+    def _store(self, number: int, outcome: Outcome, execution: Execution) -> Outcome:
+        """Save an outcome in this process, and return it as stored."""
+        slot = None if self._is_doubted else self._slots[number]
+        outcome = self._families.label(number, outcome, is_stored=slot is not None)
+        if slot is None:
+            return outcome
+        if execution.shares_runs:
+            return slot.store(outcome)
+        return save(slot.place, {**outcome, **slot.unkeyed})
+
+    def _complete(self, number: int, outcome: Outcome) -> None:
+        """Add the run of an outcome, and offer that to its family."""
         self._families.add(number, outcome, self._names[number].directory)
         if self._made is not None:
             self._made[number] = outcome
-        return outcome
+        run = self._finish(self._names[number], outcome)
+        if LOADED in outcome:
+            self._runs[number] = run
+            self._progress.add_stored(1)
+        else:
+            self._add(number, run)
 
     def _add(self, number: int, run: Run, remark: str = "") -> None:
         self._runs[number] = run

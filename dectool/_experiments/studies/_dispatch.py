@@ -2,30 +2,33 @@
 
 from __future__ import annotations
 
+import os
+import queue
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import Any, final
 
-from dectool._experiments.studies._executor import on_executor, reraise
+from dectool._experiments.studies._claims import has_other_code
+from dectool._experiments.studies._executor import check_executor, find_folder, on_executor, reraise
+from dectool._experiments.studies._payloads import Payload, PayloadFiles
+from dectool._experiments.studies._storage import DOUBT
 from dectool._user_code._modules import prepare_to_send
 from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
-from dectool.backends._jobs._workers import Job, Part, Results, WorkerPool
+from dectool.backends._jobs._workers import Job, Part, ResidentWorker, Results, WorkerPool
 from dectool.errors import ArgumentError
 
-DOUBT = "other_code"
-"""The entry of an outcome that says why it may not be that of its key; it is then not stored."""
+_submitted: dict[str, tuple[int, Sequence[Job]]] = {}
+"""The process that has given some jobs to an executor, and the jobs, by their manifest's token."""
 
-_submitted: dict[str, Sequence[Job]] = {}
-"""The jobs that this process has given to executors, by the token of their manifest."""
-
-_lock = threading.Lock()
-"""Protects ``sys.modules`` in a worker of an executor, which may run jobs in several threads."""
+_idle: queue.LifoQueue[ResidentWorker] = queue.LifoQueue()
+"""The processes that run the jobs for the threads of an executor's worker."""
 
 
 class _OtherCodeError(Exception):
@@ -94,17 +97,28 @@ class Dispatcher:
                 self._changes[module, name] = value
         return len(self._changes) > count
 
-    def run_on_executor(self, executor: Any) -> Results:
-        """Yield the results from an executor, where a value such as a device may rightly differ."""
-        calls = (
-            partial(_run_sent, self._manifest, number, self._pack(job))
-            for number, job in enumerate(self._jobs)
-        )
-        _submitted[self._manifest.token] = self._jobs
+    def run_on_executor(self, executor: Any, root: Path | None) -> Results:
+        """Yield the results from an executor, where a value such as a device may rightly differ.
+
+        ``root`` is the directory of the runs, if any.
+        """
+        check_executor(executor)
+
+        def create_call(number: int, payload: Payload | None = None) -> Job:
+            payload = payload or Payload(self._pack([self._jobs[number]]))
+            return partial(_run_sent, self._manifest, number, payload)
+
+        files = PayloadFiles(find_folder(executor) or root, self._pack)
+        # Dask draws random numbers even if its workers are threads of this process.
+        if not type(executor).__module__.startswith("distributed."):
+            _submitted[self._manifest.token] = os.getpid(), self._jobs
         try:
-            yield from on_executor(calls, executor)
+            shared = files.write(self._jobs)
+            calls = (create_call(number, shared.get(number)) for number in range(len(self._jobs)))
+            yield from on_executor(calls, executor, create_call)
         finally:
-            del _submitted[self._manifest.token]
+            _submitted.pop(self._manifest.token, None)
+            files.close()
 
     def _pack(self, value: Any) -> bytes:
         """Return the pickle of some jobs; name the argument that cannot be sent."""
@@ -136,8 +150,7 @@ def _run_or_decline(manifest: Manifest, job: Callable[[], Any]) -> Any:
 
 
 def _run_with_doubt(manifest: Manifest, job: Callable[[], Any]) -> Any:
-    with _lock:
-        differences = manifest.find_differences()
+    differences = manifest.find_differences()
     if not differences:
         return job()
     doubt = (
@@ -145,14 +158,37 @@ def _run_with_doubt(manifest: Manifest, job: Callable[[], Any]) -> Any:
         "results may differ, and are not stored. Give them the same files, and restart them; "
         "compute a value that is meant to differ inside a function"
     )
-    return {**job(), DOUBT: doubt}
+    token = has_other_code.set(True)
+    try:
+        return {**job(), DOUBT: doubt}
+    finally:
+        has_other_code.reset(token)
 
 
-def _run_sent(manifest: Manifest, number: int, packed: bytes) -> Any:
+def _run_sent(manifest: Manifest, number: int, payload: Payload) -> Any:
+    """Return the outcome of a job on an executor, or ``None`` if its payload is out of reach."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    caller, jobs = _submitted.get(manifest.token, (0, ()))
     # In a thread of the caller, unpickling would replace the caller's own definitions.
-    if manifest.token in _submitted:
-        return _submitted[manifest.token][number]()
-    with _lock:
-        manifest.unload_stale_modules()
-        job = unpack_code(packed, "executor")
+    if jobs and (is_main_thread or caller == os.getpid()):
+        return jobs[number]()
+    if not is_main_thread:
+        return _run_in_own_process(partial(_run_sent, manifest, number, payload))
+    if (packed := payload.read()) is None:
+        return None
+    manifest.unload_stale_modules()
+    job = unpack_code(packed, "executor")[payload.position]
+    del packed
     return _run_with_doubt(manifest, job)
+
+
+def _run_in_own_process(job: Job) -> Any:
+    """Run a job where no other thread, such as Dask's heartbeat, uses the global generators."""
+    try:
+        worker = _idle.get_nowait()
+    except queue.Empty:
+        worker = ResidentWorker("the study")
+    try:
+        return worker.call(job)
+    finally:
+        _idle.put(worker)

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -15,17 +14,12 @@ import numpy as np
 
 from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._batch import Batch
+from dectool._experiments.studies._claims import Slot, run_share, would_join
 from dectool._experiments.studies._dispatch import Dispatcher
 from dectool._experiments.studies._earlier_runs import EarlierRuns
-from dectool._experiments.studies._in_job import TaskStudy, would_join
+from dectool._experiments.studies._in_job import TaskStudy
 from dectool._experiments.studies._progress import StudyProgress
-from dectool._experiments.studies._storage import (
-    Reader,
-    describe_unkeyed,
-    find_place,
-    lock_directory,
-    save,
-)
+from dectool._experiments.studies._storage import Reader, find_place, lock_directory
 from dectool._experiments.studies._trial import Group, Outcome, Stored, Trial
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._runtime._pool import TIMEOUT
@@ -35,7 +29,6 @@ from dectool.comparison._run import Run
 from dectool.errors import ArgumentError
 
 _T = TypeVar("_T")
-_Placed = tuple[Trial, Path | None]
 
 
 @dataclass(frozen=True)
@@ -43,6 +36,7 @@ class Execution:
     """Where and how a study runs; see :func:`dectool.compare` for the attributes.
 
     ``joins_job`` is whether its runs use the tasks of a launcher; ``None`` if only they can tell.
+    ``shares_runs`` is whether other processes may make its runs too, which then write no files.
     """
 
     processes: int | None = None
@@ -50,6 +44,7 @@ class Execution:
     progress: bool | None = None
     directory: str | os.PathLike[str] | None = None
     joins_job: bool | None = False
+    shares_runs: bool = False
     _shared: StudyProgress | None = field(default=None, repr=False, compare=False)
     _models: dict[str, Outcome] = field(default_factory=dict, repr=False, compare=False)
 
@@ -127,8 +122,10 @@ class Execution:
         return call_on_first("plans a study", function)
 
     def lock(self) -> AbstractContextManager[object]:
-        """Return a context that keeps other studies out of the directory, if there is one."""
-        return nullcontext() if self._root is None else lock_directory(self._root)
+        """Return a context that locks the directory, if there is one."""
+        if self._root is None:
+            return nullcontext()
+        return lock_directory(self._root, is_shared=self.shares_runs)
 
     @property
     def _root(self) -> Path | None:
@@ -175,7 +172,12 @@ class Execution:
         return 1 if self.executor is not None else min(self.processes or simulation_cores(), jobs)
 
     def run_groups(
-        self, due: Sequence[_Placed], parts: Mapping[str, Any], workers: WorkerPool
+        self,
+        due: Sequence[tuple[Trial, Slot | None]],
+        parts: Mapping[str, Any],
+        workers: WorkerPool,
+        *,
+        is_first_pass: bool,
     ) -> Results:
         """Yield results that are stored already; each worker gets a share of every group."""
         groups: dict[Group | None, list[int]] = {}
@@ -187,11 +189,13 @@ class Execution:
             for indices in groups.values()
             for share in np.array_split(indices, min(count, len(indices)))
         ]
+        jobs = [partial(run_share, share, is_first_pass) for share in shares]
         if count == 1:
-            for index, outcome in chain.from_iterable(map(_run_share, shares)):
-                yield index, partial(dict, outcome)
+            for job in jobs:
+                with closing(job()) as outcomes:  # a traceback must not keep its claims
+                    for index, outcome in outcomes:
+                        yield index, partial(dict, outcome)
             return
-        jobs = [partial(_run_share, share) for share in shares]
         seen = set[int]()  # a worker that runs out of memory repeats its share
         with closing(self.run_jobs(jobs, parts, workers)) as results:
             for _, result in results:
@@ -206,21 +210,8 @@ class Execution:
         """Yield the index and the result of each job, as it ends."""
         count = self.count_workers(len(jobs))
         if self.executor is not None:
-            yield from Dispatcher(jobs, parts).run_on_executor(self.executor)
+            yield from Dispatcher(jobs, parts).run_on_executor(self.executor, self._root)
         elif count > 1 or workers.is_single_use:
             yield from Dispatcher(jobs, parts).run_on_workers(workers, count)
         else:
             yield from enumerate(jobs)  # each runs here, when its result is asked for
-
-
-def _run_share(share: Mapping[int, _Placed]) -> Iterator[tuple[int, Outcome]]:
-    """Run trials of one group, and store each at once, so that an interrupt does not lose it."""
-    number, (first, _) = next(iter(share.items()))
-    assert first.group is not None
-    jobs = {index: partial(trial.job, place) for index, (trial, place) in share.items()}
-    for index, outcome in first.group.run(jobs) if len(jobs) > 1 else [(number, jobs[number]())]:
-        trial, place = share[index]
-        if place is not None:
-            yield index, save(place, {**outcome, **describe_unkeyed(trial)})
-        else:
-            yield index, outcome

@@ -19,7 +19,6 @@ from dectool._display._progress import hide_progress
 from dectool._experiments.solving._inputs import Sources, collect_sources
 from dectool._experiments.solving.arguments._device import DeviceError
 from dectool._experiments.studies._cached_files import follow_cached_files
-from dectool._experiments.studies._dispatch import DOUBT
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._grids import Method, Setting
 from dectool._experiments.studies._solves import (
@@ -28,7 +27,7 @@ from dectool._experiments.studies._solves import (
     run_solves,
     summarize,
 )
-from dectool._experiments.studies._storage import hash_optima, load_iterates
+from dectool._experiments.studies._storage import DOUBT, hash_optima, load_iterates
 from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._user_code._annotations import read_signature
 from dectool._user_code._code import is_user_module

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import hashlib
+import itertools
 import math
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -66,17 +67,24 @@ def name_group(algorithm: Any, problem: Any, options: Mapping[str, Any]) -> Hash
     return id(type(algorithm)), *fixed, place, *map(id, models)
 
 
-def solve_group(jobs: Mapping[int, Any]) -> _Outcomes:
-    """Yield the numbers and outcomes of a group's solves, from their jobs by number."""
-    return _Group(jobs).solve()
+def solve_group(jobs: Mapping[int, Any], claim: Callable[[int], bool]) -> _Outcomes:
+    """Yield the numbers and outcomes of a group's solves, from their jobs by number.
+
+    ``claim`` is called before a solve starts, and returns false for one to leave out.
+    """
+    numbers = list(itertools.dropwhile(lambda number: not claim(number), jobs))
+    if len(numbers) > 1:
+        return _Group({number: jobs[number] for number in numbers}, claim).solve()
+    return ((number, jobs[number]()) for number in numbers)
 
 
 @final
 class _Group:
     """The solves of a group that are left, and what the reference has shown."""
 
-    def __init__(self, jobs: Mapping[int, Any]) -> None:
+    def __init__(self, jobs: Mapping[int, Any], claim: Callable[[int], bool]) -> None:
         self._jobs = jobs
+        self._claim = claim
         self._left = {number: Member(number, *job.args[1:-1]) for number, job in jobs.items()}
         self._first = next(iter(self._left.values()))
         self._reference: Outcome = {}
@@ -90,11 +98,11 @@ class _Group:
             self._reference = self._jobs[first.number]()
         yield from self._finish(first, self._reference)
         records = self._reference.get("records")
-        twins = self._list_twins(first)
-        if records and twins and effects.is_repeatable:
-            outcome = self._jobs[twins[0].number]()
+        twins = filter(self._take, self._list_twins(first))
+        if records and effects.is_repeatable and (twin := next(twins, None)):
+            outcome = self._jobs[twin.number]()
             self._shares_seeds = _are_equal(records, outcome.get("records", {}))
-            yield from self._finish(twins[0], outcome, is_repeatable=True)
+            yield from self._finish(twin, outcome, is_repeatable=True)
         # The members of a joint run have one dtype, so a warning about that holds for all.
         warned = read_warnings(self._reference)
         if records and select_numbers(records).keys() != records.keys():
@@ -105,7 +113,14 @@ class _Group:
             else:
                 yield from self._join(list(self._left.values()))
         while self._left:
-            yield from self._solve_alone(next(iter(self._left.values())))
+            if self._take(member := next(iter(self._left.values()))):
+                yield from self._solve_alone(member)
+
+    def _take(self, member: Member) -> bool:
+        """Claim a member, or leave it to the process that has."""
+        if member.number in self._left and not self._claim(member.number):
+            del self._left[member.number]
+        return member.number in self._left
 
     def _solve_alone(self, member: Member) -> _Outcomes:
         if not self._shares_seeds:
@@ -134,16 +149,18 @@ class _Group:
             return
         members = sorted(members, key=lambda member: (member.seed != self._first.seed, member.seed))
         size = _count_members(self._first)
+        if size < _FEWEST:
+            return
         variants = len(_split([self._first, *members], lambda member: id(member.algorithm)))
         if size > variants:  # whole seeds share their minibatches best
             size -= size % variants
         for start in range(-1, len(members), size):  # the reference joins the first part
-            part = members[max(start, 0) : start + size]
+            part = list(filter(self._take, members[max(start, 0) : start + size]))
             yield from self._try_together(part)
             # A step may branch on a shared draw, or on a swept value.
             yield from self._try_subsets(part, lambda member: member.seed)
             yield from self._try_subsets(part, lambda member: id(member.algorithm))
-            if all(member.number in self._left for member in part):
+            if len(part) >= _FEWEST and all(member.number in self._left for member in part):
                 return
 
     def _try_subsets(self, members: Sequence[Member], key: Callable[[Member], int]) -> _Outcomes:

@@ -1,26 +1,34 @@
 """A study in a task of ``mpiexec``, ``srun`` or torchrun.
 
 If its runs join the tasks' MPI job, the tasks share it: they make the same runs in the same order,
-and only rank 0 uses the directory. Otherwise it is the task's own, and MPI is not initialized.
+and only rank 0 uses the directory and claims the runs. Otherwise each task works like a separate
+process, and MPI is not initialized.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, final
+from typing import TYPE_CHECKING, NamedTuple, final
 
-from dectool._experiments.studies._dispatch import DOUBT
-from dectool._experiments.studies._storage import MPI_SIZE, Reader, name_run, save, start_job
+from dectool._experiments.studies._claims import Claims, Slot, create_slots, would_join
+from dectool._experiments.studies._storage import (
+    DOUBT,
+    MPI_SIZE,
+    Reader,
+    name_run,
+    run_job,
+    save,
+    start_job,
+)
 from dectool._runtime._pool import TIMEOUT
-from dectool._utils._tasks import may_be_task
+from dectool._utils._tasks import is_only_task
 from dectool.backends._jobs._mpi_runs import watch_runs
 from dectool.communicator import Settings
-from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
     from dectool._experiments.studies._execution import Execution
@@ -36,13 +44,23 @@ class _NeedsJobError(Exception):
     """A run would join the job, so the study is not the task's own."""
 
 
-def would_join(size: int | None = None) -> bool:
-    """Return whether an MPI run, of a size if given, would use the tasks of a launcher."""
-    if not may_be_task():
-        return False
-    from dectool.backends.mpi.job import _launch  # Windows cannot import it
+class _Plan(NamedTuple):
+    """What rank 0 tells the tasks of a shared study.
 
-    return _launch.would_join(size)
+    Attributes:
+        directories: That of each run.
+        stored: What each of them has.
+        claimed: The first missing run, unless another job makes it.
+    """
+
+    directories: list[str]
+    stored: list[Stored]
+    claimed: int | None
+
+
+def _has_joined(stored: Stored) -> bool:
+    """Return whether a stored run has used the tasks of a launcher such as this task's."""
+    return isinstance(stored, Mapping) and MPI_SIZE in stored and would_join(stored[MPI_SIZE])
 
 
 def _run_without_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
@@ -79,8 +97,12 @@ class TaskStudy:
         self._places = execution.find_places(trials)
         self._lock = ExitStack()
         self._made: dict[int, Outcome] = {}  # by this task, before the study is shared
-        # Rank 0's directories of the runs and what it has of each, once the study is shared.
-        self._plan: tuple[list[str], list[Stored]] | None = None
+        self._plan: _Plan | None = None
+        self._slots: list[Slot | None] = [None] * len(
+            trials
+        )  # only rank 0 of a shared study has any
+        self._claims = Claims()
+        self._tried: set[int] = set()  # the runs that rank 0 has tried to claim
         self._early: dict[int, Outcome | Exception] = {}  # the run in which it became shared
         self._is_first = False
         self._is_doubted = False
@@ -88,7 +110,7 @@ class TaskStudy:
     def run(self, run_batch: Callable[..., list[Run]]) -> list[Run]:
         """Return the runs, given :meth:`Execution.run_batch` with its callbacks bound."""
         execution = self._execution
-        with self._lock:
+        with self._lock, closing(self._claims):
             if execution.joins_job is None and self._is_own():
                 # A worker that imports mpi4py again, as the script has, would abort in MPI_Init.
                 if execution.processes is None and "mpi4py.MPI" in sys.modules:
@@ -96,8 +118,11 @@ class TaskStudy:
                 own = [t._replace(job=partial(_run_without_job, t.job)) for t in self._trials]
                 stored = execution.find_stored(self._trials, self._places)
                 with suppress(_NeedsJobError):
-                    return run_batch(execution, own, self._places, stored, self._made)
-            names, stored = self._plan or self._share(TIMEOUT, {})
+                    runs = run_batch(execution, own, self._places, stored, self._made)
+                    # Another job may have stored the MPI run in which the other tasks wait.
+                    if not any(map(_has_joined, [*stored, *self._made.values()])):
+                        return runs
+            names, stored, _ = self._plan or self._share(TIMEOUT, {})
             trials = [
                 trial._replace(
                     run=replace(trial.run, directory=names[k]), job=partial(self._get_outcome, k)
@@ -109,21 +134,21 @@ class TaskStudy:
     def _is_own(self) -> bool:
         """Return whether the study seems not to join the job, and lock its directory if so.
 
-        It makes runs until one succeeds. While another task has the lock it continues, since that
-        task may be waiting for it in a later run.
+        It makes runs until one succeeds, without a claim: all tasks must begin the same run.
         """
-        missing, has_joined, reader = [], False, Reader()
+        missing = []
+        has_joined = False
+        reader = Reader()
         for number, place in enumerate(self._places):
             stored: Stored = None
             with suppress(OSError):  # only rank 0 of a shared study needs to see the directory
                 stored = reader.load(place, self._trials[number]) if place else None
             if not isinstance(stored, Mapping):
                 missing.append(number)
-            elif MPI_SIZE in stored:
-                has_joined = has_joined or would_join(stored[MPI_SIZE])
-        for number in missing:
+            has_joined = has_joined or _has_joined(stored)
+        for number in [] if is_only_task() else missing:
             try:
-                result = self._attempt(number, None)
+                result = self._attempt(number, self._places[number])
             except _Abandoned as abandoned:
                 if abandoned.args:
                     raise abandoned.args[0] from None
@@ -137,14 +162,12 @@ class TaskStudy:
                 continue
             self._made[number] = result
             if not has_joined:
-                with suppress(ArgumentError):
-                    self._lock.enter_context(self._execution.lock())
-                    return True
+                break
         if missing and not has_joined:
             self._lock.enter_context(self._execution.lock())
         return not has_joined
 
-    def _share(self, timeout: float, env: Mapping[str, str]) -> tuple[list[str], list[Stored]]:
+    def _share(self, timeout: float, env: Mapping[str, str]) -> _Plan:
         """Have rank 0 lock the directory, and say which runs are finished; collective."""
         from dectool.backends.mpi.job._launch import enter_job
         from dectool.backends.mpi.job._tasks import call_on_first
@@ -154,29 +177,54 @@ class TaskStudy:
         self._plan = call_on_first(f"starts {len(self._trials)} runs of a study", self._make_plan)
         return self._plan
 
-    def _make_plan(self) -> tuple[list[str], list[Stored]]:
+    def _make_plan(self) -> _Plan:
         self._is_first = True
         self._lock.enter_context(self._execution.lock())
         # Measuring a model, for a run of an earlier version, would need the other tasks.
         trials = [trial._replace(measure_model=lambda _: {}) for trial in self._trials]
         stored = replace(self._execution, joins_job=False).find_stored(trials, self._places)
+        self._slots = create_slots(trials, self._places)
         for number, outcome in self._made.items():
             if not isinstance(stored[number], Mapping) and self._store(number, outcome):
                 stored[number] = outcome
         pairs = zip(trials, self._places, strict=True)
-        return [name_run(trial.run, place).directory for trial, place in pairs], stored
+        directories = [name_run(trial.run, place).directory for trial, place in pairs]
+        first = _find_first_missing(stored)
+        is_claimed = first is not None and self._claim(first) is None
+        self._tried.clear()
+        return _Plan(directories, stored, first if is_claimed else None)
+
+    def _claim(self, number: int) -> Outcome | None:
+        """Claim a run on rank 0; see :meth:`Claims.take`."""
+        slot = self._slots[number]
+        if slot is None or not self._execution.shares_runs:
+            return None
+        is_first_pass = number not in self._tried
+        self._tried.add(number)
+        return self._claims.take(slot, only_new=is_first_pass)
 
     def _store(self, number: int, outcome: Outcome) -> bool:
         """Store an outcome on rank 0, and return whether it is free of doubt."""
         self._is_doubted |= DOUBT in outcome
-        if self._is_first and not self._is_doubted and (place := self._places[number]):
-            save(place, outcome)
+        if not self._is_doubted and (slot := self._slots[number]):
+            if self._execution.shares_runs:
+                slot.store(outcome)
+            else:
+                save(slot.place, outcome)
         return not self._is_doubted
 
     def _get_outcome(self, number: int, _: Path | None) -> Outcome:
         """Return the outcome of a run of the shared study, or raise its exception; collective."""
-        if (result := self._early.pop(number, None)) is None:
-            result = self._attempt(number, self._places[number] if self._is_first else None)
+        from dectool.backends.mpi.job._tasks import call_on_first
+
+        assert self._plan is not None
+        with closing(self._claims):
+            result = self._early.pop(number, None)
+            if number != self._plan.claimed:
+                step = f"starts run {number} of a study"
+                result = call_on_first(step, partial(self._claim, number))
+            if result is None:
+                result = self._attempt(number, self._places[number] if self._is_first else None)
         if isinstance(result, Exception):
             raise result
         return result
@@ -200,10 +248,10 @@ class TaskStudy:
                 return
             if self._plan is None:
                 try:
-                    _, stored = self._share(settings.timeout, settings.env)
+                    plan = self._share(settings.timeout, settings.env)
                 except Exception as error:
                     raise _Abandoned(error) from None
-                if number != _find_first_missing(stored):
+                if number != plan.claimed:
                     raise _Abandoned
             try:
                 settle(f"uses MPI in run {number} of a study")
@@ -211,10 +259,11 @@ class TaskStudy:
                 errors.append(error)
                 raise _Abandoned from None
 
+        start = run_job if self._execution.shares_runs else start_job
         result: Outcome | Exception
         try:
             with watch_runs(meet):
-                result = start_job(self._trials[number].job, place)
+                result = start(self._trials[number].job, place)
         except _Abandoned:
             if not errors:
                 raise

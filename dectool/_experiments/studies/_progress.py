@@ -34,7 +34,8 @@ class StudyProgress:
         self._done = 0
         self._unreported = 0  # stored runs, which share one line of a log
         self._starts = deque[float]()  # when each worker began its current run
-        self._durations: list[float] = []
+        self._made = 0
+        self._seconds = 0.0  # of all runs that were made
 
     @property
     def _total(self) -> int:
@@ -55,14 +56,18 @@ class StudyProgress:
         if self._show:
             print(text, file=sys.stderr, flush=True)
 
-    def plan(self, count: int, stored: int, *, is_training: bool) -> None:
-        """Add a batch of runs, some of which are stored; only training gets lines in a log."""
+    def plan(self, count: int, stored: int) -> None:
+        """Add a batch of runs, some of which are stored."""
         self._planned = self._done + count
-        self._done += stored
-        if self._advance is None and (self._is_interactive or not is_training):
+        if self._advance is None and self._is_interactive:
             bar = progress_bar(self._show, "compare", self._total, unit="runs")
             self._advance = self._stack.enter_context(bar)
-        self._unreported += stored
+        self.add_stored(stored)
+
+    def add_stored(self, count: int) -> None:
+        """Count runs that an earlier call or another process has made."""
+        self._done += count
+        self._unreported += count
         self._draw()
 
     def _report_stored(self) -> None:
@@ -79,7 +84,8 @@ class StudyProgress:
         """Report a run that has ended."""
         self._done += 1
         self._starts.append(self._clock())
-        self._durations.append(self._starts[-1] - self._starts.popleft())
+        self._made += 1
+        self._seconds += self._starts[-1] - self._starts.popleft()
         self._draw()
         if self._advance is None:
             name = ", ".join(filter(None, [label(run), detail]))
@@ -95,9 +101,9 @@ class StudyProgress:
     def _estimate(self) -> str:
         """Return the remaining time in words, from the runs that were not stored."""
         remaining = self._total - self._done
-        if not (remaining and self._durations):
+        if not (remaining and self._made):
             return ""
-        mean = sum(self._durations) / len(self._durations)
+        mean = self._seconds / self._made
         seconds = mean * max(1.0, remaining / len(self._starts))
         if seconds < 90:
             return f"about {max(1, round(seconds))} s left"

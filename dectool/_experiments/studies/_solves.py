@@ -128,6 +128,7 @@ def run_solves(
         noted = {name: value for name, value in about.items() if value}
         return conclude(runs, sorted(map(str, is_shown)), noted)
 
+    execution = dataclasses.replace(execution, shares_runs=True)
     restores_handler = warnings.catch_warnings() if may_have_threads else nullcontext()
     try:
         with restores_handler, advise_once(), expect_errors():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 import re
@@ -10,7 +9,7 @@ import shutil
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, final
@@ -58,6 +57,9 @@ UNCHECKED = "unchecked"
 FOREIGN = "foreign"
 """The entry of an outcome with the parts in which the checkpoint that it has resumed differs."""
 
+DOUBT = "other_code"
+"""The entry of an outcome that says why it may not be that of its key; it is then not stored."""
+
 _TRAINABLE = "trainable"
 """The entry of an outcome that says which tensors were frozen, which its key leaves out."""
 
@@ -79,7 +81,7 @@ _EARLIER_KEY = 12
 def _open_marker(root: Path) -> IO[bytes] | None:
     """Open the file to lock, if possible; a read-only disk still serves the stored runs."""
     try:
-        return (root / MARKER).open("ab")
+        return (root / MARKER).open("a+b")  # NFS needs both modes, for both kinds of lock
     except OSError as error:
         if error.errno not in REFUSALS:
             raise
@@ -90,12 +92,11 @@ def _open_marker(root: Path) -> IO[bytes] | None:
 
 
 @contextmanager
-def lock_directory(root: Path) -> Iterator[Path]:
-    """Create a directory of runs, and keep other studies out of it."""
+def lock_directory(root: Path, *, is_shared: bool = False) -> Iterator[Path]:
+    """Create a directory of runs, and keep out all other studies, or those that do not share."""
     create_directory(root)
-    with ExitStack() as stack:
-        marker = _open_marker(root)
-        if marker is not None and not try_lock(stack.enter_context(marker).fileno()):
+    with _open_marker(root) or nullcontext() as marker:
+        if marker is not None and not try_lock(marker.fileno(), is_shared=is_shared):
             raise ArgumentError(
                 f"another study is running in {root.parent}; wait for it, or use another directory"
             )
@@ -122,7 +123,7 @@ def name_run(run: Run, place: Path | None) -> Run:
 
 
 def start_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
-    """Return the outcome of a job that gets an empty directory, and note whether it used MPI."""
+    """Return the outcome of a job that writes files, into an empty directory."""
     if place is not None:
         # What an interrupted attempt has left, such as a checkpoint, must not be resumed from.
         shutil.rmtree(place, ignore_errors=True)
@@ -130,6 +131,11 @@ def start_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outc
             place.mkdir(parents=True)
         except OSError:  # the study goes on, and the save reports a disk that still fails
             place = None
+    return run_job(job, place)
+
+
+def run_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
+    """Return the outcome of a job, and note whether it used MPI."""
     sizes: list[int] = []
     with watch_runs(lambda settings: sizes.append(settings.size)):
         outcome = job(place)
@@ -149,22 +155,22 @@ def describe_unkeyed(trial: Trial) -> Outcome:
     return {name: value for name, value in entries.items() if value}
 
 
-def save(place: Path, outcome: Outcome) -> Outcome:
+def save(place: Path, outcome: Outcome, origin: str = "") -> Outcome:
     """Store the outcome of a run in its directory, and return it without a large x in memory.
 
     If that fails, it warns and returns the outcome as it is, so the study keeps it. An outcome that
-    its key has not produced is not stored.
+    its key has not produced is not stored. ``origin`` is the working directory of the key.
     """
     if FOREIGN in outcome:
         return outcome
-    outcome = _drop_unreadable(outcome)
+    outcome = drop_unreadable(outcome)
     content = {
         "results": RESULTS,
-        "origin": os.getcwd(),
+        "origin": origin or os.getcwd(),
         "is_verified": True,  # the process that ran it had the code of its key
     }
     try:
-        create_directory(place)  # the worker may have another file system
+        create_directory(place)
         x = _store_iterates(place, outcome.get("x"))
         entry = {"x": {"file": x.path.name, "dtype": x.dtype}} if x else {}
         content |= {"format": _FORMAT if x else 1, "outcome": to_json({**outcome, **entry})}
@@ -176,7 +182,7 @@ def save(place: Path, outcome: Outcome) -> Outcome:
     return {**outcome, "x": x} if x else outcome
 
 
-def _drop_unreadable(outcome: Outcome) -> Outcome:
+def drop_unreadable(outcome: Outcome) -> Outcome:
     """Return the outcome of a solve without the inputs that only another host can read."""
     if UNCHECKED not in outcome:
         return outcome
@@ -200,6 +206,14 @@ def _store_iterates(place: Path, x: object) -> StoredIterates | None:
     with written_whole(path) as temporary, temporary.open("wb") as file:
         np.save(file, x, allow_pickle=False)
     return StoredIterates(path, str(x.dtype))
+
+
+def find_iterates(place: Path) -> Path | None:
+    """Return the file of x that the result in a directory names, if any."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        content = json.loads((place / "result.json").read_bytes())
+        return place / Path(content["outcome"]["x"]["file"]).name
+    return None
 
 
 def load_iterates(runs: Sequence[Run]) -> list[Run]:
@@ -228,10 +242,33 @@ def load_iterates(runs: Sequence[Run]) -> list[Run]:
 
 @final
 class Reader:
-    """Loads stored runs; it reads each of their input files once."""
+    """Loads stored runs; it reads each of their input files, and lists their directory, once."""
 
     def __init__(self) -> None:
-        self._has_changed = functools.cache(has_changed)
+        self.origin = os.getcwd()
+        self._changed: dict[tuple[str, str], bool] = {}
+        self._names: dict[Path, dict[str, list[str]]] = {}
+
+    def _has_changed(self, path: str, known: str) -> bool:
+        if (path, known) not in self._changed:
+            self._changed[path, known] = has_changed(path, known)
+        return self._changed[path, known]
+
+    def _list_results(self, root: Path, name: str, digits: int = _KEY) -> Iterator[Path]:
+        """Yield the results of the runs with a name, whatever their keys of some length."""
+        if root not in self._names:
+            names: dict[str, list[str]] = {}
+            for entry in list_names(root):
+                start, _, key = entry.rpartition("-")
+                names.setdefault(start, []).append(key)
+            self._names[root] = names
+        keys = [key for key in self._names[root].get(name, ()) if len(key) == digits]
+        return filter(exists, (root / f"{name}-{key}" / "result.json" for key in keys))
+
+    def _list_namesakes(self, place: Path) -> Iterator[Path]:
+        """Yield the results of other runs with the same label."""
+        files = self._list_results(place.parent, place.name.rpartition("-")[0])
+        return (file for file in files if file.parent != place)
 
     def find(self, place: Path, trial: Trial, earlier: EarlierRuns) -> Outcome | str | None:
         """Return a trial's outcome, why it cannot be used, or ``None`` if none is stored.
@@ -240,7 +277,7 @@ class Reader:
         """
         if exists(place / "result.json"):
             return self.load(place, trial)
-        if has_namesakes := any(_list_namesakes(place)):
+        if has_namesakes := any(self._list_namesakes(place)):
             key = Fingerprint(trial.job, os.getcwd()).earlier_key[:_KEY]
             old = place.with_name(place.name[:-_KEY] + key)
             if exists(old / "result.json"):
@@ -250,7 +287,7 @@ class Reader:
         stored = {
             file.parent.name[-_EARLIER_KEY:]: file.parent
             for name in names
-            for file in _list_results(place.parent, f"{name}-{'?' * _EARLIER_KEY}")
+            for file in self._list_results(place.parent, name, _EARLIER_KEY)
         }
         if stored and (match := earlier.match(trial.job, stored)) is not None:
             old = stored[match.key]
@@ -264,21 +301,28 @@ class Reader:
         return None
 
     def load(
-        self, place: Path, trial: Trial | None = None, *, is_earlier: bool = False
+        self,
+        place: Path,
+        trial: Trial | None = None,
+        *,
+        unkeyed: Outcome | None = None,
+        is_earlier: bool = False,
     ) -> Outcome | str:
         """Return the outcome in a directory, or the reason why it cannot be used.
 
-        An error of the file system is raised, since repeating a run deletes its directory.
+        ``unkeyed`` stands for the trial of a solve, in a process that lacks the driver's state. An
+        error of the file system is raised, since repeating a run replaces it.
         """
+        is_solve = unkeyed is not None or (trial is not None and not trial.run.training)
         with suppress(*ABSENT, ValueError, KeyError, TypeError):
             content = json.loads((place / "result.json").read_bytes())
-            here = os.getcwd()
+            here = self.origin
             origin = content.get("origin", here)
             inputs = content["outcome"].get("inputs", {})
             inputs = {move_path(path, origin, here): known for path, known in inputs.items()}
             for path, expected in inputs.items():
                 # Data may be deleted once a solve is stored; a script's files are its code too.
-                is_gone = trial and not trial.run.training and not is_readable(path)
+                is_gone = is_solve and not is_readable(path)
                 if not is_gone and self._has_changed(path, expected):
                     with suppress(ValueError):  # it is on another drive
                         path = os.path.relpath(path)
@@ -288,11 +332,13 @@ class Reader:
             if trial and not content.get("is_verified"):
                 for name in find_used(trial.job).changes:
                     return f"workers of dectool 0.5 and earlier ignored your {'.'.join(name)}"
-            flags = content["outcome"].get(_TRAINABLE)
-            if trial and flags and flags != describe_unkeyed(trial).get(_TRAINABLE, flags):
-                return "other parameters of a model are frozen"
-            if trial and content["outcome"].get(_OPTIMA, trial.optima) != trial.optima:
-                return "another optimum or optimal_value is assigned to the problem"
+            if unkeyed is not None and not content.get("is_verified"):
+                return "only the driver can check a result of dectool 0.5 and earlier"
+            if trial:  # a search for frozen tensors takes time
+                has_flags = content["outcome"].get(_TRAINABLE)
+                unkeyed = describe_unkeyed(trial) if has_flags else {_OPTIMA: trial.optima}
+            if unkeyed is not None and (reason := _compare_unkeyed(content["outcome"], unkeyed)):
+                return reason
             if content["format"] in (1, _FORMAT):
                 outcome: Outcome = from_json(content["outcome"])
                 if content["format"] == _FORMAT:
@@ -308,25 +354,33 @@ class Reader:
 
     def load_namesakes(self, place: Path, trial: Trial) -> Iterator[tuple[Outcome, str]]:
         """Yield the valid outcome and the directory of each run with the same label."""
-        for file in sorted(_list_namesakes(place)):
+        for file in sorted(self._list_namesakes(place)):
             if isinstance(stored := self.load(file.parent, trial), Mapping):
                 yield stored, f"runs/{file.parent.name}"
 
 
+def _compare_unkeyed(stored: Outcome, unkeyed: Outcome) -> str:
+    """Return why a stored outcome does not fit a result of :func:`describe_unkeyed`, if so."""
+    flags = stored.get(_TRAINABLE)
+    if flags and flags != unkeyed.get(_TRAINABLE, flags):
+        return "other parameters of a model are frozen"
+    optima = unkeyed.get(_OPTIMA, "")
+    if stored.get(_OPTIMA, optima) != optima:
+        return "another optimum or optimal_value is assigned to the problem"
+    return ""
+
+
 def _move(old: Path, place: Path, outcome: Outcome | str) -> Outcome | str:
     """Store a valid outcome under its present key instead of the old one; return it."""
-    if not isinstance(outcome, str):
+    if isinstance(outcome, str):
+        return outcome
+    if exists(place) and not exists(place / "result.json"):
         shutil.rmtree(place, ignore_errors=True)  # what an interrupted run has left
-        with suppress_refusal():  # on a read-only disk, it keeps the old key
+    with suppress_refusal():  # on a read-only disk, it keeps the old key
+        try:
             old.rename(place)
-            return save(place, outcome)
+        except OSError:
+            if not exists(place / "result.json"):  # else another process was faster
+                raise
+        return save(place, outcome)
     return outcome
-
-
-def _list_namesakes(place: Path) -> Iterator[Path]:
-    """Yield the results of runs with the same label, whatever their keys."""
-    return _list_results(place.parent, f"{place.name[:-_KEY]}{'?' * _KEY}")
-
-
-def _list_results(root: Path, pattern: str) -> Iterator[Path]:
-    return filter(exists, (root / name / "result.json" for name in list_names(root, pattern)))

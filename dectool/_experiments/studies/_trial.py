@@ -20,12 +20,12 @@ class Group(NamedTuple):
 
     Attributes:
         key: What they have in common.
-        run: Takes some of their jobs by number, with their directories bound, and yields each
-            number with the job's outcome.
+        run: Takes some of their jobs by number, with their directories bound, and a function that
+            claims a number. It yields each number that it could claim, with the job's outcome.
     """
 
     key: Hashable
-    run: Callable[[Mapping[int, Any]], Iterator[tuple[int, Outcome]]]
+    run: Callable[[Mapping[int, Any], Callable[[int], bool]], Iterator[tuple[int, Outcome]]]
 
 
 class Trial(NamedTuple):
@@ -33,7 +33,7 @@ class Trial(NamedTuple):
 
     Attributes:
         run: Its names.
-        job: Takes the run's empty directory, or ``None`` if nothing is stored. The code and the
+        job: Takes the run's directory, or ``None`` if nothing is stored. The code and the
             values that it refers to are the key under which its outcome is stored.
         detail: What tells it from other runs with the same names, for the name of its directory.
         retiming: Set if it may be timed from another run's log. It is then not stored itself.
