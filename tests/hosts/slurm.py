@@ -7,6 +7,8 @@ All see the machine's files. It needs root, and the packages that ``.ci/slurm`` 
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -39,8 +41,9 @@ ProctrackType=proctrack/linuxproc
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 SlurmdParameters=config_overrides
-SchedulerParameters=batch_sched_delay=0
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
 ReturnToService=2
+MinJobAge=0
 SlurmdTimeout=40
 # A requeued job waits this long [s].
 AuthInfo=cred_expire=20
@@ -50,6 +53,10 @@ PartitionName=all Nodes=ALL Default=YES
 _ACCOUNTING = """
 AccountingStorageType=accounting_storage/slurmdbd
 AccountingStorageHost=login
+"""
+_AWAIT_JOB = """
+while [ "$(squeue --noheader --jobs={job})" ]; do sleep 0.2; done
+! squeue --noheader --jobs={job} --states=all --format='job %i: %T' | grep -v COMPLETED
 """
 _DATABASE = """
 DbdHost=login
@@ -155,6 +162,26 @@ class Slurm:
             error.add_note((error.output or b"").decode(errors="replace"))
             raise
         return done.returncode, done.stdout
+
+    def submit(self, line: str, text: str = "") -> tuple[int, str]:
+        """Run a command that submits a batch job, and :meth:`wait` for the job."""
+        status, output = self.run(line, text)
+        assert status == 0, output + self.read_logs()
+        return self.wait(re.search(r"Submitted batch job (\d+)", output)[1])
+
+    def wait(self, job: str) -> tuple[int, str]:
+        """Wait for a job or an array; ``sbatch --wait`` takes up to half a minute longer.
+
+        Returns:
+            A status that is 0 if it has succeeded, and the logs of all jobs.
+        """
+        status, output = self.run(_AWAIT_JOB.format(job=job), timeout=600.0)
+        return status, output + self.read_logs()
+
+    def run_in_shell(self, srun: str, line: str) -> tuple[int, str]:
+        """Open a shell with a command such as ``srun --pty bash``, and type a line into it."""
+        terminal = f"script --quiet --return --command {shlex.quote(srun)} /dev/null"
+        return self.run(terminal, f"{line}; exit\n")
 
     def read_logs(self) -> str:
         """Return what batch jobs have written so far."""

@@ -29,11 +29,11 @@ def list_ranks(output):
     return sorted(re.findall(r"rank \d .*", output))
 
 
+@pytest.mark.sample(1)
 def test_the_batch_script_is_one_job(slurm):
     page = (ROOT / "docs/mpi.md").read_text()
     script = re.search(r"```bash\n(#!.*?)```", page, re.DOTALL)[1]
-    status, output = slurm.run("sbatch --wait", script)
-    output += slurm.read_logs()
+    status, output = slurm.submit("sbatch", script)
     assert status == 0, output
     assert list_ranks(output) == [f"rank {k} of 8 on node {k // 4}: 3.5" for k in range(8)], output
 

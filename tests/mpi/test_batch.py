@@ -120,6 +120,45 @@ def test_nodes_within_reach_are_left_to_mpiexec(
     assert not _batch.starts_here(2)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("status", "more", "has_terminal", "is_refused"),
+    [
+        (1, {}, False, True),
+        (0, {}, False, False),
+        (1, {}, True, False),
+        (1, {"HYDRA_LAUNCHER": "ssh"}, False, False),
+        (1, {"SLURM_STEP_NUM_NODES": "1"}, False, False),
+    ],
+    ids=["busy nodes", "free nodes", "shell", "own launcher", "one node"],
+)
+def test_only_tasks_that_hold_the_nodes_cannot_launch(
+    status: int,
+    more: dict[str, str],
+    has_terminal: bool,
+    is_refused: bool,
+    srun: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    (srun.parent / "slurm/srun").write_text(f"#!/bin/sh\nexit {status}\n")
+    step = {**STEP, "SLURM_STEP_NUM_TASKS": "5", "SLURM_STEP_NUM_NODES": "3"}
+    give(monkeypatch, {**THREE_NODES, **step, **more})
+    monkeypatch.setattr(os, "isatty", lambda number: has_terminal)
+    if is_refused:
+        with pytest.raises(BackendError, match=r"n=2 .* 5 tasks.*sbatch --ntasks=5.*--ntasks=2"):
+            _command.command(2, [], [], {})
+    else:
+        assert _command.command(2, [], [], {}).environment["SLURM_OVERLAP"] == "1"
+
+
+def test_a_shell_launches_ranks_but_has_none_to_join(monkeypatch: pytest.MonkeyPatch) -> None:
+    give(monkeypatch, {**ONE_NODE, **STEP, "SLURM_STEP_NUM_TASKS": "2"})
+    monkeypatch.setattr(os, "isatty", lambda number: True)
+    _variables.check_slurm_step(2)
+    with pytest.raises(BackendError, match="dectool run SCRIPT --backend mpi -n 2"):
+        _variables.check_slurm_step()
+
+
 @pytest.mark.parametrize(
     ("variables", "inside"),
     [

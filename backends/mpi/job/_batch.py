@@ -1,8 +1,8 @@
 """Slurm, PBS and LSF allocations, and whether ``mpiexec`` can use them.
 
 ``mpiexec`` launches ranks with a command of the job scheduler, such as ``srun``. In a container
-this command may be missing, and inside a running job step it may wait for nodes that the same step
-holds. In these cases, ranks are launched on this machine without it.
+this command may be missing, and a job or job step on one node does not need it. In these cases,
+ranks are launched on this machine without it.
 """
 
 from __future__ import annotations
@@ -11,15 +11,32 @@ import os
 import re
 import shutil
 import socket
+import subprocess
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from dectool.backends.mpi.job._variables import is_in_srun_shell
 from dectool.errors import BackendError
 
 _NO_NUMBERED_STEP = 1 << 31
 """Slurm's step IDs for batch scripts and ``salloc`` shells start at this value."""
+
+_LAUNCH_OVERRIDES = (
+    "SLURM_OVERLAP",
+    "HYDRA_BOOTSTRAP",
+    "HYDRA_LAUNCHER",
+    "HYDRA_LAUNCHER_EXTRA_ARGS",
+    "OMPI_MCA_plm",
+    "OMPI_MCA_plm_slurm_args",
+    "PRTE_MCA_plm",
+    "PRTE_MCA_plm_slurm_args",
+)
+"""With these, the user or Slurm has chosen how ``mpiexec`` reaches nodes that a step holds."""
+
+_PROBE_WAIT = 5
+"""Time that a trial step waits for nodes, which that of another task may hold briefly [s]."""
 
 
 class Allocation(NamedTuple):
@@ -65,6 +82,42 @@ def starts_here(n: int) -> bool:
         f"where {job.command} is available, or list the hosts to launch over ssh: "
         "hosts=['first:2', 'second:2']"
     )
+
+
+def check_nodes_are_free(n: int, variables: Mapping[str, str]) -> None:
+    """Raise if this process is one of the tasks of ``srun`` that hold the nodes for ``n`` ranks.
+
+    Every task would launch its own ranks, on CPUs that Slurm has given to the tasks.
+    """
+    nodes = int(variables.get("SLURM_STEP_NUM_NODES", "1"))
+    tasks = int(variables.get("SLURM_STEP_NUM_TASKS", "1"))
+    if nodes == 1 or tasks == 1 or is_in_srun_shell():
+        return
+    if any(name in variables for name in _LAUNCH_OVERRIDES) or _can_start_step(nodes, variables):
+        return
+    raise BackendError(
+        f"cannot launch n={n} ranks, because srun has started this script as {tasks} tasks, which "
+        f"hold the {nodes} nodes. Run it without srun: sbatch --ntasks={max(n, tasks)} --wrap "
+        f"'python SCRIPT'. If all its runs have backend='mpi' and n={n}, the tasks can also be the "
+        f"ranks: srun --ntasks={n} python SCRIPT"
+    )
+
+
+def _can_start_step(nodes: int, variables: Mapping[str, str]) -> bool:
+    """Try an empty job step; no variable tells whether the current one shares its CPUs."""
+    options = [f"--immediate={_PROBE_WAIT}", f"--nodes={nodes}", f"--ntasks={nodes}", "--mpi=none"]
+    try:
+        trial = subprocess.run(
+            ["srun", *options, "true"],
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+            timeout=3 * _PROBE_WAIT,
+        )
+    except subprocess.TimeoutExpired:
+        return False
+    return trial.returncode == 0
 
 
 def allocation(variables: Mapping[str, str]) -> Allocation | None:

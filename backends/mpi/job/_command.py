@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dectool.backends._hosts import Host
-from dectool.backends.mpi.job._batch import allocation, starts_here
+from dectool.backends.mpi.job._batch import allocation, check_nodes_are_free, starts_here
 from dectool.backends.mpi.job._guard import RELAYS
 from dectool.backends.mpi.job._variables import defaults, environment, mpiexec
 from dectool.errors import ArgumentError, BackendError
@@ -102,7 +102,7 @@ def command(
 
     Raises:
         BackendError: ``mpiexec`` is missing or is neither MPICH's nor Open MPI's, or the nodes of
-            the job scheduler cannot be reached.
+            the job scheduler cannot be reached or are held by the tasks of ``srun``.
         ArgumentError: The launcher is missing.
     """
     variables = environment(extra_env)
@@ -126,8 +126,12 @@ def command(
     # A batch job whose ranks must be launched on this machine.
     elif starts_here(n):
         words += _IGNORE_SCHEDULER.get(_vendor(words[0]), [])
+    elif allocation(variables):
+        check_nodes_are_free(n, variables)
     # Ranks may start on other machines: the given hosts, or a scheduler's nodes.
     if hosts or allocation(variables):
+        # Otherwise srun waits for nodes that an interactive shell or an open Cluster holds.
+        variables.setdefault("SLURM_OVERLAP", "1")
         if _vendor(words[0]) == "MPICH":
             # It starts its proxies with srun, and MPICH aborts if it also finds Slurm's PMIx.
             variables["SLURM_MPI_TYPE"] = "none"

@@ -23,7 +23,8 @@ _OF_A_RANK = re.compile("PMI_|PMIX_(?!MCA_)|OMPI_COMM_WORLD_|MPI_LOCAL|HYDI_")
 _OPEN_MPI = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
-    "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+    # Without "slot", all ranks of an allocation start on its first node.
+    "PRTE_MCA_rmaps_default_mapping_policy": "slot:oversubscribe",
     "OMPI_MCA_rmaps_base_oversubscribe": "1",  # the same for Open MPI 4
     "OMPI_MCA_osc": "^ucx",
     "OMPI_MCA_mpi_yield_when_idle": "1",
@@ -51,7 +52,23 @@ def inside_job() -> bool:
 
 def is_in_srun_shell() -> bool:
     """Return whether a user has started this process in a shell of ``srun --pty``."""
-    return os.isatty(0) and os.environ.get("SLURM_TASK_PID") != str(os.getpid())
+    if os.environ.get("SLURM_TASK_PID") == str(os.getpid()):
+        return os.isatty(0) and hasattr(sys, "ps1")  # Python's own prompt
+    return os.isatty(0) or _task_is_interactive()
+
+
+def _task_is_interactive() -> bool:
+    """Return whether the Slurm task above this process has a terminal, and was given no script.
+
+    This also holds under ``nohup``, in a pipeline and in a Jupyter kernel, which have no terminal.
+    """
+    try:
+        task = Path("/proc", os.environ["SLURM_TASK_PID"])
+        has_terminal = (task / "fd/0").readlink().is_relative_to("/dev/pts")
+        arguments = (task / "cmdline").read_bytes().split(b"\0")[1:-1]
+    except (KeyError, OSError):
+        return False
+    return has_terminal and all(argument.startswith(b"-") for argument in arguments)
 
 
 def launcher_ends_job() -> bool:
@@ -75,10 +92,20 @@ def check_slurm_step(size: int | None = None) -> None:
     """Raise if ``srun`` has started several tasks without a process manager interface (PMI).
 
     Each task would run a separate job. This is assumed to be intended if ``size``, the requested
-    number of ranks, differs from the number of tasks.
+    number of ranks, differs from the number of tasks. The shell of ``srun --pty`` is the only task
+    left of its step: it can launch ranks, but has none to join, which ``size=None`` asks for.
     """
     tasks = int(os.environ.get("SLURM_STEP_NUM_TASKS", "1"))
-    if tasks > 1 and size in (None, tasks) and os.environ.keys().isdisjoint(RANK_VARIABLES):
+    if tasks == 1 or launcher_ends_job():
+        return
+    has_pmi = not os.environ.keys().isdisjoint(RANK_VARIABLES)
+    if is_in_srun_shell():
+        if size is None and (not has_pmi or _task_is_interactive()):
+            raise BackendError(
+                f"dectool.init() joins the {tasks} tasks of srun, but this shell has started only "
+                f"one process. Launch all with: dectool run SCRIPT --backend mpi -n {tasks}"
+            )
+    elif size in (None, tasks) and not has_pmi:
         raise BackendError(
             f"srun started {tasks} tasks without a process manager interface (PMI), so each would "
             "run a separate job. Use srun --mpi=pmi2 with MPICH, or --mpi=pmix with Open MPI"
