@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import ctypes
+import gc
 import os
 import pickle
 import signal
@@ -22,6 +24,7 @@ from dectool.backends.mpi.messages._objects import broadcast
 from dectool.communicator import Outcome, Settings, _stop
 from dectool.communicator._supervision import RunStoppedError
 from dectool.errors import ArgumentError, BackendError
+from dectool.kernels._room import _ROOM, clear_message_cache
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -32,6 +35,9 @@ _OUTPUT_DELAY = 1.0
 
 _LARGE = 1 << 20
 """Size from which an array of the outcome is broadcast by itself [byte]."""
+
+_WORTH_FREEING = 1 << 24
+"""Size of those arrays from which the run's memory is freed first, which takes time [byte]."""
 
 _thread: int | None = None
 """Identifier of the thread that made the first run."""
@@ -150,10 +156,22 @@ def _share_outcome(world: MPI.Intracomm, outcome: Outcome | None) -> Outcome:
 
     # A state may hold classes of a script, which pickle cannot send.
     packed = broadcast(world, None if outcome is None else dumps(outcome, stays_in_band))
-    count = world.bcast(len(arrays))
+    count, size = world.bcast((len(arrays), sum(array.nbytes for array in arrays)))
+    if size >= _WORTH_FREEING:
+        _free_run()
     buffers = [broadcast(world, None if world.rank else arrays[k]) for k in range(count)]
     shared: Outcome = unpickle_result(packed, "communicator", buffers)
     return shared
+
+
+def _free_run() -> None:
+    """Free the buffers and the shared memory of a run that has ended."""
+    gc.collect()  # the engine and the communicator are in reference cycles
+    _ROOM.clear()
+    clear_message_cache()
+    # glibc keeps freed blocks below 32 MiB, and cannot use them for larger arrays.
+    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(0)
 
 
 def _ignore_step(step: int) -> None:
