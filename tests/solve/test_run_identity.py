@@ -58,9 +58,10 @@ def test_a_finished_checkpoint_names_the_edited_part(part, tmp_path):
     requeue(tmp_path, backend="sim")
 
 
-def test_a_continued_run_warns_once_of_all_parts_but_not_of_numbers(tmp_path):
+def test_a_continued_run_warns_once_of_all_parts(tmp_path):
     requeue(tmp_path)
-    requeue(tmp_path, algorithm=algorithms.DGD(0.2), steps=6)
+    with pytest.warns(RuntimeWarning, match=r"this run has lr=0\.2"):
+        requeue(tmp_path, algorithm=algorithms.DGD(0.2), steps=6)
     with pytest.warns(RuntimeWarning, match="sampler.*algorithm.*problem.*topology") as caught:
         requeue(tmp_path, **EDITS, steps=8)
     assert len(caught) == 1

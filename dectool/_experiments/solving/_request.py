@@ -23,6 +23,7 @@ from dectool._experiments.solving.arguments._checkpoint import (
     find_continuation,
     has_stopped,
 )
+from dectool._experiments.solving.arguments._checkpoint_lock import CheckpointLock
 from dectool._experiments.solving.arguments._device import check_device
 from dectool._experiments.solving.arguments._duration import check_duration, check_pace
 from dectool._experiments.solving.arguments._no_problem import stand_in
@@ -68,6 +69,7 @@ class Request:
 
     Attributes:
         algorithm, options: As given.
+        lock: The lock of the checkpoint, which the constructor acquires and the caller closes.
         problem: The problem, or its stand-in.
         schedule: The topology of each step.
         steps: Number of the last step, or of the last record of a run with a ``duration``.
@@ -87,13 +89,17 @@ class Request:
         is_spread: Whether no process may evaluate the local function of another rank.
     """
 
-    def __init__(self, algorithm: Algorithm, problem: Problem | None, options: Options) -> None:
+    def __init__(
+        self, algorithm: Algorithm, problem: Problem | None, options: Options, lock: CheckpointLock
+    ) -> None:
         self.algorithm = algorithm
         self.options = options
+        self.lock = lock
         self._given = find_continuation(options.resume, options.checkpoint, options.x0)
         self._check_task(problem)
         self._check_measures()
         self._check_backend()
+        self._lock_checkpoint()
         self._check_resume()
         self._check_assumptions()
         self._prepare_data()
@@ -163,6 +169,21 @@ class Request:
         name = backend.backend if isinstance(backend, BaseCluster) else backend
         self.place = Placement(name, self.algorithm, options.missing, tasks)
 
+    def _lock_checkpoint(self) -> None:
+        """Become the only writer of the checkpoint, before its state is read."""
+        options = self.options
+        tasks = self.place.tasks
+        acquire = partial(
+            self.lock.acquire,
+            options.checkpoint,
+            self.steps,
+            options.stop,
+            resumes_own=self._given.is_own,
+        )
+        self._may_write = acquire() if tasks is None else tasks.call_on_first(acquire)
+        # The last holder may have created the file while this job was starting.
+        self._given = find_continuation(options.resume, options.checkpoint, options.x0)
+
     def _check_resume(self) -> None:
         """Read the history to continue, and check the checkpoint."""
         options, given, tasks = self.options, self._given, self.place.tasks
@@ -192,7 +213,7 @@ class Request:
         if self.duration is not None:
             check = partial(check_record_file, options.checkpoint, options.checkpoint_every)
         file = check() if tasks is None else tasks.call_on_first(check)
-        self.checkpoint = file if self.duration is None else None
+        self.checkpoint = file if self.duration is None and self._may_write else None
         self.record_file = None if self.duration is None else file
         has_keys = history is not None and history._identity is not None
         needs_keys = self.place.records_here and (has_keys or self.checkpoint is not None)

@@ -61,7 +61,9 @@ class Resumption:
         }
         self.history = history
         self._settings = _compare_settings(history, about)
-        self._numbers = _compare_numbers(before.get("parameters", {}), about["parameters"])
+        self._numbers = _compare_numbers(
+            before.get("parameters", {}), about["parameters"], is_finished=self._is_finished
+        )
         checks_objective = request.options.check and "objective" not in request.metrics
         checks_objective &= "among" not in self._settings
         # This comes first, so that the identity leaves out what an evaluation changes.
@@ -116,7 +118,7 @@ class Resumption:
             found.append(
                 f"resume holds the checkpoint of a run that differs in {listing(parts, len(parts))}"
             )
-        if self._is_finished:
+        if self._is_finished or self._request.resumes_own:
             found += self._numbers.values()
         if found and self._is_finished:
             found.append(
@@ -188,7 +190,9 @@ def _compare_settings(history: History, about: Mapping[str, Any]) -> dict[str, s
     return found
 
 
-def _compare_numbers(before: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, str]:
+def _compare_numbers(
+    before: Mapping[str, Any], now: Mapping[str, Any], *, is_finished: bool
+) -> dict[str, str]:
     """Return a message for each numeric hyperparameter that differs."""
     found = {}
     for name, stored in before.items():
@@ -197,5 +201,7 @@ def _compare_numbers(before: Mapping[str, Any], now: Mapping[str, Any]) -> dict[
             found[name] = (
                 f"resume holds a finished run with {name}={stored!r}, so no step is taken with "
                 f"{name}={given!r}"
+                if is_finished
+                else f"resume has {name}={stored!r}, but this run has {name}={given!r}"
             )
     return found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._display._job_log import is_batch_job, log_line
 from dectool._display._live_curve import LiveCurve
 from dectool._display._progress import _in_notebook, is_shown, show_status
 from dectool._experiments.solving._ending import cut_trace, describe_mean_accuracy, name_faults
@@ -26,6 +28,7 @@ from dectool._experiments.solving._inputs import (
 from dectool._experiments.solving._resume import Resumption
 from dectool._experiments.solving._streams import SideStreams
 from dectool._experiments.solving.arguments._checkpoint import (
+    _check_path,
     get_keys,
     nodes_of,
     warn_of_restart,
@@ -84,6 +87,9 @@ class PreparedSolve:
         self._start = self._compare_tasks()
         self._recorder: HistoryRecorder | None = None
         self._monitor: Monitor | None = None
+        self._has_log = bool(request.options.progress) or is_batch_job()
+        if self._has_log and request.place.records_here:
+            _log_resume(request)
 
     @contextmanager
     def watch(self) -> Iterator[bool]:
@@ -111,7 +117,8 @@ class PreparedSolve:
         begin = partial(start, n=request.problem.size, topology=request.schedule, **settings)
         quiet = np.errstate(over="ignore", invalid="ignore")  # an overflow is a divergence
         frees_gpu = nullcontext() if request.device is None else closing(request.device)
-        with frees_gpu, quiet, cleanup_on_sigterm(self._interrupt):
+        unlocks = cleanup_on_sigterm(request.lock.close)
+        with frees_gpu, quiet, cleanup_on_sigterm(self._interrupt), unlocks:
             new_recorder = partial(self._create_recorder, advance)
             try:
                 conclusion = execute(self._program, request.backend, begin, new_recorder)
@@ -132,7 +139,13 @@ class PreparedSolve:
 
     def _salvage(self, error: BaseException) -> History | None:
         """Return the history up to an error; another process may have recorded it."""
-        history: History | None = getattr(error, "history", None) or self._interrupt()
+        tasks = self._request.place.tasks
+        # After a signal, all tasks get here. Each may save the records, which no later job can.
+        is_signal = isinstance(error, SystemExit) and isinstance(error.__context__, RunStoppedError)
+        if is_signal and tasks is not None and self._request.duration is not None:
+            history = tasks.call_on_first(self._interrupt)
+        else:
+            history = getattr(error, "history", None) or self._interrupt()
         if history is not None and isinstance(error, DeadlockError):
             history.trace = vars(error).pop("trace", None)
             history.faults = vars(error).pop("faults", None)
@@ -343,9 +356,22 @@ class PreparedSolve:
             feed=RecordFeed(takes_all=options.on_record is not None),
             monitor=None if self._monitor is None else self._monitor.receive,
             record_file=request.record_file,
+            has_log=self._has_log,
         )
         self._recorder.identity = request.identity
         return self._recorder
+
+
+def _log_resume(request: Request) -> None:
+    """Name the file from which the run resumes, if there is one."""
+    given = request.options.resume
+    if request.resume is None or not isinstance(given, (str, os.PathLike)):
+        return
+    file = _check_path("resume", given)
+    if request.first < request.steps:
+        log_line(f"resuming from step {request.first} of {file}")
+    elif current_sources.get() is None:  # a study may have thousands of finished runs
+        log_line(f"the run in {file} has already finished at step {request.first}")
 
 
 def _review_rounds(request: Request, history: History) -> None:

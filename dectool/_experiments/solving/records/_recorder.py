@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._device_arrays._placement import to_host
+from dectool._display._job_log import log_line
 from dectool._experiments.solving._identity import Identity
 from dectool._experiments.solving._inputs import InputFiles, find_inputs
 from dectool._experiments.solving.arguments._checkpoint import (
@@ -89,6 +90,7 @@ class HistoryRecorder:
         feed: Selects the records for ``monitor``.
         monitor: Gets them in the caller's process, and returns whether the run is to end.
         record_file: The file of a timed run.
+        has_log: Whether to print a line for a save that a signal or an interrupt causes.
     """
 
     records: Records
@@ -104,6 +106,7 @@ class HistoryRecorder:
     feed: RecordFeed
     monitor: Callable[[Numbered], bool] | None
     record_file: Checkpoint | None = None
+    has_log: bool = False
 
     def __post_init__(self) -> None:
         records = self.records
@@ -247,6 +250,8 @@ class HistoryRecorder:
                 own = [report.summary.previous for report in reports.each if report.summary]
                 history._previous = np.stack(own) if own else before
             self._save(history, self.checkpoint.path)
+            if first.is_saved and self.has_log:
+                log_line(f"saved step {step} to {self.checkpoint.path} after a signal")
             self._warn_of_unsaved(reports)
         elif step == 0:  # a state that cannot be saved is reported before any work is lost
             for name, value in records.gather_state(reports).items():
@@ -335,6 +340,9 @@ class HistoryRecorder:
         history = self._create_partial_history()
         if self.file is not None:
             self.file.write(history)
+        if self.record_file is not None and self.has_log:
+            self.has_log = False  # both the backend and the caller may ask for this history
+            log_line(f"saved the records up to step {history.step} to {self.record_file.path}")
         return history
 
     def _create_partial_history(self) -> History:
