@@ -20,8 +20,9 @@ def may_be_task() -> bool:
     return not IS_WINDOWS and any(name in os.environ for name in _VARIABLES)
 
 
-def is_only_task() -> bool:
-    """Return whether this process is the only task of a Slurm step, as is usual in a job array."""
-    others = ("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "WORLD_SIZE")  # a step may start a launcher
-    is_single = all(os.environ.get(name, "1") == "1" for name in others)
-    return is_single and os.environ.get("SLURM_STEP_NUM_TASKS") == "1"
+def count_tasks() -> int:
+    """Return the number of tasks that this process's launcher has started; 0 if none says so."""
+    # The only task of a Slurm step may start a further launcher.
+    names = ("SLURM_STEP_NUM_TASKS", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "WORLD_SIZE")
+    sizes = [os.environ.get(name, "") for name in names]
+    return max((int(size) for size in sizes if size.isdecimal()), default=0)

@@ -19,6 +19,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
+from dectool._experiments.solving.arguments import _checkpoint_lock
 from dectool._experiments.studies import _batch, _claims, _executor, _payloads, _storage
 from dectool._io._locks import FileLock
 
@@ -161,6 +162,27 @@ def test_without_locks_only_the_file_tells_of_a_holder(tmp_path, monkeypatch):
     assert second.acquire()
     first.release()
     second.release()
+
+
+@pytest.mark.parametrize("is_study", [True, False])
+def test_the_processes_of_one_job_take_turns_with_a_checkpoint(
+    tmp_path, monkeypatch, capsys, is_study
+):
+    def solve(method, seed):
+        problem = problems.Averaging([[0.0], [1.0]])
+        saves = {"checkpoint": tmp_path / "run.npz", "checkpoint_every": 2}
+        return dectool.solve(method(0.1), problem, steps=2, **saves)
+
+    lock = FileLock(_checkpoint_lock._name_lock(tmp_path / "run.npz"))
+    assert lock.acquire()
+    monkeypatch.setattr(_checkpoint_lock, "time", SimpleNamespace(sleep=lambda _: lock.release()))
+    if is_study:
+        (run,) = dectool.study(solve, [algorithms.DGD])
+    else:
+        monkeypatch.setenv("PMI_SIZE", "2")
+        run = solve(algorithms.DGD, 0)
+    assert run.status == "completed"
+    assert "waiting for another run" in capsys.readouterr().err
 
 
 # -- several processes -----------------------------------------------------------------------------

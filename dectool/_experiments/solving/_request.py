@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, final
 
 from dectool._experiments.solving._identity import Identity, list_parts
+from dectool._experiments.solving._inputs import current_sources
 from dectool._experiments.solving._options import Options
 from dectool._experiments.solving.arguments._among import (
     check_among,
@@ -50,6 +51,7 @@ from dectool._runtime._pool import BaseCluster
 from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._user_code._caches import check_caches
 from dectool._utils._checks import check_int
+from dectool._utils._tasks import count_tasks
 from dectool.algorithms import Algorithm, TorchAlgorithm, check_needs
 from dectool.algorithms._field_order import check_field_order
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
@@ -173,12 +175,15 @@ class Request:
         """Become the only writer of the checkpoint, before its state is read."""
         options = self.options
         tasks = self.place.tasks
+        # The workers of a study, and tasks that each simulate, take turns with one file.
+        has_siblings = current_sources.get() is not None or (tasks is None and count_tasks() > 1)
         acquire = partial(
             self.lock.acquire,
             options.checkpoint,
             self.steps,
             options.stop,
             resumes_own=self._given.is_own,
+            waits=has_siblings,
         )
         self._may_write = acquire() if tasks is None else tasks.call_on_first(acquire)
         # The last holder may have created the file while this job was starting.

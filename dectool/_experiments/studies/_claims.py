@@ -31,7 +31,7 @@ from dectool._experiments.studies._storage import (
 )
 from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._io._locks import FileLock
-from dectool._utils._tasks import is_only_task, may_be_task
+from dectool._utils._tasks import count_tasks, may_be_task
 from dectool.comparison._run import StoredIterates
 
 BUSY = "busy"
@@ -167,7 +167,7 @@ def run_remotely(job: Callable[[Path | None], Outcome], slot: Slot, is_first_pas
         return run_job(job, slot.place)
     with closing(Claims()) as claims:
         # The tasks of a launcher must not decide differently, since the run may need them all.
-        is_alone = is_only_task() or not would_join()
+        is_alone = count_tasks() == 1 or not would_join()
         while is_alone and (other := claims.take(slot)):
             if isinstance(x := other.get("x"), StoredIterates):
                 return {**other, "x": x.load()}

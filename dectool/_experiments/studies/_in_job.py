@@ -26,7 +26,7 @@ from dectool._experiments.studies._storage import (
     start_job,
 )
 from dectool._runtime._pool import TIMEOUT
-from dectool._utils._tasks import is_only_task
+from dectool._utils._tasks import count_tasks
 from dectool.backends._jobs._mpi_runs import watch_runs
 from dectool.communicator import Settings
 
@@ -146,7 +146,7 @@ class TaskStudy:
             if not isinstance(stored, Mapping):
                 missing.append(number)
             has_joined = has_joined or _has_joined(stored)
-        for number in [] if is_only_task() else missing:
+        for number in [] if count_tasks() == 1 else missing:
             try:
                 result = self._attempt(number, self._places[number])
             except _Abandoned as abandoned:

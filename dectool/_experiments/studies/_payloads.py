@@ -62,7 +62,7 @@ class PayloadFiles:
 
     def write(self, jobs: Sequence[Job]) -> dict[int, Payload]:
         """Return the payloads, by number, of those jobs that share large data with others."""
-        payloads = {}
+        payloads: dict[int, Payload] = {}
         for group in _group_by_data(jobs):
             if len(group) == 1 or len(self._pack([jobs[group[0]]])) < _LARGE:
                 continue

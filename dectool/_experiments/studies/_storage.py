@@ -382,5 +382,5 @@ def _move(old: Path, place: Path, outcome: Outcome | str) -> Outcome | str:
         except OSError:
             if not exists(place / "result.json"):  # else another process was faster
                 raise
-        return save(place, outcome)
+        outcome = save(place, outcome)
     return outcome

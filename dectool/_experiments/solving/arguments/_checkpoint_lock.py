@@ -8,16 +8,21 @@ each write replaces the checkpoint.
 from __future__ import annotations
 
 import os
+import time
 import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, final
 
+from dectool._display._job_log import log_line
 from dectool._experiments.solving.arguments._checkpoint import _check_path, has_stopped
 from dectool._io._atomic import _follow_link
 from dectool._io._locks import FileLock
 from dectool.errors import ArgumentError, DataError
 from dectool.history import UNFINISHED, History
+
+_POLL = 0.2
+"""Time between two attempts of a run that waits [s]."""
 
 
 @final
@@ -27,8 +32,12 @@ class CheckpointLock:
     def __init__(self) -> None:
         self._lock: FileLock | None = None
 
-    def acquire(self, checkpoint: Any, steps: int, stop: Any, *, resumes_own: bool) -> bool:
+    def acquire(
+        self, checkpoint: Any, steps: int, stop: Any, *, resumes_own: bool, waits: bool
+    ) -> bool:
         """Return whether the run may write its checkpoint; one that is finished need not.
+
+        With ``waits``, it waits for another holder, which may be a process of the same job.
 
         Raises:
             ArgumentError: Another run holds the lock, and this one has steps to take.
@@ -37,15 +46,21 @@ class CheckpointLock:
             return True
         file = _check_path("checkpoint", checkpoint)
         self._lock = FileLock(_name_lock(file))
-        if self._lock.acquire():
-            return True
-        if resumes_own and _is_finished(file, steps, stop):
-            return False
-        raise ArgumentError(
-            f"checkpoint={str(file)!r} is in use by another run; wait until that has ended, or "
-            "pass a different file to each run, such as one named after its hyperparameters or "
-            "SLURM_ARRAY_TASK_ID"
-        )
+        has_waited = False
+        while not self._lock.acquire():
+            if resumes_own and _is_finished(file, steps, stop):
+                return False
+            if not waits:
+                raise ArgumentError(
+                    f"checkpoint={str(file)!r} is in use by another run; wait until that has "
+                    "ended, or pass a different file to each run, such as one named after its "
+                    "hyperparameters or SLURM_ARRAY_TASK_ID"
+                )
+            if not has_waited:
+                log_line(f"waiting for another run that writes the checkpoint {file}")
+            has_waited = True
+            time.sleep(_POLL)
+        return True
 
     def close(self) -> None:
         """Release the lock, if this process holds it."""
