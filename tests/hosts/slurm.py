@@ -197,7 +197,10 @@ class Slurm:
 
     def boot(self, node: str) -> None:
         """Start a node that has crashed; Slurm then requeues the jobs that ran on it."""
+        # Slurm takes minutes to notice a reboot that follows the start of a job within seconds.
+        self.run(f"scontrol update NodeName={node} State=DOWN Reason=crashed")
         self._call("boot", node)
+        self.run(f"scontrol update NodeName={node} State=RESUME")
 
     def _call(self, function: str, node: str) -> None:
         status, output = self.run(f"cd .. && bash '{_SCRIPT}' {function} {node}")
