@@ -79,7 +79,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows bytecode etcd resolve oldest newest oldest-torch lint docs notebooks pages bench gpu clean
+.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows bytecode etcd slurm resolve oldest newest oldest-torch lint docs notebooks pages bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -133,6 +133,9 @@ bytecode: $(VENV)/.dev
 
 etcd:  ## install etcd into .etcd for the tests that need it, unless it is on the PATH
 	.ci/etcd
+
+slurm: $(VENV)/.dev  ## unpack Slurm into .slurm for the tests that need it; needs root and apt-get
+	.ci/slurm $(BIN)/python
 
 resolve: $(VENV)/.dev  ## check that the pins and each extra install on every claimed platform
 	SAMPLE=$(SAMPLE) $(BIN)/python .ci/resolve.py
@@ -231,7 +234,7 @@ gpu:  ## tests and measurements on a GPU, in the current Python environment
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
 	rm -rf .venv .venv-openmpi $(OLDEST) $(NEWEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
-	  demo-output .etcd
+	  demo-output .etcd .slurm
 	rm -rf .coverage .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	rm -f backends/mpi/memory/*.so dectool/kernels/*.so
 	find backends benchmarks dectool docs examples sim tests -name __pycache__ -prune -exec rm -rf {} +
