@@ -31,7 +31,7 @@ from dectool.theory._split import (
     split_fields,
     warn_if_slow,
 )
-from dectool.theory.random_graphs._analysis import RandomGraphs, resolve_graphs
+from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
 
 _Complex = np.ndarray[Any, np.dtype[np.complex128]]
@@ -221,8 +221,8 @@ def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) 
     algorithm's initialization fixes these quantities. For a step that is not affine, M is the
     Jacobian at the limit of the run; see :func:`iteration`.
 
-    On random graphs, where the step has the matrix :math:`M_k` with probability :math:`p_k`, it is
-    the factor of the root mean square distance:
+    On random graphs or with a shared coin, where the step has the matrix :math:`M_k` with
+    probability :math:`p_k`, it is the factor of the root mean square distance:
 
     .. math:: \max |\lambda(\textstyle\sum_k p_k M_k \otimes M_k)|^{1/2}
 
@@ -230,11 +230,8 @@ def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) 
     and reaches the floor. The step must be affine in its state. On a problem that is not quadratic,
     the optimum must be a fixed point on every graph.
 
-    A distribution that is unknown or has more than 4,096 graphs is replaced by up to 2,000 draws
-    with a fixed seed. The result is then a float with the attribute ``standard_error``. For a state
-    of more than 128 numbers, that is a first-order estimate, which leaves out the sample's bias.
-    The test of independence sees only those first steps. It misses a later change, and a graph
-    that is used in three steps or fewer, such as an all-reduce at the start.
+    Unless the graphs can be listed, the result is a float with the attribute ``standard_error``.
+    That is 0 if the schedule's law gives the exact result; see :doc:`/reference/random_graphs`.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.
@@ -244,7 +241,7 @@ def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) 
 
     Raises:
         ArgumentError: :func:`iteration` does not support the algorithm; or, on random graphs, a
-            condition above fails or memory is too small.
+            condition above fails, or the sample or memory is too small.
         TopologyError: The graphs of a schedule without a period are evidently not independent.
 
     Example:
@@ -257,7 +254,11 @@ def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) 
         >>> round(rate(algorithms.Gossip(), values, pairs) ** 2, 9)
         0.5
     """
-    graphs = resolve_graphs("rate", algorithm, problem, topology)
-    if isinstance(graphs, RandomGraphs):
-        return graphs.analyze(algorithm).estimate_rate()
-    return iteration(algorithm, problem, graphs).rate
+    return predict_on(
+        "rate",
+        algorithm,
+        problem,
+        topology,
+        lambda schedule: iteration(algorithm, problem, schedule).rate,
+        lambda graphs: graphs.analyze(algorithm).estimate_rate(),
+    )

@@ -20,7 +20,8 @@ from dectool.theory._linearize import noise_of
 from dectool.theory._period_map import PeriodMap
 from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._split import nonconserved_basis, warn_if_slow
-from dectool.theory.random_graphs._analysis import RandomGraphs, resolve_graphs
+from dectool.theory.random_graphs._analysis import RandomGraphs
+from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
 from dectool.topology._estimate import EstimatedArray
 
@@ -102,10 +103,14 @@ def steady_state(
         A. H. Sayed, Adaptation, learning, and optimization over networks, Foundations and Trends
         in Machine Learning 7(4-5), 2014, chapter 11.
     """
-    graphs = resolve_graphs("steady_state", algorithm, problem, topology)
-    if isinstance(graphs, RandomGraphs):
-        return _solve_on_random_graphs(algorithm, graphs, noise)
-    return build_noisy_map(algorithm, problem, graphs, noise).steady_state()
+    return predict_on(
+        "steady_state",
+        algorithm,
+        problem,
+        topology,
+        lambda schedule: build_noisy_map(algorithm, problem, schedule, noise).steady_state(),
+        lambda graphs: _solve_on_random_graphs(algorithm, graphs, noise),
+    )
 
 
 def _solve_on_random_graphs(algorithm: Algorithm, graphs: RandomGraphs, noise: Any) -> SteadyState:
@@ -118,14 +123,14 @@ def _solve_on_random_graphs(algorithm: Algorithm, graphs: RandomGraphs, noise: A
             f"{algorithm.name} accumulates noise or the effect of its graphs in an undamped mode "
             f"on {graphs.schedule.name}, so it has no unique steady state; use mean_square_error"
         )
-    if sample.is_exact:
+    if sample.is_exact and graphs.variance is None:
         return _summarize(analysis.compute_covariance(sample.probabilities), problem.size)
 
     def measure(p: Floats) -> Floats:
         state = _summarize(analysis.compute_covariance(p), problem.size)
         return np.append(state.covariance, [state.variance, state.mean_variance])
 
-    values = sample.estimate(measure)
+    values = analysis.estimate(measure)
     shape = (problem.size * problem.dim, -1)
     errors = values.standard_error[:-2].reshape(shape)
     return SteadyState(EstimatedArray(values[:-2].reshape(shape), errors), values[-2], values[-1])

@@ -14,7 +14,7 @@ import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, NoReturn, final
+from typing import Any, NoReturn, cast, final
 
 import numpy as np
 
@@ -25,6 +25,7 @@ from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.problems._oracle import Batch, Oracle
 from dectool.theory._arguments import Floats
+from dectool.theory._coin import Coin, create_step_error
 from dectool.theory._split import split_fields
 from dectool.theory._stepper import Stepper
 from dectool.theory._units import find_units
@@ -52,15 +53,13 @@ class _ProbingOracle(Oracle):
 
     @property
     def step(self) -> int:
-        """The step number, which only a periodic algorithm may read."""
-        algorithm = self._owner.algorithm
-        if algorithm.period == 1:
-            raise ArgumentError(
-                f"{algorithm.name} reads grad.step, so it may change from step to step and no "
-                "single matrix describes it; if it is periodic, define its period in steps, as a "
-                "class attribute (period = 4) or a property"
-            )
-        return self._step
+        """The step number, which only a periodic algorithm or the stream of a coin may use."""
+        owner = self._owner
+        if owner.algorithm.period != 1:
+            return self._step
+        if owner.coin is None:
+            raise create_step_error(owner.algorithm.name)
+        return cast(int, owner.coin.watch_step(self._step))
 
     @step.setter
     def step(self, k: int) -> None:
@@ -112,6 +111,7 @@ class PeriodMap:
         model: The problem that gives the gradients.
         schedule: The topology of each step.
         within: Whether results have the iterates of the intermediate steps as further rows.
+        coin: If set, it decides the step's shared draw.
 
     Attributes:
         period: Steps in a period.
@@ -130,7 +130,9 @@ class PeriodMap:
         model: Problem,
         schedule: Schedule,
         within: bool = False,
+        coin: Coin | None = None,
     ) -> None:
+        self.coin = coin
         self.algorithm = algorithm
         self.problem = problem
         self.model = model
@@ -144,7 +146,7 @@ class PeriodMap:
         self._within = within
         self._warm = WARM
         self._settled: set[str] = set()
-        self._stepper = Stepper(comm, algorithm, schedule, partial(_ProbingOracle, self))
+        self._stepper = Stepper(comm, algorithm, schedule, partial(_ProbingOracle, self), coin)
 
     def warm_up(self, x0: Floats, periods: int = WARM, settle: bool = False) -> list[State]:
         """Return the states from step 0 to the end of the warm-up, whose last one defines s.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -17,13 +17,14 @@ from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import check_algorithm
-from dectool.theory._iteration import rate
+from dectool.theory._iteration import iteration
 from dectool.theory._linearize import as_quadratic
 from dectool.theory._probe import probe_algorithm
 from dectool.theory._rest import NoRateError
 from dectool.theory._search import find_edge, scale_by
 from dectool.theory._split import common_eigenvectors, warn_if_slow
-from dectool.theory.random_graphs._analysis import RandomGraphs, resolve_graphs
+from dectool.theory.random_graphs._analysis import RandomGraphs
+from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
 from dectool.topology._estimate import Estimate
 
@@ -79,9 +80,18 @@ def largest_stable_lr(
         raise ArgumentError(
             f"{algorithm.name} has no step size lr, so there is no largest stable one"
         )
-    graphs = resolve_graphs("largest_stable_lr", algorithm, quadratic, topology)
-    if isinstance(graphs, RandomGraphs):
-        return _search_random_graphs(algorithm, graphs)
+    return predict_on(
+        "largest_stable_lr",
+        algorithm,
+        quadratic,
+        topology,
+        partial(_search_period, algorithm, quadratic),
+        partial(_search_random_graphs, algorithm),
+    )
+
+
+def _search_period(algorithm: Algorithm, quadratic: Problem, graphs: Schedule) -> float:
+    """Return the edge of stability on a periodic schedule."""
     target = as_quadratic(quadratic)
     changed: Any = dataclasses.replace
     unit = 1.0 / target.L_max
@@ -134,7 +144,7 @@ def _search_random_graphs(algorithm: Algorithm, graphs: RandomGraphs) -> float:
     width = large * (1e-10 if sample.is_exact else 1e-5)
     edge = float(optimize.brentq(excess, large / 2, large, xtol=width))
     if sample.is_exact:
-        return edge
+        return edge if graphs.variance is None else Estimate(edge, 0.0)
     # An error of the rate moves the edge by that error over the slope of the rate. Both are taken
     # beyond the edge, where a slow stable mode does not hide the unstable one.
     beyond: Any = graphs.analyze(changed(algorithm, lr=1.02 * edge)).estimate_rate()
@@ -143,7 +153,7 @@ def _search_random_graphs(algorithm: Algorithm, graphs: RandomGraphs) -> float:
 
 def _converges(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> bool:
     try:
-        return rate(algorithm, problem, topology) < 1.0
+        return iteration(algorithm, problem, topology).rate < 1.0
     except NoRateError:
         return False
 

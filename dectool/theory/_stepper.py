@@ -8,6 +8,7 @@ arrays with a rank axis, by name. Arrays inside containers get names of their ow
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, final
 
@@ -37,6 +38,7 @@ from dectool.communicator import Communicator
 from dectool.communicator._generators import changed_since, global_states
 from dectool.errors import ArgumentError
 from dectool.problems import Oracle
+from dectool.theory._coin import Coin, create_draw_error
 from dectool.topology import Schedule, Topology
 
 
@@ -57,6 +59,7 @@ class Stepper:
         algorithm: The algorithm.
         schedule: The topology of each step.
         new_oracle: Creates the oracle for a communicator.
+        coin: If set, it decides the step's shared draw.
 
     Attributes:
         draws: Number of the next minibatch.
@@ -70,7 +73,9 @@ class Stepper:
         algorithm: Algorithm,
         schedule: Schedule,
         new_oracle: Callable[[Communicator], Oracle],
+        coin: Coin | None = None,
     ) -> None:
+        self._coin = coin
         self._comm = comm
         self._algorithm = algorithm
         self._schedule = schedule
@@ -110,7 +115,7 @@ class Stepper:
             self._run = self._run_each_rank
             after = self._run(k, value)
         if before and (changed_since(before[0]) or self._generators.read() != before[1]):
-            raise self._randomized()
+            raise create_draw_error(self._algorithm.name)
         if np.shape(after["x"]) != (self._comm.size, self._grad._problem.dim):
             raise ArgumentError(
                 f"{self._algorithm.name} returned x of shape {np.shape(after['x'])[1:]}, but each "
@@ -130,13 +135,15 @@ class Stepper:
         if watched:
             comm.rng("compression")  # every compressor opens this stream, but few draw from it
         streams = save_streams(comm._clock, np.size(comm.rank)) if watched else []
-        if batched:
-            seen = VectorizedCommunicator(comm), batch_state(value), VectorizedOracle(grad)
-            after = run_vectorized(method, comm.size, *seen)
-        else:
-            after = method(comm, value, grad)
+        seen = VectorizedCommunicator(comm) if batched else comm
+        with self._coin.intercept(seen, k) if self._coin and is_step else nullcontext():
+            if batched:
+                arguments = seen, batch_state(value), VectorizedOracle(grad)
+                after = run_vectorized(method, comm.size, *arguments)
+            else:
+                after = method(comm, value, grad)
         if watched and save_streams(comm._clock, np.size(comm.rank)) != streams:
-            raise self._randomized()
+            raise create_draw_error(algorithm.name)
         if not isinstance(after, Mapping) or "x" not in after:
             raise ArgumentError(f"{algorithm.name}: init and step must return State(x=...)")
         self._kind = type(after) if isinstance(after, State) else State
@@ -183,12 +190,6 @@ class Stepper:
                 "give every rank the same fields"
             )
         return after
-
-    def _randomized(self) -> ArgumentError:
-        return ArgumentError(
-            f"{self._algorithm.name} draws random numbers, so it changes from step to step and no "
-            "single matrix describes it; measure it with dectool.solve"
-        )
 
 
 def _flatten(state: Mapping[str, Any]) -> State:

@@ -37,8 +37,8 @@ from dectool.theory.random_graphs._analysis import (
     Analysis,
     RandomGraphs,
     check_kronecker,
-    resolve_graphs,
 )
+from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
 from dectool.topology._estimate import EstimatedCount
 from dectool.topology.schedules._sample import Sample
@@ -92,11 +92,15 @@ def mean_square_error(
         0.166666667
     """
     k = check_count("steps", steps, 0)
-    graphs = resolve_graphs("mean_square_error", algorithm, problem, topology)
-    if isinstance(graphs, RandomGraphs):
+
+    def on_period(schedule: Schedule) -> float:
+        spread = build_noisy_map(algorithm, problem, schedule, noise, x0)
+        return _error_after(spread, algorithm, problem, k)
+
+    def on_random(graphs: RandomGraphs) -> float:
         return graphs.analyze(algorithm, check_noise(problem, noise), x0).estimate_error(k)
-    spread = build_noisy_map(algorithm, problem, graphs, noise, x0)
-    return _error_after(spread, algorithm, problem, k)
+
+    return predict_on("mean_square_error", algorithm, problem, topology, on_period, on_random)
 
 
 @holds_caches
@@ -173,15 +177,11 @@ def transient_time(
         raise ArgumentTypeError(
             f"lr is {step!r}; expected a function of the horizon, such as lambda T: T ** -0.5"
         )
-    graphs = resolve_graphs("transient_time", algorithm, problem, topology)
-    if isinstance(graphs, RandomGraphs):
-        scale = check_noise(problem, noise)
-        return _search_random_graphs(algorithm, graphs, scale, start, step, factor, most)
     changed: Any = dataclasses.replace
     # A user's step may depend on the number of samples, which the quadratic does not have.
     probed = target if is_builtin(type(algorithm)) else problem
 
-    def fails(horizon: int) -> bool:
+    def fails(graphs: Schedule, horizon: int) -> bool:
         alpha = float(step(horizon))
         found = []
         for one in (changed(algorithm, lr=alpha), AllReduceGD(lr=alpha)):
@@ -194,7 +194,14 @@ def transient_time(
             found.append(_error_after(spread, one, target, horizon))
         return not found[0] <= factor * found[1]
 
-    return _find_horizon(fails, most)
+    def on_period(schedule: Schedule) -> float:
+        return _find_horizon(partial(fails, schedule), most)
+
+    def on_random(graphs: RandomGraphs) -> float:
+        scale = check_noise(problem, noise)
+        return _search_random_graphs(algorithm, graphs, scale, start, step, factor, most)
+
+    return predict_on("transient_time", algorithm, problem, topology, on_period, on_random)
 
 
 def _search_random_graphs(
@@ -233,9 +240,11 @@ def _search_random_graphs(
         return not analysis.compute_error(p, horizon, explicit=True) <= factor * baseline
 
     found = _find_horizon(fails, most)
-    if sample.is_exact or found == math.inf:
+    if found == math.inf:
         return found
     horizon = int(found)
+    if sample.is_exact:
+        return found if graphs.variance is None else EstimatedCount(horizon, 0.0)
 
     def compute_ratio(horizon: int, p: Floats) -> float:
         analysis, baseline = analyze(horizon)

@@ -46,6 +46,7 @@ from dectool.topology.schedules._basic import (
     static,
 )
 from dectool.topology.schedules._equi import equidyn, equistatic
+from dectool.topology.schedules._failing_links import failing_links
 from dectool.topology.schedules._law import Law
 from dectool.topology.schedules._matcha import MatchaPlan, matcha, matcha_plan
 from dectool.topology.schedules._pairs import (
@@ -104,6 +105,7 @@ __all__ = [
     "erdos_renyi",
     "expected_contraction",
     "exponential",
+    "failing_links",
     "fastest_consensus",
     "finite_time_length",
     "from_graph",

@@ -26,7 +26,7 @@ class Estimate(float):
         return type(self), (float(self), self.standard_error)
 
     def __repr__(self) -> str:
-        return f"{float(self)!r} (estimate, standard error {self.standard_error:.2g})"
+        return f"{float(self)!r}{_describe(self.standard_error)}"
 
 
 @final
@@ -44,7 +44,7 @@ class EstimatedCount(int):
         return type(self), (int(self), self.standard_error)
 
     def __repr__(self) -> str:
-        return f"{int(self)} (estimate, standard error {self.standard_error:.2g})"
+        return f"{int(self)}{_describe(self.standard_error)}"
 
 
 @final
@@ -95,10 +95,15 @@ class EstimatedArray(np.ndarray[Any, np.dtype[np.float64]]):
         return type(self), (np.asarray(self), self.standard_error)
 
     def __repr__(self) -> str:
-        return f"{np.asarray(self)!r} {self._describe()}"
+        return f"{np.asarray(self)!r}{self._describe()}"
 
     def __str__(self) -> str:
-        return f"{np.asarray(self)} {self._describe()}"
+        return f"{np.asarray(self)}{self._describe()}"
 
     def _describe(self) -> str:
-        return f"(estimate, standard error up to {self.standard_error.max(initial=0.0):.2g})"
+        return _describe(self.standard_error.max(initial=0.0), "up to ")
+
+
+def _describe(error: float, bound: str = "") -> str:
+    """Return what follows a value in its text; nothing if the value is exact."""
+    return f" (estimate, standard error {bound}{error:.2g})" if error else ""

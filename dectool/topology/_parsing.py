@@ -306,6 +306,14 @@ _FORMS = {
     "matcha": _make_schedule_form(
         graphs.matcha, "matcha:torus,budget=0.5", "budget", budget=parse_float, seed=parse_int
     ),
+    "failing_links": _make_graph_form(
+        _build_from_graph(graphs.failing_links),
+        "failing_links:torus,p=0.2",
+        *("graph", "p"),
+        graph=str,
+        p=parse_float,
+        seed=parse_int,
+    ),
     "b_connected": _make_graph_form(
         _build_from_graph(graphs.b_connected),
         "b_connected:ring,window=2",

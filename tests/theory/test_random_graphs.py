@@ -263,7 +263,7 @@ def test_sampled_results_are_within_three_standard_errors(name):
 
 
 @pytest.mark.parametrize("name", ["rate", "error"])
-def test_large_states_get_the_first_order_standard_error(name, monkeypatch):
+def test_two_splits_of_this_sample_give_about_the_first_order_error(name, monkeypatch):
     def predict(schedule):
         return RESULTS[name](METHODS["local steps"], PROBLEM, schedule)
 

@@ -13,7 +13,7 @@ import pytest
 from dectool import topology
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._estimate import Estimate, EstimatedArray, EstimatedCount
-from dectool.topology.schedules._sample import sample_graphs
+from dectool.topology.schedules._sample import draw_graphs, list_graphs
 
 RING = topology.ring(6)
 GRAPHS = [RING, topology.star(6)]
@@ -30,11 +30,11 @@ def own(make, size=6):
 
 
 def draw(schedule):
-    return sample_graphs("test", schedule, most=0, draws=100)
+    return draw_graphs("test", schedule, 100)
 
 
 def hide_law(schedule):
-    known = sample_graphs("test", schedule, most=1000, draws=1)
+    known = list_graphs(schedule, 1000)
     chosen = np.searchsorted(known.probabilities.cumsum(), UNIFORM)
     return own(lambda k: known.graphs[chosen[k]], schedule.size)
 
@@ -52,14 +52,14 @@ def hide_law(schedule):
     ],
 )
 def test_a_small_law_is_listed_and_a_large_one_is_drawn(schedule):
-    found = sample_graphs("test", schedule, most=100, draws=5)
+    found = list_graphs(schedule, 100)
     X = np.random.default_rng(0).random((schedule.size, schedule.size))
     moments = [graph.W @ X @ graph.W.T for graph in found.graphs]
     assert found.is_exact
     np.testing.assert_allclose(
         np.tensordot(found.probabilities, moments, 1), schedule.law.forward(X)
     )
-    assert not sample_graphs("test", schedule, most=1, draws=5).is_exact
+    assert list_graphs(schedule, 1) is None
 
 
 @pytest.mark.slow

@@ -24,6 +24,7 @@ class Draws:
         sources: The generators that were requested.
         tosses: What is known about each value that was drawn.
         constants: The place and value of each plain number that was averaged.
+        decisions: The number of alternatives of each decision so far.
         probability: That of the decisions so far.
         untried: The scripts of the alternatives that this pass has found.
     """
@@ -34,6 +35,7 @@ class Draws:
         self.sources: list[Source] = []
         self.tosses: list[Toss] = []
         self.constants: list[tuple[int, Any]] = []
+        self.decisions: list[int] = []
         self.probability = 1.0
         self.untried: list[tuple[int, ...]] = []
 
@@ -57,6 +59,7 @@ class Draws:
             self.untried += [(*self._taken, other) for other in range(1, len(chances))]
         check_outcomes(1 + len(self.untried))
         self._taken.append(choice)
+        self.decisions.append(len(chances))
         self.probability *= chances[choice]
         return choice
 

@@ -160,7 +160,6 @@ def _comparison(operation: Callable[[Any, Any], Any]) -> Callable[..., Any]:
     return method
 
 
-@final
 class Counter:
     """An integer that records its uses: the step number, or a count in the state.
 

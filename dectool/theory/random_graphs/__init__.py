@@ -14,9 +14,11 @@ and the squared rate is its spectral radius on the part of s that decays. Jensen
 :math:`T(S) \succeq \bar A S \bar A^\top` for the mean :math:`\bar A`, so a step whose mean is
 stable can still diverge.
 
-``_steps`` and ``_exchanges`` extract the matrices, ``_moments`` applies T, ``_subspaces`` removes
-conserved quantities, ``_solvers`` has the linear algebra. ``_decay`` gives the rate, ``_errors``
-the errors, and ``_analysis`` adds the standard errors of sampled graphs.
+A coin that all ranks share is a part of the outcome k. ``_distribution`` chooses between a list of
+the graphs, their law and a sample. ``_steps`` and ``_exchanges`` extract the matrices, ``_moments``
+and ``_law_moments`` apply T, ``_subspaces`` removes conserved quantities, and ``_solvers`` has the
+linear algebra. ``_decay`` gives the rate, ``_errors`` the errors, and ``_analysis`` adds the
+standard errors.
 
 References:
     O. L. V. Costa, M. D. Fragoso & R. P. Marques, Discrete-time Markov jump linear systems,

@@ -1,9 +1,7 @@
 """Mean-square results for a problem on a random schedule, with standard errors if it is sampled.
 
-A result is a function of the graphs' probabilities. For a small state, its standard error comes
-from halves of the sample, and includes the bias. For a large state, where each half would take
-seconds, it is the first-order one: the standard deviation of the derivatives by the drawn graphs'
-probabilities, over the root of the number of draws.
+A result is a function of the graphs' probabilities. Its standard error comes from halves of the
+sample, and includes the bias.
 """
 
 from __future__ import annotations
@@ -21,67 +19,82 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.problems._memory import check_memory
-from dectool.theory._arguments import Floats, Ints, check_algorithm, check_problem
+from dectool.theory._arguments import Floats
+from dectool.theory._coin import OVER_SEEDS, Coin, NoSingleMatrixError, create_draw_error
 from dectool.theory._linearize import as_quadratic, is_quadratic
-from dectool.theory._period_map import PeriodMap
+from dectool.theory._period_map import WARM, PeriodMap
 from dectool.theory._probe import check_setting
 from dectool.theory._split import warn_if_slow
 from dectool.theory.random_graphs._decay import Decay
 from dectool.theory.random_graphs._errors import Moments, StepMaps, find_limit
-from dectool.theory.random_graphs._moments import check_size, multiply
-from dectool.theory.random_graphs._steps import Step, StepReader
-from dectool.topology import Schedule, Topology, as_schedule
-from dectool.topology._estimate import Estimate
-from dectool.topology.schedules._sample import Sample, sample_graphs
+from dectool.theory.random_graphs._law_moments import Variance
+from dectool.theory.random_graphs._moments import multiply
+from dectool.theory.random_graphs._steps import NeedsSampleError, Step, StepReader
+from dectool.topology import Schedule
+from dectool.topology._estimate import Estimate, EstimatedArray
+from dectool.topology.schedules._sample import Sample
 
-_LISTED = 4096
-"""Largest number of graphs that are listed exactly."""
-_DRAWS = 2000
 _ROWS = 64_000
 """Largest product of n d and the number of distinct graphs in a sample."""
 _FEWEST = 200
 """Distinct graphs that a sample may have in any case."""
 _SMALL = 128
-"""Largest state for which a result is computed again on halves of the sample."""
-_SLOPES = 32
-"""Draws at which derivatives are taken; they give a standard error to about 15%."""
+"""Largest state whose standard error comes from 16 splits into halves; a larger one gets two."""
 
 
-def resolve_graphs(
-    who: str, algorithm: Algorithm, problem: Problem, topology: Topology | Schedule
-) -> Schedule | RandomGraphs:
-    """Return the distribution of a random schedule, and any other topology as a schedule.
+def find_coin(algorithm: Algorithm, problem: Problem, schedule: Schedule) -> Coin:
+    """Return what the first steps of an algorithm show of a shared coin.
 
     Raises:
-        ArgumentError: The problem is too large for memory, or has no quadratic model.
-        TopologyError: The draws are evidently not independent.
+        NoSingleMatrixError: They draw anything else, or depend on their number.
     """
-    check_algorithm(algorithm)
-    check_problem(problem)
-    schedule = as_schedule(topology)
-    if schedule.period is not None:
-        return schedule
-    unknowns = problem.size * problem.dim
-    check_size(unknowns)
-    sample = sample_graphs(who, schedule, most=_LISTED, draws=_DRAWS)
-    if sample.is_exact and len(sample.graphs) == 1:
-        return Schedule(sample.graphs.__getitem__, size=schedule.size, period=1, name=schedule.name)
-    most = max(_FEWEST, _ROWS // unknowns)
-    if sample.draws is not None and len(sample.graphs) > most:
-        draws = sample.draws[: np.argmax(sample.draws == most)]
-        sample = Sample(sample.graphs[:most], np.bincount(draws) / len(draws), draws)
-    return RandomGraphs(problem, schedule, sample)
+    coin = Coin(algorithm.name)
+    start = check_setting(algorithm, problem, None, noise=False)
+
+    def program(comm: Communicator) -> None:
+        period = PeriodMap(comm, algorithm, problem, as_quadratic(problem), schedule, coin=coin)
+        for coin.side in (0, 1):
+            state: Any = start
+            for k in range((WARM + 1) * period.period):
+                with np.errstate(all="ignore"):
+                    state = period.step_on(schedule.at(k), state, k, {})
+            if not coin.chances:
+                break
+
+    run(program, problem.size, backend="stacked", topology=schedule)
+    if coin.chances and not math.isclose(sum(coin.chances.values()), 1.0):
+        raise create_draw_error(algorithm.name)
+    return coin
 
 
 @final
 class RandomGraphs:
-    """A problem and the graphs of a random schedule, on which algorithms are analyzed."""
+    """A problem and the graphs of a schedule, on which algorithms are analyzed.
 
-    def __init__(self, problem: Problem, schedule: Schedule, sample: Sample) -> None:
+    Args:
+        problem: The problem.
+        schedule: The schedule, which has a period only if the algorithms have a coin.
+        sample: Its graphs; of draws, only as many are used as the problem's size allows.
+        variance: That of its law, if the sample has only the mean graph with a probability.
+        has_coin: Whether the algorithms flip a shared coin.
+    """
+
+    def __init__(
+        self,
+        problem: Problem,
+        schedule: Schedule,
+        sample: Sample,
+        variance: Variance | None = None,
+        *,
+        has_coin: bool = False,
+    ) -> None:
         self.problem = problem
         self.model = as_quadratic(problem)
         self.schedule = schedule
-        self.sample = sample
+        self.sample = sample.truncate(max(_FEWEST, _ROWS // (problem.size * problem.dim)))
+        self.variance = variance
+        self._all_draws = sample
+        self._has_coin = has_coin
         self._verified: dict[type, set[int]] = {}
 
     def analyze(
@@ -96,6 +109,7 @@ class RandomGraphs:
 
         Raises:
             ArgumentError: The step is not affine, or the quadratic model does not describe it.
+            NeedsSampleError: The schedule's law does not suffice.
         """
         start = check_setting(algorithm, self.problem, x0, noise is not None)
         is_local = algorithm.uses_gradient and not is_quadratic(self.problem, self.model, start)
@@ -103,27 +117,55 @@ class RandomGraphs:
             raise self._not_quadratic("the mean square of a run follows no linear recursion")
         verified = self._verified.setdefault(type(algorithm), set())
         found: list[list[Step]] = []
+        coin = find_coin(algorithm, self.problem, self.schedule) if self._has_coin else None
+        sides = np.array([*coin.chances.values()] if coin and coin.chances else [1.0])
+        p = _weigh_outcomes(sides, self.sample.probabilities)
 
         def program(comm: Communicator) -> None:
-            period = PeriodMap(comm, algorithm, self.problem, self.model, self.schedule)
+            period = PeriodMap(comm, algorithm, self.problem, self.model, self.schedule, coin=coin)
+            setting = self.sample.graphs, p, start, noise, verified, self.variance
             with np.errstate(all="ignore"):
-                found.extend(StepReader(comm, period, self.sample, start, noise, verified).read())
+                found.extend(StepReader(comm, period, *setting, self._check_sample).read())
 
-        run(program, self.problem.size, backend="stacked", topology=self.schedule)
+        try:
+            run(program, self.problem.size, backend="stacked", topology=self.schedule)
+        except Exception as error:
+            if self.variance is None or isinstance(error, NoSingleMatrixError):
+                raise
+            raise NeedsSampleError from error  # a step need not work on the mean graph
+        if coin and coin.chances and len(sides) == 1:  # only some states or graphs flip it
+            raise create_draw_error(algorithm.name)
         first, steps = found
         warn_if_slow(steps[-1].after.size, times=10)
-        if is_local and not self._rests_at_optimum(steps):
+        if is_local and not self._rests_at_optimum(steps, p):
             raise self._not_quadratic(
                 f"its linearization at the optimum does not describe {algorithm.name}, which does "
                 f"not come to rest there on {self.schedule.name}"
             )
-        return Analysis(self.sample, first, steps, start, self.model.optimum.reshape(-1))
+        return Analysis(self, sides, first, steps, start)
 
-    def _rests_at_optimum(self, steps: list[Step]) -> bool:
+    def _check_sample(self, size: int) -> None:
+        """Refuse a sample that separates ranks which all draws connect; its error is unknown."""
+        if self.sample.is_exact:
+            return
+        # A small state has enough halves for a disconnected one to show in the standard error.
+        parts = [self.sample.probabilities] if size <= _SMALL else self.sample.list_halves(2)
+        count = max(map(self.sample.count_components, parts))
+        if count > self._all_draws.count_components(self._all_draws.probabilities):
+            raise ArgumentError(
+                f"a sample of {len(self.sample.graphs):,} graphs of {self.schedule.name} is too "
+                f"small for {self.problem.size} ranks: half of it leaves at least {count} "
+                "components that further draws connect. No sample is needed if the schedule has a "
+                "law, as random_pair, failing_links and Schedule(..., law=) have, and the step "
+                "uses its graph only in calls of neighbor_allreduce that do not depend on each "
+                f"other. Otherwise, use fewer ranks or variables, or {OVER_SEEDS}"
+            )
+
+    def _rests_at_optimum(self, steps: list[Step], p: Floats) -> bool:
         """Return whether the mean's limit has x = x*, and no graph moves it."""
         layout = steps[-1].after
         warm = layout.pack(layout.example)
-        z = find_limit(multiply(s.linear.combine(self.sample.probabilities) for s in steps), warm)
+        z = find_limit(multiply(s.linear.combine(p) for s in steps), warm)
         slack = 1e-7 * max(np.abs(z).max(), np.abs(warm).max())
         for step in steps:
             images = (step.linear.stack @ z).reshape(step.linear.count, -1)
@@ -142,19 +184,23 @@ class RandomGraphs:
 
 @final
 class Analysis:
-    """The results for one algorithm. Methods that take probabilities return plain numbers."""
+    """The results for one algorithm, whose coin has the probabilities ``sides``.
+
+    Methods that take the probabilities of the graphs return plain numbers.
+    """
 
     def __init__(
-        self, sample: Sample, first: list[Step], period: list[Step], x0: Floats, optimum: Floats
+        self, graphs: RandomGraphs, sides: Floats, first: list[Step], period: list[Step], x0: Floats
     ) -> None:
-        self._sample = sample
+        self._sample = graphs.sample
+        self._has_law = graphs.variance is not None
+        self._sides = sides
         self._first = first
         self._period = period
         self._x0 = x0
-        self._optimum = optimum
+        self._optimum = graphs.model.optimum.reshape(-1)
         self._size = period[-1].after.size
-        self._tolerance = 1e-11 if sample.is_exact else 1e-5
-        self._is_costly = not sample.is_exact and self._size > _SMALL
+        self._tolerance = 1e-11 if self._sample.is_exact else 1e-5
 
     @cached_property
     def _decay(self) -> Decay:
@@ -162,17 +208,24 @@ class Analysis:
 
     @cached_property
     def _run(self) -> StepMaps:
-        return StepMaps(self._first, self._period, self._sample.probabilities)
+        return StepMaps(
+            self._first, self._period, _weigh_outcomes(self._sides, self._sample.probabilities)
+        )
+
+    def estimate(self, measure: Callable[[Floats], Any]) -> Any:
+        """Return a measure on the schedule, with a standard error unless its graphs are listed."""
+        value = self._sample.estimate(measure, 16 if self._size <= _SMALL else 2)
+        if self._has_law:
+            return EstimatedArray(value, 0.0) if np.ndim(value) else Estimate(value, 0.0)
+        return value
 
     def compute_rate(self, p: Floats) -> float:
         """Return the mean-square rate per step."""
-        return self._decay.compute_rate(p, self._tolerance)
+        return self._decay.compute_rate(_weigh_outcomes(self._sides, p), self._tolerance)
 
     def estimate_rate(self) -> float:
         """Return the rate on the schedule."""
-        if not self._is_costly:
-            return cast("float", self._sample.estimate(self.compute_rate))
-        return self._propagate(lambda p, some: self._decay.differentiate(p, self._tolerance, some))
+        return cast("float", self.estimate(self.compute_rate))
 
     def compute_error(self, p: Floats, steps: int, *, explicit: bool = False) -> float:
         """Return the mean squared error; see :meth:`Moments.compute_error`."""
@@ -183,11 +236,7 @@ class Analysis:
         """Return the mean squared error on the schedule."""
         if not steps:
             return float(np.sum((self._x0 - self._optimum) ** 2)) / len(self._x0)
-        if not self._is_costly or steps < len(self._run.steps):
-            return cast("float", self._sample.estimate(lambda p: self.compute_error(p, steps)))
-        return self._propagate(
-            lambda p, some: self._build_moments(p).differentiate(steps, self._optimum, some)
-        )
+        return cast("float", self.estimate(lambda p: self.compute_error(p, steps)))
 
     def is_damped(self) -> bool:
         """Return whether a run forgets its graphs and its noise."""
@@ -203,19 +252,12 @@ class Analysis:
         warn_if_slow(self._size**2 // 2, times=horizons // 4)
 
     def _build_moments(self, p: Floats) -> Moments:
-        return Moments(self._run, p, self._tolerance)
+        return Moments(self._run, _weigh_outcomes(self._sides, p), self._tolerance)
 
-    def _propagate(self, differentiate: Callable[[Floats, Ints], tuple[float, Floats]]) -> Estimate:
-        """Return a result with its first-order standard error."""
-        p = self._sample.probabilities
-        draws = np.asarray(self._sample.draws)
-        some, weights = np.unique(draws[:_SLOPES], return_counts=True)
-        if len(p) <= 2 * _SLOPES:
-            some, weights = np.unique(draws, return_counts=True)
-        with np.errstate(all="ignore"):
-            value, slopes = differentiate(p, some)
-            error = math.sqrt(np.cov(slopes, fweights=weights) / len(draws))
-        return Estimate(value, error if math.isfinite(error) else math.inf)
+
+def _weigh_outcomes(sides: Floats, p: Floats) -> Floats:
+    """Return the probability of each pair of a side of the coin and a graph."""
+    return (sides[:, None] * p).ravel()
 
 
 def check_kronecker(unknowns: int) -> None:

@@ -13,7 +13,7 @@ from typing import final
 import numpy as np
 
 from dectool.theory._arguments import Floats, Ints
-from dectool.theory.random_graphs._moments import Operator, RandomMap, compose, multiply
+from dectool.theory.random_graphs._moments import Operator, compose, multiply
 from dectool.theory.random_graphs._solvers import find_radius
 from dectool.theory.random_graphs._steps import Step
 from dectool.theory.random_graphs._subspaces import (
@@ -23,18 +23,10 @@ from dectool.theory.random_graphs._subspaces import (
     remove_redundant,
 )
 
-ROUGH = 1e-3
-"""Tolerance of the solvers for a standard error."""
-
 
 def restrict(T: Operator, basis: Floats) -> Operator:
     """Return an operator in the coordinates of an orthonormal basis."""
     return lambda S: basis.T @ T(basis @ S @ basis.T) @ basis
-
-
-def weigh_graphs(maps: RandomMap, P: Floats, S: Floats, indices: Ints) -> Floats:
-    """Return ⟨P, A_k S A_kᵀ⟩ for some graphs k: the derivatives of ⟨P, T(S)⟩ by their p_k."""
-    return np.array([np.vdot((A.T @ P).T, A @ S) for A in map(maps.select, indices)])
 
 
 @final
@@ -59,39 +51,9 @@ class Decay:
 
     def compute_rate(self, p: Floats, tolerance: float) -> float:
         """Return the rate per step, for the probabilities p."""
-        operators = [one.build_operator(p) for one in self.maps]
-        return self._to_rate(self._solve(operators, self._average(p), tolerance)[0])
-
-    def differentiate(self, p: Floats, tolerance: float, indices: Ints) -> tuple[float, Floats]:
-        """Return the rate, and its derivatives by the probabilities of some graphs.
-
-        An eigenvalue with the left and right eigenvectors P and S changes by ⟨P, dT(S)⟩ / ⟨P, S⟩.
-        """
-        forward = [one.build_operator(p) for one in self.maps]
-        backward = [
-            one.transpose(self.maps[j - 1].ranks).build_operator(p)
-            for j, one in enumerate(self.maps)
-        ]
-        radius, S = self._solve(forward, self._average(p), tolerance)
-        P = self._solve(backward[::-1], self._average(p).T, ROUGH)[1]
-        slopes = np.zeros(len(indices))
-        if radius == 0.0:
-            return 0.0, slopes
-        for j, one in enumerate(self.maps):
-            slopes += weigh_graphs(
-                one, compose(backward[:j:-1])(P), compose(forward[:j])(S), indices
-            )
-        rate = self._to_rate(radius)
-        return rate, slopes * rate / (2 * len(self.maps) * radius * float(np.vdot(P, S)))
-
-    def _average(self, p: Floats) -> Floats:
-        return self._basis.T @ multiply(one.combine(p) for one in self.maps) @ self._basis
-
-    def _solve(self, steps: list[Operator], mean: Floats, tolerance: float) -> tuple[float, Floats]:
-        radius, S = find_radius(restrict(compose(steps), self._basis), mean, tolerance)
-        return radius, self._basis @ S @ self._basis.T
-
-    def _to_rate(self, radius: float) -> float:
+        T = compose(step.build_operator(p) for step in self.maps)
+        mean = self._basis.T @ multiply(step.combine(p) for step in self.maps) @ self._basis
+        radius = find_radius(restrict(T, self._basis), mean, tolerance)
         return float(radius ** (0.5 / len(self.maps)))
 
 

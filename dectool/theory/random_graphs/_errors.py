@@ -7,7 +7,7 @@ of large moments, and be lost to rounding.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import final
@@ -17,9 +17,9 @@ import scipy.linalg
 
 from dectool.theory._arguments import Floats, Ints
 from dectool.theory._split import nonconserved_basis
-from dectool.theory.random_graphs._decay import ROUGH, Decay, restrict, weigh_graphs
+from dectool.theory.random_graphs._decay import Decay, restrict
 from dectool.theory.random_graphs._moments import Operator, compose, multiply
-from dectool.theory.random_graphs._solvers import apply_matrix_power, apply_powers, solve_stationary
+from dectool.theory.random_graphs._solvers import apply_matrix_power, apply_power, solve_stationary
 from dectool.theory.random_graphs._steps import Step
 from dectool.theory.random_graphs._subspaces import draw_periods, remove_conserved
 
@@ -113,60 +113,8 @@ class Moments:
         if steps <= self._run.start:
             return self._measure(self._early[steps], steps, optimum)
         periods, rest = divmod(steps - self._run.start, self._length)
-        S = self._square(periods) if explicit else next(self._iterate([periods]))
+        S = self._square(periods) if explicit else self._iterate(periods)
         return self._measure(self._advance(S, rest), steps, optimum)
-
-    def differentiate(self, steps: int, optimum: Floats, indices: Ints) -> tuple[float, Floats]:
-        """Return the error, and roughly its derivatives by the probabilities of some graphs.
-
-        The error is ⟨P_t, S_t⟩ at every step t, where P follows the adjoint recursion backward from
-        the end. So it changes by Σ_t ⟨P_{t+1}, dT(S_t)⟩. The terms vary fast only near both ends,
-        and are interpolated in between. ``steps`` must cover the first steps and one period.
-        """
-        run = self._run
-        periods, rest = divmod(steps - run.start, self._length)
-        near = [3**j // 2 for j in range(40) if 3**j <= periods]
-        nodes = sorted({*near, *(periods - 1 - t for t in near)})
-        widths = np.convolve(np.diff([-1, *nodes, periods]), [0.5, 0.5], "valid")
-        *moments, last = self._iterate([*nodes, periods])
-        maps = [step.linear for step in run.steps]
-        backward = {
-            j: maps[j].transpose(maps[j - 1].ranks).build_operator(self._p) for j in self._operators
-        }
-        slopes = np.zeros(len(indices))
-        # The noise enters linearly, so its weights are summed first.
-        totals = [np.zeros_like(noise) for noise in self._noises]
-
-        def add(j: int, P: Floats, S: Floats) -> None:
-            slopes[:] += weigh_graphs(maps[j], P, S, indices)
-            totals[j] += P
-
-        def go_back(P: Floats, S: Floats, count: int) -> Floats:
-            """Add the terms of the first steps of a period; return P before them."""
-            for j in reversed(range(count)):
-                add(run.start + j, P, self._advance(S, j))
-                P = backward[run.start + j](P)
-            return P
-
-        P = go_back(self._build_form(steps, optimum), last, rest)
-        period = compose(backward[j] for j in reversed(range(run.start, len(maps))))
-        exponents = [*(periods - 1 - t for t in reversed(nodes)), periods]
-
-        def retreat(P: Floats) -> Floats:
-            P = self._project(period(P))
-            P[-1, -1] = 0.0  # adds the same number to all derivatives
-            return P
-
-        *forms, P = apply_powers(retreat, P, exponents, 10 * ROUGH)
-        for width, form, S in zip(widths, reversed(forms), moments, strict=True):
-            go_back(width * form, S, self._length)
-        for j in reversed(range(1, run.start)):
-            add(j, P, self._early[j])
-            P = backward[j](P)
-        add(0, P, self._early[0])
-        for step, total in zip(run.steps, totals, strict=True):
-            slopes += weigh_graphs(step.noise, total, np.eye(step.noise.shape[1]), indices)
-        return self._measure(self._advance(last, rest), steps, optimum), slopes
 
     def is_damped(self, decay: Decay) -> bool:
         """Return whether all randomness enters modes that decay, so that a run forgets it."""
@@ -213,8 +161,8 @@ class Moments:
         S -= (S @ self._conserved) @ self._conserved.T
         return (S + S.T) / 2
 
-    def _iterate(self, periods: Iterable[int]) -> Iterator[Floats]:
-        """Yield S after these numbers of periods."""
+    def _iterate(self, periods: int) -> Floats:
+        """Return S after some periods."""
         # The constant of z gets the size of the floor, or it would hide an error that tends to 0.
         scales = np.ones(len(self._basis))
         scales[-1] = math.sqrt(max(self._source.trace(), self._rounding, 1e-200))
@@ -227,8 +175,8 @@ class Moments:
             S[-1] = S[:, -1] = units[-1] * self._compute_mean(count)
             return S
 
-        for S in apply_powers(advance, units * self._early[-1], periods, self._tolerance, correct):
-            yield S / units
+        S = apply_power(advance, units * self._early[-1], periods, self._tolerance, correct)
+        return S / units
 
     def _compute_mean(self, periods: int) -> Floats:
         """Return E[z] after some periods, which is the last row of S."""

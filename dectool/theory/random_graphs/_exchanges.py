@@ -95,6 +95,21 @@ class OpenStep:
             row += size
         return substitute(self._matrix[row:])
 
+    def factorize(self) -> tuple[Sparse, Sparse] | None:
+        """Return B and C, with which the step is affine in W; see ``_law_moments``.
+
+        Returns:
+            ``None`` if an exchange depends on another.
+        """
+        total = sum(self._sizes)
+        if self._matrix[:total, self._width :].nnz:
+            return None
+        # A value is stored by rank; each block gets one of its numbers from every rank.
+        order = np.arange(total)
+        for part in np.split(order, np.cumsum(self._sizes[:-1], dtype=np.int64)):
+            part[:] = part.reshape(self._comm.size, -1).T.flatten()
+        return self._matrix[total:, self._width :][:, order], self._matrix[order][:, : self._width]
+
     @contextmanager
     def _intercept(self) -> Iterator[None]:
         for name in _OPERATIONS:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cached_property, reduce
-from typing import Any, final
+from typing import Any
 
 import numpy as np
 import scipy.linalg
@@ -58,7 +58,6 @@ def compose(operators: Iterable[Operator]) -> Operator:
     return lambda S: reduce(lambda moment, operator: operator(moment), listed, S)
 
 
-@final
 class RandomMap:
     """One matrix of shape (R, C) for each of K graphs; methods take the K probabilities.
 
@@ -81,15 +80,6 @@ class RandomMap:
         """Return the same submatrix of each matrix."""
         every = np.add.outer(self.shape[0] * np.arange(self.count), rows).ravel()
         return RandomMap(self.stack[every][:, columns], self.ranks[rows])
-
-    def transpose(self, ranks: Ints) -> RandomMap:
-        """Return the transposed matrices, given the rank of each column."""
-        entries = self.stack.tocoo()
-        height, width = self.shape
-        graph, row = np.divmod(entries.row, height)
-        places = graph * width + entries.col, row
-        stack = sparse.csr_array((entries.data, places), shape=(self.count * width, height))
-        return RandomMap(stack, ranks)
 
     def shift(self, before: Floats, after: Floats) -> RandomMap:
         """Return the maps from (s - before, 1) to (s⁺ - after, 1), for maps of (s, 1)."""
@@ -127,8 +117,8 @@ class RandomMap:
         shift = np.reshape(p @ self._deviations, self.shape)
         spread = self._sum_by_graph(p) if self._factors is None else self._sum_by_rank(p)
         # Ā S Āᵀ - D̄ S D̄ᵀ is the symmetric part of (Ā - D̄) S (Ā + D̄)ᵀ.
-        left = _compress(mean - shift)
-        right = _compress(mean + shift)
+        left = compress(mean - shift)
+        right = compress(mean + shift)
 
         def apply(S: Floats) -> Floats:
             total = left @ (right @ S).T + spread(S)
@@ -161,7 +151,7 @@ class RandomMap:
     @cached_property
     def _blocks(self) -> list[tuple[Any, Any, Any]]:
         return [
-            (np.ix_(rows, rows), np.ix_(columns, columns), _compress(block))
+            (np.ix_(rows, rows), np.ix_(columns, columns), compress(block))
             for rows, columns, block in map(self._find_block, range(self.count))
         ]
 
@@ -234,7 +224,7 @@ class RandomMap:
         return apply
 
 
-def _compress(matrix: Floats) -> Any:
+def compress(matrix: Floats) -> Any:
     """Return a matrix in the format whose products are faster."""
     is_sparse = len(matrix) > 64 and _SPARSE * np.count_nonzero(matrix) < matrix.size
     return sparse.csr_array(matrix) if is_sparse else matrix

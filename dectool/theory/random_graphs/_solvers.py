@@ -10,7 +10,7 @@ mean Ā, whose resolvent is cheap and so serves as a preconditioner.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from typing import Any, final
 
 import numpy as np
@@ -48,8 +48,8 @@ class _Resolvent:
         return (R + R.T) / 2
 
 
-def find_radius(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Floats]:
-    """Return the spectral radius of T and its eigenvector.
+def find_radius(T: Operator, mean: Floats, tolerance: float) -> float:
+    """Return the spectral radius of T.
 
     Args:
         T: The operator.
@@ -57,7 +57,7 @@ def find_radius(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Flo
         tolerance: Residual of the eigenvector, relative to the distance of the radius from 1.
     """
     if not len(mean):
-        return 0.0, mean
+        return 0.0
     # A state with past iterates makes Ā far from normal, so that projections of T have spurious
     # eigenvalues. In the norm of a Lyapunov function of Ā, its norm is near its spectral radius.
     adjoint = _Resolvent(mean.T)
@@ -70,13 +70,12 @@ def find_radius(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Flo
         image: Floats = into @ T(back @ S @ back.T) @ into.T
         return image
 
-    found = _run_davidson(balanced, into @ mean @ back, tolerance)
-    radius, S = found or _run_arnoldi(balanced, len(mean))
-    return radius, back @ S @ back.T
+    radius = _run_davidson(balanced, into @ mean @ back, tolerance)
+    return _run_arnoldi(balanced, len(mean)) if radius is None else radius
 
 
-def _run_arnoldi(T: Operator, m: int) -> tuple[float, Floats]:
-    """Return the rightmost eigenpair without a preconditioner, which is slower but safer."""
+def _run_arnoldi(T: Operator, m: int) -> float:
+    """Return the rightmost eigenvalue without a preconditioner, which is slower but safer."""
 
     def apply(flat: Floats) -> Floats:
         S = flat.reshape(m, m)
@@ -86,16 +85,16 @@ def _run_arnoldi(T: Operator, m: int) -> tuple[float, Floats]:
     system = linalg.LinearOperator((m * m, m * m), apply, dtype=np.float64)
     options = {"v0": np.eye(m).ravel(), "ncv": min(_BASIS, m * m), "tol": 1e-12, "maxiter": 500}
     try:
-        values, vectors = linalg.eigs(system, 1, which="LR", **options)
+        values, _ = linalg.eigs(system, 1, which="LR", **options)
     except linalg.ArpackError:
         raise ArgumentError(
             f"the computation of the mean-square rate does not converge; {REMEDY}"
         ) from None
-    return float(abs(values[0])), vectors.real.reshape(m, m)
+    return float(abs(values[0]))
 
 
-def _run_davidson(T: Operator, mean: Floats, tolerance: float) -> tuple[float, Floats] | None:
-    """Return the rightmost eigenpair by Davidson's method, or ``None`` if that stalls."""
+def _run_davidson(T: Operator, mean: Floats, tolerance: float) -> float | None:
+    """Return the rightmost eigenvalue by Davidson's method, or ``None`` if that stalls."""
     resolvent = _Resolvent(mean)
     V = np.empty((_BASIS, mean.size))
     images = np.empty_like(V)
@@ -117,7 +116,7 @@ def _run_davidson(T: Operator, mean: Floats, tolerance: float) -> tuple[float, F
             error = float(np.linalg.norm(residual))
             rounding = 1e-13 * np.abs(H[: j + 1, : j + 1]).max(initial=1.0)
             if error <= tolerance * abs(1.0 - value) + rounding:
-                return max(value, resolvent.radius), vector.reshape(mean.shape)
+                return max(value, resolvent.radius)
             # At the Ritz value itself, an exact preconditioner would return the Ritz vector.
             margin = 0.1 * max(error, abs(1.0 - value))
             shift = max(value, resolvent.radius) + margin
@@ -151,38 +150,26 @@ def solve_stationary(T: Operator, mean: Floats, source: Floats, tolerance: float
     return resolvent.solve(flat.reshape(mean.shape), 1.0)
 
 
-def apply_powers(
-    T: Operator,
-    S: Floats,
-    exponents: Iterable[int],
-    tolerance: float,
-    correct: Callable[[Floats, int], Floats] = lambda S, _: S,
-) -> Iterator[Floats]:
-    """Yield T^k(S) for ascending k; after an overflow, the entries are not finite.
+def apply_power(
+    T: Operator, S: Floats, k: int, tolerance: float, correct: Callable[[Floats, int], Floats]
+) -> Floats:
+    """Return T^k(S); after an overflow, the entries are not finite.
 
     Arnoldi's method gives T V ≈ V H on the span of S, T(S), ..., and so T^k(S) ≈ V H^k Vᵀ S. This
     is exact for k below the dimension m of V, and usually accurate up to a multiple of m². Errors
     are relative to the largest entry, so ``correct(T^k(S), k)`` may restore small, known entries.
     """
-    waiting = list(exponents)
     done = 0
-    while waiting:
-        size = float(np.abs(S).max())
-        if waiting[0] == done or not 1e-300 < size < math.inf:
-            waiting.pop(0)
-            yield S
-            continue
-        V, H, reach = _expand(T, S / size, waiting[-1] - done, tolerance)
+    while done < k and 1e-300 < (size := float(np.abs(S).max())) < math.inf:
+        V, H, reach = _expand(T, S / size, k - done, tolerance)
         size *= float(np.linalg.norm(S / size))
-        while waiting and waiting[0] < done + reach:
-            k = waiting.pop(0)
-            yield correct(size * (_raise(H, k - done) @ V).reshape(S.shape), k)
         before = S
         S = correct(size * (_raise(H, reach) @ V).reshape(S.shape), done + reach)
         is_at_rest = np.abs(S - before).max() <= 1e-15 * reach * size
         done += reach
         if is_at_rest and reach > _KRYLOV and np.abs(T(S) - S).max() <= 1e-14 * size:
-            waiting = [done] * len(waiting)
+            break
+    return S
 
 
 def _expand(T: Operator, S: Floats, goal: int, tolerance: float) -> tuple[Floats, Floats, int]:

@@ -1,13 +1,15 @@
 """Extract the matrices of an algorithm's steps on each graph of a distribution, and test them.
 
 Every step draws its own graph, so each step of a period gets its own matrices. ``init`` sees the
-graph of step 0, and the two form one step.
+graph of step 0, and the two form one step. An *outcome* is a side of the coin, if any, and a graph;
+all graphs of the first side are numbered first.
 """
 
 from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -25,14 +27,19 @@ from dectool.theory._period_map import LATER, WARM, ChangingError, PeriodMap, is
 from dectool.theory._split import BasisChange, split_fields, visit
 from dectool.theory._units import find_gradient_unit, find_units, spread_units
 from dectool.theory.random_graphs._exchanges import OpenStep, Sparse, read_affine
+from dectool.theory.random_graphs._law_moments import Exchanges, LawMap, Variance
 from dectool.theory.random_graphs._moments import REMEDY, RandomMap, check_size, multiply
-from dectool.topology.schedules._sample import Sample
+from dectool.topology import Topology
 
 _SPOT_CHECKS = 8
 """Graphs on which a test is repeated that need not cover all of them."""
 _CHUNK = 128
 _MANY_CALLS = 200_000
 """Calls of a step that take about a minute."""
+
+
+class NeedsSampleError(Exception):
+    """The first two moments of W do not determine those of a step."""
 
 
 class _NotAffineError(ArgumentError):
@@ -122,25 +129,35 @@ class StepReader:
     Args:
         comm: The communicator of "stacked".
         period: Runs the algorithm on the quadratic model.
-        sample: The graphs.
+        graphs: The graphs; for a periodic schedule, one that stands for that of each step.
+        p: The probability of each outcome.
         x0: Starting points, (n, d).
         noise: Standard deviations of the gradients, (n d,); ``None`` leaves out the first steps.
         verified: Steps whose open form was right on all graphs, at another step size. They get only
             spot checks, and further steps are added.
+        variance: That of the schedule's law, if the first graph is its mean.
+        check_state: Gets the length of s, before the matrices are extracted.
     """
 
     def __init__(
         self,
         comm: Communicator,
         period: PeriodMap,
-        sample: Sample,
+        graphs: Sequence[Topology],
+        p: Floats,
         x0: Floats,
         noise: Floats | None,
         verified: set[int],
+        variance: Variance | None,
+        check_state: Callable[[int], None],
     ) -> None:
         self._comm = comm
         self._period = period
-        self._sample = sample
+        self._graphs = graphs
+        self._p = p
+        self._variance = variance
+        self._check_state = check_state
+        self._sides = range(0, len(p), len(graphs))  # the first outcome of each
         self._x0 = x0
         self._noise = noise
         self._verified = verified
@@ -177,13 +194,15 @@ class StepReader:
     def _find_layouts(self, start: int, holds_constants: bool) -> None:
         """Run until a period after step ``start``, and note the form of each state."""
         length = self._period.period
-        run = partial(self._run_from, self._draw_graphs(start + length))
+        run = partial(self._run_from, self._draw_outcomes(start + length))
         units = find_units(run, self._x0, find_gradient_unit(self._period.model))
         states = run(self._x0)
+        for first in self._sides if len(self._sides) > 1 else ():  # one may take more gradients
+            self._run_from([first] * (start + length), self._x0)
         constants = set()
         if holds_constants:
             elsewhere = self._x0 + self._rng.normal(size=self._x0.shape)
-            other = self._run_from(self._draw_graphs(start + length), elsewhere)
+            other = self._run_from(self._draw_outcomes(start + length), elsewhere)
             changes = Layout(states[-1], {}, {}).list_changes
             constants = set(states[-1]) - {"x", *changes(other[-1]), *changes(states[start])}
         self._layouts = []
@@ -192,22 +211,35 @@ class StepReader:
             fields = {name: state[name].shape for name in names if _is_floats(state[name])}
             self._layouts.append(Layout(state, fields, units))
         check_size(self._layouts[-1].size)
+        self._check_state(self._layouts[-1].size)
         self._period.refuse_changes(self._layouts[start].list_changes(states[-1]))
 
-    def _run_from(self, graphs: list[int], x0: Floats) -> list[State]:
+    def _list_graphs(self, k: int) -> Sequence[Topology]:
+        schedule = self._period.schedule
+        return self._graphs if schedule.period is None else [schedule.at(k)]
+
+    def _step_on(
+        self, index: int, state: State | Floats, k: int, noise: dict[int, Floats]
+    ) -> State:
+        """Return the state after step k, for an outcome."""
+        side, graph = divmod(int(index), len(self._graphs))
+        if self._period.coin is not None:
+            self._period.coin.side = side
+        return self._period.step_on(self._list_graphs(k)[graph], state, k, noise)
+
+    def _run_from(self, outcomes: list[int], x0: Floats) -> list[State]:
         states = [State()]
-        for k, index in enumerate(graphs):
-            graph = self._sample.graphs[index]
-            states.append(self._period.step_on(graph, states[-1] if k else x0, k, {}))
+        for k, index in enumerate(outcomes):
+            states.append(self._step_on(index, states[-1] if k else x0, k, {}))
             if self._noise is not None and self._noise.any():
                 self._draws = max(self._draws, self._period.draws)
         return states
 
-    def _draw_graphs(self, count: int) -> list[int]:
-        return [*self._rng.integers(len(self._sample.graphs), size=count)]
+    def _draw_outcomes(self, count: int) -> list[int]:
+        return [*self._rng.integers(len(self._p), size=count)]
 
     def _choose_spots(self) -> list[int]:
-        return [*self._rng.permutation(len(self._sample.graphs))[:_SPOT_CHECKS]]
+        return [*self._rng.permutation(len(self._p))[:_SPOT_CHECKS]]
 
     def _draw_input(self, k: int, size: float = 1.0) -> Floats:
         """Return a random u = (s, 1, noise) for step k."""
@@ -226,7 +258,7 @@ class StepReader:
         given = before.unpack(u) if k else self._x0
         number = k + later * self._period.period
         try:
-            state = self._period.step_on(self._sample.graphs[index], given, number, noise)
+            state = self._step_on(index, given, number, noise)
         except DectoolError:
             raise
         except Exception as error:
@@ -251,12 +283,13 @@ class StepReader:
 
     def _read_step(self, k: int) -> Step:
         before, after = self._layouts[k : k + 2]
-        graphs = self._sample.graphs
+        outcomes = range(len(self._p))
         height = after.size + 1
         width = len(self._draw_input(k))
-        stack = self._predict_matrices(k, width)
+        opened = [self._open_step(k, first, width) for first in self._sides]
+        stack = sparse.vstack([self._close_step(k, step, width) for step in opened], format="csr")
         u = self._draw_input(k, float(abs(stack[:height]).max()))
-        expected = (stack @ u).reshape(len(graphs), height)
+        expected = (stack @ u).reshape(len(outcomes), height)
 
         def differs(index: int) -> bool:
             error = np.abs(self._evaluate(k, index, u) - expected[index]).max()
@@ -268,9 +301,11 @@ class StepReader:
         spots = self._choose_spots()
         wrong = []
         if k not in self._verified or any(map(differs, spots)):
-            wrong = [*filter(differs, range(len(graphs)))]
+            wrong = [*filter(differs, outcomes)]
+        if wrong and self._variance is not None:
+            raise NeedsSampleError
         if wrong:
-            matrices = [*map(select, range(len(graphs)))]
+            matrices = [*map(select, outcomes)]
             for index in wrong:
                 with self._period.skip_watching():
                     matrices[index] = read_affine(
@@ -286,25 +321,43 @@ class StepReader:
         for index in spots:
             self._check_affine(k, index, select(index))
         rows = np.append(after.list_ranks(), len(self._x0))
-        linear = RandomMap(stack[:, : before.size + 1], rows)
-        return Step(linear, RandomMap(stack[:, before.size + 1 :], rows), after)
+        parts = slice(before.size + 1), slice(before.size + 1, None)
+        linear, noise = (self._create_map(stack, rows, columns, opened) for columns in parts)
+        return Step(linear, noise, after)
 
-    def _predict_matrices(self, k: int, width: int) -> Sparse:
-        """Return the matrices that the open form of step k gives, or zeros if it has none."""
-        graphs = self._sample.graphs
-        try:
-            with self._period.skip_watching():
-                step = OpenStep(
-                    self._comm, partial(self._evaluate, k, 0), width, self._layouts[k].size
-                )
-        except (DectoolError, ValueError):  # it may depend on the values that it receives
+    def _create_map(
+        self, stack: Sparse, ranks: Ints, columns: slice, opened: list[OpenStep | None]
+    ) -> RandomMap:
+        """Return the map from some entries of a step's input."""
+        if self._variance is None:
+            return RandomMap(stack[:, columns], ranks)
+        sides = []
+        for first, step in zip(self._sides, opened, strict=True):
+            if step is None or (factors := step.factorize()) is None:
+                raise NeedsSampleError
+            B, C = factors
+            sides.append(Exchanges(first, B, C[:, columns]))
+        return LawMap(stack[:, columns], ranks, self._variance, sides)
+
+    def _open_step(self, k: int, index: int, width: int) -> OpenStep | None:
+        """Return the open form of step k for an outcome, if it has one."""
+        step = partial(self._evaluate, k, index)
+        # It may depend on the values that it receives.
+        with suppress(DectoolError, ValueError), self._period.skip_watching():
+            return OpenStep(self._comm, step, width, self._layouts[k].size)
+        return None
+
+    def _close_step(self, k: int, step: OpenStep | None, width: int) -> Sparse:
+        """Return the matrices that an open form gives on all graphs, or zeros without one."""
+        graphs = self._list_graphs(k)
+        if step is None:
             return sparse.csr_array((len(graphs) * (self._layouts[k + 1].size + 1), width))
         self._check_entries(step.close(graphs[:1]))
         starts = range(0, len(graphs), _CHUNK)
         return sparse.vstack([step.close(graphs[j : j + _CHUNK]) for j in starts], format="csr")
 
     def _check_entries(self, matrix: Sparse) -> None:
-        count = len(self._sample.graphs)
+        count = len(self._p)
         # An entry has indices too, and is kept in several arrangements.
         check_memory(128 * count * matrix.nnz, f"the steps on {count:,} graphs", REMEDY)
 
@@ -336,14 +389,14 @@ class StepReader:
             if not (self._repeats(k, step, 1) and self._repeats(k, step, LATER)):
                 self._period.refuse_period()
         layout = self._layouts[start]
-        mean = multiply(step.linear.combine(self._sample.probabilities) for step in steps)
+        mean = multiply(step.linear.combine(self._p) for step in steps)
         warm = layout.pack(layout.example)[:-1]
         if not np.abs(warm).max() < 1e100:
             return
         for s in visit(mean[:-1, :-1], mean[:-1, -1], warm, BasisChange(layout.fields)):
             z = np.append(s, 1.0)
             for k, step in enumerate(steps, start):
-                (index,) = self._draw_graphs(1)
+                (index,) = self._draw_outcomes(1)
                 u = np.append(z, np.zeros(step.noise.shape[1]))
                 z = step.linear.select(index) @ z
                 if not is_close(self._evaluate(k, index, u), z, u):

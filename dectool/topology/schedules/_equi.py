@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 from scipy import sparse
 
 from dectool._utils._checks import check_float, check_index
@@ -165,7 +168,8 @@ class _EquiDyn:
             back = None if few.symmetric else few.backward
             return Law(few.mean, few.forward, back, rotations=True)
         steps = [self._step(_exchange(self.size, int(hop), 0), "") for hop in hops]
-        turned = _Turned(Few.of(self.size, [step.W for step in steps], chances))
+        matrices = [step.W for step in steps]
+        turned = _Turned(Few.of(self.size, matrices, chances), matrices, chances)
         return Law(turned.mean, turned.forward, rotations=True)
 
     def _step(self, sources: Ints, name: str) -> Topology:
@@ -177,6 +181,8 @@ class _Turned:
     """The distribution of steps whose ranks are rotated uniformly at random."""
 
     few: Few
+    matrices: list[Matrix]
+    chances: Floats
 
     @property
     def mean(self) -> Matrix:
@@ -191,11 +197,30 @@ class _Turned:
         """Return E[W X Wᵀ]; if X is invariant under rotation, one rotation is enough."""
         if np.array_equal(X[1:, 1:], X[:-1, :-1]) and np.array_equal(X[1:, 0], X[:-1, -1]):
             return _average_rotations(self.few.forward(X))
-        total = np.zeros_like(X)
-        for turn in range(len(X)):
-            seen = np.roll(X, (-turn, -turn), (0, 1))
-            total += np.roll(self.few.forward(seen), (turn, turn), (0, 1))
-        return total / len(X)
+        n = len(X)
+        tiled = np.tile(X, (2, 2))
+        total = np.zeros((n, n))
+        for (a, b), products in self._products.items():
+            circulant = sliding_window_view(np.tile(products, 2), n)[:0:-1]
+            total += circulant * tiled[a : a + n, b : b + n]
+        return total
+
+    @cached_property
+    def _products(self) -> dict[tuple[int, int], Floats]:
+        """E[w(i, i + a) w(j, j + b)] by (a, b), as a function of j - i; all modulo n."""
+        n = self.few.size
+        products: dict[tuple[int, int], Floats] = {}
+        for chance, W in zip(self.chances, self.matrices, strict=True):
+            entries = W.tocoo()
+            offsets = (entries.col - entries.row) % n
+            diagonals = {
+                a: np.bincount(entries.row, entries.data * (offsets == a), n)
+                for a in np.unique(offsets).tolist()
+            }
+            for a, b in itertools.product(diagonals, repeat=2):
+                mean = np.correlate(np.tile(diagonals[b], 2), diagonals[a])[:n] / n
+                products[a, b] = products.get((a, b), 0.0) + chance * mean
+        return products
 
 
 def _average_rotations(X: Floats) -> Floats:

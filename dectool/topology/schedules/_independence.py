@@ -1,6 +1,6 @@
 """Tests of whether the steps of a schedule are independent and identically distributed (IID).
 
-Each test has a tail bound that holds for every distribution, however rare some graphs are.
+Each test that rejects has a tail bound for every distribution, however rare some graphs are.
 Together they reject IID steps with a probability below 2e-6.
 """
 
@@ -46,6 +46,24 @@ def find_dependence(graphs: Sequence[Topology], draws: Ints) -> str | None:
     ]
     lag = min(filter(None, lags), default=None)
     return None if lag is None else f"step k + {lag} is correlated with step k"
+
+
+def score_persistence(graphs: Sequence[Topology], draws: Ints) -> float:
+    """Return the correlation of consecutive steps, in standard deviations of that of IID steps.
+
+    This approximate test finds a weak Markov dependence that the tail bounds miss.
+    """
+    weights = np.array([_sketch(graph) for graph in graphs])[draws]
+    traces = np.array([[graph.W.trace()] for graph in graphs])[draws]
+    scores = [0.0]
+    for features in (weights, traces):
+        centered = features - features.mean(axis=0)
+        if np.abs(centered).max() > 1e-9:
+            terms = (centered[1:] * centered[:-1]).sum(axis=1)
+            # For rare graphs, either estimate of the sum's variance can be far too small.
+            variance = max(terms @ terms, np.square(centered.T @ centered).sum() / len(draws))
+            scores.append(abs(terms.sum()) / math.sqrt(variance))
+    return max(scores)
 
 
 def _sketch(graph: Topology) -> Floats:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, final
 
@@ -11,12 +12,13 @@ import numpy as np
 
 from dectool._user_code._caches import check_caches, holds_caches, note_files
 from dectool._utils._origin import is_builtin
+from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Ints
 from dectool.topology._estimate import Estimate, EstimatedArray
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
-from dectool.topology.schedules._independence import find_dependence
+from dectool.topology.schedules._independence import find_dependence, score_persistence
 from dectool.topology.schedules._law import Law
 from dectool.topology.schedules._sequences import _Shares
 
@@ -27,6 +29,12 @@ _PROBED = 20
 """Number of steps from which that number is extrapolated."""
 _LEAST_TESTED = 2000
 """Number of steps that are drawn to test independence, even for a smaller sample."""
+_SUSPECT = 2.3
+"""Score of persistence from which twice as many steps are tested."""
+_PERSISTENT = 3.9
+"""Score that causes a warning; about one IID schedule in 5,000 reaches it."""
+_FEW_SPLITS = 3.0
+"""Widens the deviation from two splits, so that three errors cover 99% of Student's t."""
 
 
 @final
@@ -36,7 +44,7 @@ class Sample:
 
     Attributes:
         graphs: The distinct graphs.
-        probabilities: Probability or relative frequency of each, above 0, with sum 1.
+        probabilities: Probability or relative frequency of each, with sum 1.
         draws: Index into ``graphs`` of each draw; None if the distribution is exact.
     """
 
@@ -64,36 +72,49 @@ class Sample:
         value = measure(self.probabilities)
         if self.draws is None:
             return value
-        rng = np.random.default_rng(_SEED)
-        results = [
-            measure(np.bincount(half, minlength=len(self.graphs)) / len(half))
-            for _ in range(splits)
-            for half in np.array_split(rng.permutation(self.draws), 2)
-        ]
+        results = [measure(half) for half in self.list_halves(splits)]
         with np.errstate(invalid="ignore", over="ignore"):  # a measure may be infinite
             deviations = np.asarray(results, np.float64) - value
             bias = deviations.mean(axis=0) / (math.sqrt(2.0) - 1.0)
-            error = np.hypot(deviations.std(axis=0), bias)
+            error = np.hypot(deviations.std(axis=0) * (_FEW_SPLITS if splits <= 2 else 1.0), bias)
         error = np.where(np.isnan(error), math.inf, error)
         return EstimatedArray(value, error) if np.ndim(value) else Estimate(value, float(error))
 
+    def list_halves(self, splits: int) -> list[Floats]:
+        """Return the graphs' frequencies in both halves of some random divisions of the draws."""
+        assert self.draws is not None
+        rng = np.random.default_rng(_SEED)
+        return [
+            np.bincount(half, minlength=len(self.graphs)) / len(half)
+            for _ in range(splits)
+            for half in np.array_split(rng.permutation(self.draws), 2)
+        ]
+
+    def truncate(self, most: int) -> Sample:
+        """Return the first draws that have at most some distinct graphs; keep an exact sample."""
+        if self.draws is None or len(self.graphs) <= most:
+            return self
+        draws = self.draws[: np.argmax(self.draws == most)]
+        return Sample(self.graphs[:most], np.bincount(draws) / len(draws), draws)
+
+    def count_components(self, frequencies: Floats) -> int:
+        """Return the strongly connected components of the union of the graphs that occur."""
+        from scipy.sparse.csgraph import connected_components
+
+        n = self.graphs[0].size
+        union = np.zeros((n, n), bool)
+        for index in np.flatnonzero(frequencies):
+            W = self.graphs[index].W
+            union[np.repeat(np.arange(n), np.diff(W.indptr)), W.indices] = True
+        return int(connected_components(union, connection="strong")[0])
+
 
 @holds_caches
-def sample_graphs(who: str, schedule: Schedule, *, most: int, draws: int) -> Sample:
-    """Return the distribution of a step: exactly if it is known and small, and otherwise sampled.
-
-    Args:
-        who: The caller's name, for messages.
-        schedule: A schedule without a period, or of one graph.
-        most: Largest number of graphs that are listed exactly.
-        draws: Number of steps that are drawn otherwise; see :func:`draw_graphs`.
-
-    Raises:
-        TopologyError: The steps are evidently not independent and identically distributed.
-    """
+def list_graphs(schedule: Schedule, most: int) -> Sample | None:
+    """Return the exact distribution of a step, if it is known and has at most ``most`` graphs."""
     listed = [(chance, graph) for chance, graph in _list_steps(schedule, most) if chance > 0.0]
     if not listed:
-        return draw_graphs(who, schedule, draws)
+        return None
     graphs, indices = _find_distinct([graph for _, graph in listed])
     chances = np.bincount(indices, [chance for chance, _ in listed])
     return Sample(graphs, chances / chances.sum())
@@ -116,8 +137,26 @@ def draw_graphs(who: str, schedule: Schedule, draws: int) -> Sample:
     graphs, indices = _find_distinct(steps)
     if not is_declared and (evidence := find_dependence(graphs, indices)):
         raise _dependence_error(who, schedule, evidence)
+    if not is_declared:
+        _warn_of_persistence(who, schedule, graphs, indices)
     counts = np.bincount(indices[:draws])
     return Sample(graphs[: len(counts)], counts / draws, indices[:draws])
+
+
+def _warn_of_persistence(
+    who: str, schedule: Schedule, graphs: tuple[Topology, ...], draws: Ints
+) -> None:
+    score = score_persistence(graphs, draws)
+    if _SUSPECT < score < _PERSISTENT:
+        with suppress(Exception):  # the schedule may have no further steps
+            score = score_persistence(*_find_distinct(_make_steps(who, schedule, 2 * len(draws))))
+    if score >= _PERSISTENT:
+        warn(
+            f"{who}: each step of {schedule.name} seems to depend on the previous one, as in a "
+            f"Markov chain (their correlation is {score:.1f} standard deviations from 0). The "
+            "result and its standard error assume independent steps; measure the real schedule "
+            "with dectool.solve over several seeds"
+        )
 
 
 def find_law(schedule: Schedule) -> Law | None:
