@@ -219,6 +219,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.verdicts
 	$(BIN)/python -m benchmarks.switching
 	$(BIN)/python -m benchmarks.study_hosts
+	$(BIN)/python -m benchmarks.job_array
 	$(LANGUAGE_MODEL) --network ethernet:100Mbps --steps 720 --equal time
 	$(LANGUAGE_MODEL) --network ethernet:100Gbps --steps 3000 --equal steps
 	$(BIN)/python -m benchmarks.files

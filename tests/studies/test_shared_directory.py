@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from functools import partial
 from multiprocessing import get_context
 from types import SimpleNamespace
@@ -185,6 +185,25 @@ def test_the_processes_of_one_job_take_turns_with_a_checkpoint(
     assert "waiting for another run" in capsys.readouterr().err
 
 
+def test_a_run_continues_the_checkpoint_of_the_process_that_it_has_awaited(tmp_path, monkeypatch):
+    def run():
+        saves = {"checkpoint": tmp_path, "resume": tmp_path, "checkpoint_every": 1}
+        return compare(1, x0=np.ones(2), metrics={"clock": lambda _: time.time()}, **saves).runs[0]
+
+    def finish(_):
+        file.write_bytes(content)
+        lock.release()
+
+    first = run()
+    (file,) = tmp_path.iterdir()
+    content = file.read_bytes()
+    file.unlink()
+    lock = FileLock(_checkpoint_lock._name_lock(file))
+    assert lock.acquire()
+    monkeypatch.setattr(_checkpoint_lock, "time", SimpleNamespace(sleep=finish))
+    assert run().records["clock"][1] == first.records["clock"][1]
+
+
 # -- several processes -----------------------------------------------------------------------------
 
 SCRIPT = """
@@ -276,6 +295,27 @@ def test_the_driver_stores_the_runs_of_a_worker_on_another_file_system(tmp_path)
         study(processes=1)
     )
     assert len(list_results(tmp_path)) == 6
+
+
+def test_a_worker_with_another_copy_of_a_file_stores_nothing(tmp_path, monkeypatch):
+    class InOwnDirectory(Immediate):
+        def submit(self, *task):
+            with chdir(tmp_path / "worker"):
+                return super().submit(*task)
+
+    def reads(method, seed):
+        return experiment(method, int(np.loadtxt("seed.txt")))
+
+    for name in ("driver", "worker"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "seed.txt").write_text("1")
+    monkeypatch.chdir(tmp_path / "driver")
+    call = partial(dectool.study, reads, [algorithms.DGD], directory="results")
+    first = call(executor=InOwnDirectory())
+    (tmp_path / "driver/seed.txt").write_text("22")
+    with pytest.warns(RuntimeWarning, match="which differs from"):
+        call(executor=InOwnDirectory())
+    assert read(call()) != read(first)
 
 
 def test_a_refused_run_is_a_row_although_the_executor_drops_exceptions():

@@ -65,7 +65,7 @@ RESULTS = {
     "covariance": lambda *setting: theory.steady_state(*setting).covariance,
     "lr": theory.largest_stable_lr,
     "transient": lambda *setting: theory.transient_time(
-        *setting, noise=20.0, factor=1.2, most=512, lr=lambda steps: 5 * LR / steps**0.5
+        *setting, noise=20.0, most=512, lr=lambda steps: LR * min(1, 5 / steps**0.5)
     ),
 }
 NAMES = [

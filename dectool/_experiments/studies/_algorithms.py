@@ -379,8 +379,7 @@ def _solve(
 
     ``revision`` only changes the key: in timed runs of version 0.5, "step" is a record's index.
     """
-    if "offload" in options:
-        options = {**options, "offload": options["offload"].value}
+    options = {name: o.value if type(o) is Unkeyed else o for name, o in options.items()}
     sources = Sources(is_keyed=True, is_stored=place is not None)
     try:
         with record_warnings() as warned, collect_sources(sources):

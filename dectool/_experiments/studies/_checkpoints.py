@@ -14,6 +14,7 @@ from dectool._experiments.solving.arguments._checkpoint import KeyedPath
 from dectool._experiments.studies._earlier_runs import fingerprint_earlier
 from dectool._io._lookup import exists, list_names
 from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
+from dectool._user_code.hashing._hashing import Unkeyed
 from dectool._utils._system import avoid_device_name
 from dectool._utils._text import listing
 from dectool.backends._jobs._manifest import find_used
@@ -36,6 +37,12 @@ def with_files(options: Mapping[str, Any], files: Mapping[str, Path]) -> dict[st
     """Return the options with a run's own files in place of the directories of checkpoints."""
     own = {**options, **files}
     own.pop("x0" if "resume" in files else "resume", None)
+    if (
+        "resume" not in files
+        and "checkpoint" in files
+        and options.get("resume") == options["checkpoint"]
+    ):
+        own["resume"] = Unkeyed(files["checkpoint"])  # another process may write it until then
     return own
 
 

@@ -6,6 +6,7 @@ valid result is never deleted, so two processes may safely make the same run.
 
 from __future__ import annotations
 
+import filecmp
 import os
 import secrets
 import time
@@ -31,6 +32,8 @@ from dectool._experiments.studies._storage import (
 )
 from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._io._locks import FileLock
+from dectool._user_code._files import digest
+from dectool._user_code.hashing._hashing import move_path
 from dectool._utils._tasks import count_tasks, may_be_task
 from dectool.comparison._run import StoredIterates
 
@@ -174,10 +177,26 @@ def run_remotely(job: Callable[[Path | None], Outcome], slot: Slot, is_first_pas
             if is_first_pass or BUSY not in other:
                 return other
             time.sleep(POLL_INTERVAL)
-        outcome = run_job(job, slot.place)
+        outcome = _compare_inputs(run_job(job, slot.place), slot.reader.origin)
         if not _is_further_task(outcome):
             slot.store(outcome)
         return outcome
+
+
+def _compare_inputs(outcome: Outcome, origin: str) -> Outcome:
+    """Add the files that a worker's relative paths name in the driver's working directory."""
+    inputs = dict(outcome.get("inputs", {}))
+    for path in list(inputs):
+        twin = move_path(path, os.getcwd(), origin)
+        if twin not in inputs and os.path.isfile(path) and os.path.isfile(twin):
+            if not filecmp.cmp(path, twin):
+                doubt = (
+                    f"a worker has read {path}, which differs from {twin}, so the runs are not "
+                    f"stored. Start the workers in {origin}"
+                )
+                return {**outcome, DOUBT: doubt}
+            inputs[twin] = digest(twin)
+    return {**outcome, "inputs": inputs} if inputs else outcome
 
 
 def would_join(size: int | None = None) -> bool:
