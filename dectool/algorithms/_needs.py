@@ -73,7 +73,7 @@ def check_needs(name: str, needs: Needs, topology: Topology | Schedule) -> None:
                 "use a gradient-tracking method (DIGing, ATCGradientTracking), or a static "
                 "topology. Pass check=False to skip this check"
             )
-        steps = [topology.at(k) for k in range(topology.period or 1)]
+        steps = topology._list_checked_steps()
         per_step = needs if topology.period == 1 else needs._replace(contracts=False)
         for one in steps:
             check_needs(name, per_step, one)

@@ -117,7 +117,7 @@ class TwoMatrices(Algorithm):
             return []
         if isinstance(given, Topology):
             return [given]
-        return [given.at(k) for k in range(given.period or 1)]
+        return list(given._list_checked_steps())
 
     def _check_roots(self, pull: Topology, push: Topology) -> None:
         if pull.size != push.size:

@@ -13,8 +13,8 @@ from dectool.theory.proofs._operators import Stream
 from dectool.theory.proofs._symbols import Counter, CounterUses, Refusal
 
 OVER_SEEDS = (
-    "measure it with dectool.solve over several seeds, as dectool.compare(..., seeds=100) does, "
-    'and average the squares of "distance"'
+    "measure it with dectool.solve over several seeds, of the run and of a random schedule, and "
+    'average the squares of "distance"; dectool.study(..., seeds=100) makes such runs'
 )
 
 

@@ -285,6 +285,11 @@ class Schedule(CacheOwner):
         """Return ``at(k)`` for a loop from 0, which checks for edits only when it starts."""
         return self._find_step(k) if k else self.at(0)
 
+    def _list_checked_steps(self) -> list[Topology]:
+        """Return the steps on which an algorithm's assumptions are checked."""
+        steps = [self.at(k) for k in range(self.period or 1)]
+        return steps + getattr(self._make, "list_worst_steps", list)()
+
     def _find_position(self, k: int) -> int:
         step = check_index("step k", k, 0)
         return step if self.period is None else step % self.period

@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, theory, topology
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology.schedules._sample import list_graphs
 
 ROWS = topology.from_graph(
@@ -18,6 +18,7 @@ BASES = {
     "listed": topology.ring(6),
     "symmetric": topology.from_graph(nx.lollipop_graph(4, 1)),
     "rows": ROWS,
+    "push": topology.directed_ring(7, weights="uniform_push"),
     "columns": topology.Topology(ROWS.to_dense().T),
 }
 SCHEDULES = {
@@ -51,7 +52,7 @@ def test_a_link_fails_in_both_directions_and_its_weight_stays(name):
     assert ((steps == base) | (steps == 0))[:, edges].all()
     assert ((steps == 0) == (steps == 0).transpose(0, 2, 1))[:, edges & edges.T].all()
     assert (steps[:, edges] == 0).mean() == pytest.approx(0.3, abs=0.04)
-    np.testing.assert_allclose(steps.sum(axis=1 if name == "columns" else 2), 1.0)
+    np.testing.assert_allclose(steps.sum(axis=1 if name in ("columns", "push") else 2), 1.0)
 
 
 def test_certain_outcomes_and_a_graph_without_weights():
@@ -77,6 +78,14 @@ def test_a_seed_gives_the_same_run_on_both_simulators():
 def test_a_small_graph_has_a_proof():
     links = topology.failing_links(topology.ring(3), 0.2)
     assert theory.certify(algorithms.DIGing(0.03), topology=links, mu=1.0, L=2.0)
+
+
+def test_a_directed_graph_is_checked_with_a_failed_link_however_rare():
+    links = topology.failing_links(topology.directed_ring(4), 1e-9)
+    with pytest.raises(TopologyError, match="doubly stochastic"):
+        dectool.solve(
+            algorithms.DIGing(0.01), problems.Quadratic.random(4, 2), topology=links, steps=1
+        )
 
 
 def test_bad_arguments_are_named():

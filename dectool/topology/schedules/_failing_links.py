@@ -29,9 +29,10 @@ def failing_links(graph: Topology | Any, p: float, *, seed: int = 0) -> Schedule
 
     .. math:: W_k = W + \sum_{\{i, j\} \text{ fails}} w_{ij} b_{ij} b_{ij}^\top
 
-    Rows keep the sum 1, and a symmetric W stays symmetric. If only the columns of W sum to 1, as
-    for push-sum, the sender keeps the weight instead. Links and steps are independent, and step k
-    draws from ``numpy.random.default_rng([seed, k])``. The ``law`` is exact at any size.
+    Rows keep the sum 1. Columns keep it only if W is symmetric, so the steps of a directed graph
+    are not doubly stochastic. With ``weights="uniform_push"``, or if only the columns of W sum to
+    1, the sender keeps the weight instead, as push-sum needs. Links and steps are independent, and
+    step k draws from ``numpy.random.default_rng([seed, k])``. The ``law`` is exact at any size.
 
     Args:
         graph: A topology, whose weights are used, or a graph or matrix; see :func:`as_schedule`.
@@ -101,10 +102,22 @@ class _FailingLinks:
         variance = U @ sparse.diags_array(self.p * (1 - self.p) * forms) @ U.T
         return np.asarray((mean @ (mean @ X).T).T + variance.toarray())
 
+    def list_worst_steps(self) -> list[Topology]:
+        """Return a step that is not doubly stochastic, if the schedule has one."""
+        if self.base.is_symmetric or self.p == 0:
+            return []
+        U, V = self._factors
+        imbalance = np.abs(U.sum(axis=0) + V.sum(axis=0))
+        return [self._create_step(np.arange(self._count) == imbalance.argmax(), self.name)]
+
+    @property
+    def _keeps_rows(self) -> bool:
+        return self.base.is_row_stochastic and self.base.weights != "uniform_push"
+
     @cached_property
     def _entries(self) -> tuple[Ints, Ints, Floats, Ints]:
         """For each weight of an edge: the rank that keeps it, the other, its value and its link."""
-        W = (self.base.W if self.base.is_row_stochastic else self.base.W.T).tocoo()
+        W = (self.base.W if self._keeps_rows else self.base.W.T).tocoo()
         is_edge = W.row != W.col
         own = W.row[is_edge].astype(np.int64)
         other = W.col[is_edge].astype(np.int64)
@@ -128,7 +141,7 @@ class _FailingLinks:
         shape = self.base.size, self._count
         U = sparse.csc_array((signs * lost.ravel(), *layout), shape=shape)
         V = sparse.csc_array((signs, *layout), shape=shape)
-        return (U, V) if self.base.is_row_stochastic else (V, U)
+        return (U, V) if self._keeps_rows else (V, U)
 
     @cached_property
     def _mean(self) -> Matrix:
@@ -142,6 +155,6 @@ class _FailingLinks:
         diagonal = self.base.W.diagonal() + np.bincount(own, weights * is_lost, n)
         rows = np.append(own[~is_lost], np.arange(n))
         columns = np.append(other[~is_lost], np.arange(n))
-        places = (rows, columns) if self.base.is_row_stochastic else (columns, rows)
+        places = (rows, columns) if self._keeps_rows else (columns, rows)
         W = sparse.csr_array((np.append(weights[~is_lost], diagonal), places), shape=(n, n))
         return Topology(W, name=name, weights="failing links", require_connected=False)

@@ -101,6 +101,7 @@ class Law:
         Args:
             mean: E[W], (n, n), any kind of matrix.
             forward: Function of a symmetric X, (n, n), that returns :math:`\mathbb E[W X W^T]`.
+                If it holds for any X, :func:`dectool.theory.rate` needs no sample either.
             backward: Function of X that returns :math:`\mathbb E[W^T X W]`; default ``forward``,
                 for symmetric W.
 
