@@ -200,3 +200,10 @@ def test_what_is_sent_and_received_must_match(received: list[int]) -> None:
             connection.receive(device.memory(memory), 0, stream)
     with pytest.raises(RuleError, match="the same sizes in the same order"):
         device.synchronize(device.record(stream))
+
+
+def test_columns_of_a_buffer_reach_the_host_without_the_gaps_between_them() -> None:
+    def fetch_columns(session: Session, x: Any) -> Any:
+        return x.reshape(2, 3)[:, 1:].host()
+
+    assert result(fetch_columns, CheckingDevice()).tolist() == [1.0, 2.0, 4.0, 5.0]

@@ -195,3 +195,11 @@ def test_a_graph_given_as_a_matrix_of_weights_says_so():
     with pytest.raises(TopologyError, match=r'from_graph\(W, weights="uniform"\)'):
         topology.from_matrix(one_way)
     assert topology.from_graph(one_way, weights="uniform").out_neighbors(0) == (1, 2)
+
+
+def test_rounded_weights_need_only_rows_or_only_columns_that_sum_to_one():
+    rounded = np.array([[0.333, 0.333, 0.333], [0.5, 0.5, 0.0], [0.5, 0.0, 0.5]])
+    exact = rounded / rounded.sum(axis=1, keepdims=True)
+    np.testing.assert_allclose(topology.Topology(rounded).to_dense(), exact, atol=1e-3)
+    assert topology.Topology(rounded).is_row_stochastic
+    assert topology.Topology(rounded.T).is_column_stochastic
