@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 
 import numpy as np
-from scipy import optimize
+import scipy  # it loads its slow submodules at their first use
 
 from dectool.algorithms import SSDA
 from dectool.history import History
@@ -98,7 +98,7 @@ def _extra_delta(lr: float, L: float, mu: float, low: float, gap: float) -> floa
 
     ends = lr * L**2 / low, 2.0 * mu
     margin = 1e-9 * (ends[1] - ends[0])
-    found = optimize.minimize_scalar(
+    found = scipy.optimize.minimize_scalar(
         lambda eta: -least(float(eta)),
         bounds=(ends[0] + margin, ends[1] - margin),
         method="bounded",

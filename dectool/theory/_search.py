@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator
 
 import numpy as np
-from scipy import optimize
+import scipy  # it loads its slow submodules at their first use
 
 from dectool.theory._arguments import Floats
 
@@ -65,7 +65,7 @@ def minimize(cost: Callable[[Floats], float], start: Floats, tolerance: float) -
             "fatol": tolerance,
             "maxfev": 100 * len(start),
         }
-        result = optimize.minimize(cost, best, method="Nelder-Mead", options=options)  # type: ignore[call-overload]
+        result = scipy.optimize.minimize(cost, best, method="Nelder-Mead", options=options)  # type: ignore[call-overload]
         gain = least - result.fun
         if gain > 0.0:
             best = result.x

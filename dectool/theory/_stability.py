@@ -9,7 +9,7 @@ from functools import cache, partial
 from typing import Any
 
 import numpy as np
-from scipy import optimize
+import scipy  # it loads its slow submodules at their first use
 
 from dectool._user_code._caches import holds_caches
 from dectool._utils._origin import is_builtin
@@ -142,7 +142,7 @@ def _search_random_graphs(algorithm: Algorithm, graphs: RandomGraphs) -> float:
     if large is None:
         return math.inf
     width = large * (1e-10 if sample.is_exact else 1e-5)
-    edge = float(optimize.brentq(excess, large / 2, large, xtol=width))
+    edge = float(scipy.optimize.brentq(excess, large / 2, large, xtol=width))
     if sample.is_exact:
         return edge if graphs.variance is None else Estimate(edge, 0.0)
     # An error of the rate moves the edge by that error over the slope of the rate. Both are taken

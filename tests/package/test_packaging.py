@@ -162,3 +162,9 @@ def test_every_dependency_has_a_reason():
     text = (ROOT / "docs/reference/dependencies.md").read_text(encoding="utf-8")
     reasoned = set(re.findall(r"[\w-]+", "".join(re.findall(r"^\|([^|]*)\|", text, re.MULTILINE))))
     assert dependencies() - reasoned == set()
+
+
+def test_the_theory_imports_slow_libraries_only_for_their_use():
+    code = "import sys, dectool.theory; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {"scipy.stats", "scipy.optimize", "networkx", "cvxpy"}.isdisjoint(loaded)

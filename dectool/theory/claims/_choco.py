@@ -7,7 +7,7 @@ from itertools import islice, pairwise
 from typing import Any
 
 import numpy as np
-from scipy import optimize
+import scipy  # it loads its slow submodules at their first use
 from scipy.sparse import linalg as sparse_linalg
 
 from dectool._runtime._run import run
@@ -278,7 +278,7 @@ def _best(W: Floats, omega: float) -> tuple[float, float]:
         values = sparse_linalg.eigs(operator, k=1, v0=start, tol=1e-8, return_eigenvectors=False)
         return float(np.abs(values[0]))
 
-    found = optimize.minimize_scalar(
+    found = scipy.optimize.minimize_scalar(
         factor, bounds=(0.01 * omega, 1.0), method="bounded", options={"xatol": 1e-3}
     )
     return float(found.fun), float(found.x)

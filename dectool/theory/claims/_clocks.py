@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import scipy.linalg
-from scipy import stats
 
 from dectool._experiments.solving._solve import solve
 from dectool._runtime._run import run
@@ -377,7 +376,7 @@ def _after_ticks(law: Law, X: Floats, ticks: float) -> Floats:
     total = np.zeros_like(X)
     # Truncate the Poisson series more than 12 standard deviations above its mean.
     for k in range(int(ticks + 12.0 * math.sqrt(ticks) + 12.0)):
-        total += stats.poisson.pmf(k, ticks) * X
+        total += scipy.stats.poisson.pmf(k, ticks) * X
         X = law.forward(X)
     return total
 

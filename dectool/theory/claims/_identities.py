@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-import networkx as nx
 import numpy as np
 
 from dectool import algorithms
@@ -222,6 +221,8 @@ def relayed_gradients_arrive_late(
         T. Vogels, L. He, A. Koloskova, S. P. Karimireddy, T. Lin, S. U. Stich & M. Jaggi,
         RelaySum for decentralized deep learning on heterogeneous data, NeurIPS 2021.
     """
+    import networkx as nx  # slow to import
+
     tree = resolve_topology(topology, path(8))
     if tree.is_directed or not nx.is_tree(tree.graph):
         raise TopologyError(f"values are relayed along trees, but {tree.name} is not a tree")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
-from scipy.optimize import brentq
+import scipy  # it loads its slow submodules at their first use
 
 from dectool._experiments.solving._solve import solve
 from dectool._utils._checks import check_positive
@@ -252,7 +252,9 @@ class _Sweep:
     @property
     def units(self) -> float:
         """The t with (1 + t) exp(-t) = accuracy."""
-        return float(brentq(lambda t: math.log1p(t) - t - math.log(self.accuracy), 0.0, 800.0))
+        return float(
+            scipy.optimize.brentq(lambda t: math.log1p(t) - t - math.log(self.accuracy), 0.0, 800.0)
+        )
 
     def __iter__(self) -> Iterator[_Instance]:
         for graph in self.graphs:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import networkx as nx
 import numpy as np
 
 from dectool._experiments.solving._solve import solve
@@ -116,6 +115,8 @@ def push_sum_converges_at_the_second_eigenvalue(
 
 
 def _ring_with_chords() -> Topology:
+    import networkx as nx  # slow to import
+
     graph: nx.DiGraph[int] = nx.DiGraph([(i, (i + 1) % 8) for i in range(8)])
     graph.add_edges_from([(0, 3), (2, 6), (5, 1)])
     return from_graph(graph, weights="uniform_push", name="ring of 8 with three chords")

@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 
 import numpy as np
-from scipy import optimize
+import scipy  # it loads its slow submodules at their first use
 
 from dectool._utils._checks import check_float
 from dectool.algorithms import ATCGradientTracking
@@ -114,7 +114,7 @@ def _best(values: Floats, h: Floats) -> tuple[float, float]:
     grid = np.linspace(*ends, 200)
     least = int(np.argmin([factor(at) for at in grid]))
     around = grid[max(least - 1, 0)], grid[min(least + 1, 199)]
-    found = optimize.minimize_scalar(
+    found = scipy.optimize.minimize_scalar(
         factor, bounds=around, method="bounded", options={"xatol": 1e-6}
     )
     return float(found.fun), math.exp(float(found.x))
