@@ -9,6 +9,7 @@ import pytest
 import dectool
 from dectool import algorithms, problems, theory, topology
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
+from dectool.theory.random_graphs._law_moments import Variance
 from dectool.topology.schedules._sample import list_graphs
 
 ROWS = topology.from_graph(
@@ -41,6 +42,9 @@ def test_the_moments_are_the_means_over_all_steps(name):
     transposed = W.transpose(0, 2, 1)
     np.testing.assert_allclose(law.mean.toarray(), np.tensordot(p, W, 1), atol=1e-14)
     np.testing.assert_allclose(law.forward(X), np.tensordot(p, W @ X @ transposed, 1), atol=1e-13)
+    D = W - law.mean.toarray()
+    variance = np.tensordot(p, D @ X @ D.transpose(0, 2, 1), 1)
+    np.testing.assert_allclose(Variance(law)(X), variance, atol=1e-13)
     np.testing.assert_allclose(law.backward(X), np.tensordot(p, transposed @ X @ W, 1), atol=1e-13)
 
 
