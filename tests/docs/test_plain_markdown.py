@@ -5,7 +5,7 @@ import re
 import pytest
 from PIL import Image
 
-from docs._ext.plain_markdown import SPHINX_ONLY, STORED_TABLE
+from docs._ext.plain_markdown import SPHINX_ONLY, STORED_TABLE, find_target
 from docs._ext.refresh_pages import DOCS, PAGES, fill_tables, find_figures
 from docs._ext.stored import DIGEST, digest_code
 
@@ -47,3 +47,15 @@ def test_the_lists_are_current():
     assert {page.stem for page in LISTS} == {"algorithms", "compression", "topology"}
     for page in LISTS:
         assert TEXTS[page] == fill_tables(TEXTS[page]), describe_fix(page)
+
+
+def test_members_of_the_usual_variables_link_to_the_reference():
+    targets = {
+        "dectool.solve": "dectool.solve",
+        "topology.ring(8)": "dectool.topology.ring",
+        "comm.rng(name)": "dectool.Communicator.rng",
+        "problem.local_accuracy": "dectool.problems.Network.local_accuracy",
+        'history.about["fallback"]': "dectool.History",
+        "steps=100": None,
+    }
+    assert {code: find_target(code) for code in targets} == targets

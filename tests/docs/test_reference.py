@@ -90,6 +90,8 @@ def test_rows_of_algorithms_say_what_the_theory_asks(files):
     assert rows["CHOCOGossip"] == ["average", "symmetric, fixed", "compressed"]
     assert rows["RelaySGD"][1] == "tree, fixed"
     assert "asynchronous" in rows["ADPSGD"][2]
+    assert rows["GTSAGA"][2] == rows["GTSARAH"][2] == ""
+    assert rows["DecentralizedADMM"][2] == rows["SSDA"][2] == "solves local problems"
 
 
 def test_rows_of_graphs_are_measured(files):
