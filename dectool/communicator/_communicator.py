@@ -83,6 +83,26 @@ if TYPE_CHECKING:
 class Communicator:
     """A rank's interface for point-to-point, neighbor and collective communication.
 
+    This is the ``comm`` that an algorithm or a program gets. Most methods need only these members:
+
+    - :meth:`neighbor_allreduce` averages with the neighbors, by the weights of :attr:`topology`.
+    - :meth:`neighbor_allgather` returns each neighbor's value.
+    - :meth:`allreduce` averages over all ranks.
+    - :attr:`rank` is this rank's index, :attr:`size` the number of ranks, and :meth:`rng` returns
+      a seeded generator.
+
+    Example:
+        >>> import dectool
+        >>> import numpy as np
+        >>> def program(comm):
+        ...     x = np.array([3.0 * comm.rank])
+        ...     return comm.neighbor_allreduce(x).item()
+        >>> dectool.run(program, topology=dectool.topology.ring(4), backend="sim").values
+        [4.0, 3.0, 6.0, 5.0]
+
+    :doc:`/reference/communicator` lists all operations, which ranks must call them, what simulated
+    ranks share, and which GPU arrays pass through host memory.
+
     The blocking calls resemble those of MPI. Operations accept NumPy arrays and PyTorch tensors,
     return the same type, and never modify their inputs. A list, tuple or dict of arrays is sent as
     one message, as is a bucket (see :meth:`buckets`). Most operations have a non-blocking form
@@ -96,35 +116,6 @@ class Communicator:
     Args:
         operations: The backend's operations; :func:`dectool.run` creates them.
         settings: Settings of the run, with the default topology.
-
-    Note:
-        On "sim", each rank has its own copy of the objects that the program refers to, and of the
-        variables that it assigns through ``global`` or ``nonlocal``. PyTorch modes, output streams,
-        warning filters, the working directory and the environment are private too.
-
-        - Read-only arrays are shared, as are lists and dicts that hold no copied object. Items that
-          ranks add to those usually reach the caller.
-        - Copies share their memory until a rank writes to them. Read a list of shards as
-          ``shards[comm.rank]``: a rank that iterates over the list, passes it on or keeps it in an
-          attribute needs a small object for each shard.
-        - Waiting for communication in another thread, or inside ``torch.func.grad`` or ``vmap``,
-          raises ``BackendError``.
-
-    Note:
-        With GPU arrays (see :doc:`/gpus`), a rank uses the GPU of the first array that it
-        communicates. The first transfer between two ranks blocks until both have issued it, even in
-        a non-blocking operation. On a rank that receives nothing, so does the first transfer of
-        each shape. These always pass through host memory:
-
-        - ``send``, ``recv``, ``recv_any`` and ``exchange``, since NCCL has no tags, and
-          ``pair_gossip`` until another operation has connected the ranks;
-        - reductions other than floating-point sums and means;
-        - containers with most of their bytes on the CPU, or with any CPU array if they are
-          compressed;
-        - compressed messages of ``neighbor_alltoall``;
-        - ``ihierarchical_neighbor_allreduce``, and other non-blocking collectives unless NCCL
-          connects all ranks;
-        - windows, except within a node with CuPy, where they use CUDA IPC.
     """
 
     def __init__(self, operations: Operations, settings: Settings | None = None) -> None:

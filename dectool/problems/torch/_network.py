@@ -45,6 +45,24 @@ if TYPE_CHECKING:
 class Network(LoadsShards):
     r"""Train a PyTorch model: the parameters are x, and every rank has its own data shard.
 
+    Pass a model, a dataset and the number of ranks, and give the problem to `dectool.solve` with a
+    ``batch_size``. The history has the "objective" and the "accuracy" of the averaged model, and
+    `model` turns an iterate back into a module. :doc:`/pytorch_methods` is the guide, and
+    :doc:`/reference/network` covers batches, datasets, evaluation and reproducibility.
+
+    Example:
+        >>> import torch, dectool
+        >>> from dectool import algorithms, problems, topology
+        >>> model = torch.nn.Sequential(torch.nn.Linear(64, 16), torch.nn.Tanh(),
+        ...                             torch.nn.Linear(16, 10))
+        >>> problem = problems.Network(model, problems.digits(), n=4, partition="by_class")
+        >>> history = dectool.solve(algorithms.ATC(lr=0.2), problem, topology=topology.ring(4),
+        ...                         steps=200, batch_size=32)
+        >>> history.last["accuracy"] > 0.8
+        True
+
+    The local objective
+
     .. math:: f_i(x) = \ell(\mathrm{model}_x, S_i)
 
     is the loss of rank i's samples :math:`S_i` **as one batch**. That defines the objective and the
@@ -52,48 +70,6 @@ class Network(LoadsShards):
     tokens. The variable is the flat vector of the model's trainable parameters, in their dtype, and
     all ranks start from the model's current parameters. The ranks of a process share one copy of
     the frozen weights.
-
-    **Batches.** As in a PyTorch loop, ``collate_fn`` makes a batch of samples, and
-    ``compute_loss(model, batch)`` gives its loss. The default is ``loss(model(inputs), targets)``
-    for a pair, and ``model(**batch).loss`` for a mapping. Without ``collate_fn``, pairs of tensors
-    are cast to the model's dtype or to int64, with a warning if that changes the outputs for bytes
-    or booleans. Each pass may change its batch in place.
-
-    The gradient is compared once with a backward pass of the given model, which stays as it is.
-    Simulated ranks share one ``vmap`` where that gives the same numbers: for such pairs and a mean
-    ``loss``, without BatchNorm, dropout or augmentation. Otherwise each takes an ordinary pass.
-
-    **Training.** Each layer is trained in the mode in which it is given. BatchNorm in training mode
-    normalizes by the batch. Dropout and the dataset's transforms take their seed from the
-    minibatch, so a result of ``grad.sample()`` has the same samples and masks at every point, on
-    every backend, and after a resume. Other calls of the oracle, such as ``grad.full(x)``, repeat
-    theirs within a step. Dropout draws other masks on a GPU than on the CPU.
-
-    **Datasets.** A dataset is read once, unless it draws random numbers or does not fit into its
-    process's share of the node's memory. Then each rank reads its own minibatches, and
-    ``history.about["dataset"]`` says so. One fixed draw of about 2048 such samples (for pairs, at
-    most 64 MiB), evenly from all shards, stands for the training set in evaluations. A run ends
-    with a warning if 64 probed samples of a dataset that was read once have changed.
-
-    A function of the rank is called, seeded and watched for edits as in `from_functions`, and its
-    datasets are checked at first use. A real process opens only its own. For a model with running
-    statistics, the processes send each other about 256 samples in total, before the first step.
-
-    **Evaluation.** A history has the columns "objective" and "accuracy" of the averaged model; for
-    the local models, see `local_accuracy`. A model that takes ordinary passes is evaluated in
-    evaluation mode, with running statistics from 256 training samples of all shards. A record takes
-    a pass over the samples, so `dectool.solve` takes about 50 unless ``record_every`` is set. The
-    optimum, L and mu are unknown, and the columns that need them are NaN. "accuracy" needs integer
-    labels from 0. A record splits a shard into batches of 32 to 128 samples if a trial of about
-    that size shows that the result is the same; under ``vmap``, into up to 4,096, as long as no
-    layer's output takes 128 MiB. Otherwise, and for a full gradient from an ordinary pass, memory
-    must hold it as one batch. With ``test``, your own metric "objective" spares that pass.
-
-    Runs on CPUs are deterministic. They are bitwise identical on all backends if large models use
-    one thread each (``torch.set_num_threads(1)``), and, under ``vmap``, if the model has no
-    convolutions, and the batch size and the number of weights in each layer are multiples of four.
-    Otherwise "stacked" agrees with the others up to rounding, because PyTorch's matrix products
-    depend on memory alignment, and the convolutions of all ranks become one.
 
     Args:
         model: The model, which is copied; it trains in float32 or float64. A forward pass must not
@@ -122,17 +98,6 @@ class Network(LoadsShards):
             the loss has a gradient to the original model; the message names the fix.
         ArgumentTypeError: ``model`` or ``dataset`` has an unsupported type.
         MissingDependencyError: PyTorch is not installed.
-
-    Example:
-        >>> import torch, dectool
-        >>> from dectool import algorithms, problems, topology
-        >>> model = torch.nn.Sequential(torch.nn.Linear(64, 16), torch.nn.Tanh(),
-        ...                             torch.nn.Linear(16, 10))
-        >>> problem = problems.Network(model, problems.digits(), n=4, partition="by_class")
-        >>> history = dectool.solve(algorithms.ATC(lr=0.2), problem, topology=topology.ring(4),
-        ...                         steps=200, batch_size=32)
-        >>> history.last["accuracy"] > 0.8
-        True
     """
 
     _is_costly = True

@@ -60,6 +60,16 @@ def certify(
 ) -> Proof:
     r"""Prove that an algorithm converges, from its own ``init`` and ``step``.
 
+    Pass the graph as ``topology``, and the class of functions as ``mu`` and ``L``, or as a
+    ``problem``. Print the result to read the theorem, or why there is none. :doc:`/proofs` is the
+    guide, and :doc:`/reference/certify` has all conditions and size limits.
+
+    Example:
+        >>> from dectool import algorithms, topology
+        >>> proof = certify(algorithms.EXTRA(lr=0.1), topology=topology.ring(5), mu=1, L=10)
+        >>> round(proof.rate, 4), round(proof.slowest.rate, 4), proof.exact
+        (0.9, 0.9, True)
+
     The proof covers all local functions with curvatures from μ to L, in any dimension. For μ > 0,
     it is a linear rate with full gradients, from any starting points:
 
@@ -74,14 +84,7 @@ def certify(
 
     The step must be linear in its state, its gradients and its averages. It may have any number of
     each, special first steps, and a period. On a given topology, it may also have compressors,
-    proximal steps, coins, delays and push-sum weights. See :doc:`/proofs`.
-
-    For μ ≤ 0, all ranks start at one point and the matrices are doubly stochastic. Regularizers,
-    ``grad.prox``, push-sum, random graphs, a second topology and weight decay are not covered. For
-    μ = 0, a biased compressor must not move the mean of the iterates. Variance reduction gets no
-    credit, since nothing relates the noise at two points. Minibatches must be drawn with
-    replacement, which excludes ``sampler="epochs"``. A step that changes with ``grad.batch_size``
-    gets a bound only for full gradients; it may test whether there is one, and pass it on.
+    proximal steps, coins, delays and push-sum weights. Fewer of these are covered for μ ≤ 0.
 
     Args:
         algorithm: An algorithm with constant hyperparameters.
@@ -109,58 +112,6 @@ def certify(
     Warns:
         AdviceWarning: The solver stalls at a step size below 1e-4 / L, so that the constants of a
             bound are true, but may be loose.
-
-    Note:
-        A doubly stochastic topology or schedule stands for all matrices with its eigenvalues or its
-        ρ. If that class has no proof, or the step reads ``comm.topology`` or ``comm.size``, the
-        proof is for the given graphs only. For gradient tracking, they may have this many ranks:
-
-        - 256 if they are symmetric and commute, as one fixed symmetric W does;
-        - about 32 for one-peer exponential graphs, which are circulant;
-        - about 12 for any other graph, and fewer on a schedule.
-
-        Near these limits the rate can be loose. The rate of a push-sum method is asymptotic: it is
-        proved at the limit of the weights, and is no faster than they converge. The limit of a
-        biased method with a period, such as local SGD, is a cycle.
-
-    Note:
-        Operators and random draws have these conditions:
-
-        - A compressor acts on one vector, through ``comm.compress`` or ``neighbor_allreduce``. Its
-          constants are those for ``problem.dim``, or without a problem the worst of many lengths.
-        - Shared draws, ``random() < p`` or ``integers(count)``, have at most 16 outcomes per step.
-        - A coin on each rank may decide one vector; further vectors count as delayed.
-        - All values of a delay must lead to the same averages.
-        - No ``number`` of ``comm.rng`` may be used twice with one purpose.
-        - A rate needs a state that no draw changes, and in which every compressor's input is zero.
-          QSGD has none, and gets only a floor. A method that compresses x itself gets neither.
-
-        With compressors, regularizers or delays, ``proof.slowest.rate`` is attained by a linear
-        member of their class, so a real run can be faster.
-
-    Note:
-        Special first steps and the period are found from a ``PeriodicAlgorithm``, ``grad.step % H``
-        or a count in the state. The step is assumed to depend only on its arguments, and to be the
-        same for every length of x. Coefficients that cancel to 1e-12 count as canceling exactly.
-        There is no proof in these cases:
-
-        - The coefficients do not repeat within 600 steps.
-        - The worst compressor or regularizer of the class prevents contraction, as with a small
-          top-k, or NIDS with a constraint.
-        - A part of the state grows geometrically, even if it cancels in exact arithmetic.
-        - The step can reach a value whose state cannot be read, such as an iterator or a clock.
-        - The gradients of ``problem`` contradict its ``mu_min`` and ``L_max``. They are sampled
-          at a few points, so wrong constants can pass.
-        - The step has more than 80 vectors and calls. Up to 400 consecutive rounds of gossip count
-          as one call.
-        - The graph changes or is directed, and its ranks hold more than 20,000 vectors. The time
-          grows with the cube of that number.
-
-    Example:
-        >>> from dectool import algorithms, topology
-        >>> proof = certify(algorithms.EXTRA(lr=0.1), topology=topology.ring(5), mu=1, L=10)
-        >>> round(proof.rate, 4), round(proof.slowest.rate, 4), proof.exact
-        (0.9, 0.9, True)
 
     References:
         A. Sundararajan, B. Van Scoy & L. Lessard, Analysis and design of first-order distributed
