@@ -37,11 +37,8 @@ def with_files(options: Mapping[str, Any], files: Mapping[str, Path]) -> dict[st
     """Return the options with a run's own files in place of the directories of checkpoints."""
     own = {**options, **files}
     own.pop("x0" if "resume" in files else "resume", None)
-    if (
-        "resume" not in files
-        and "checkpoint" in files
-        and options.get("resume") == options["checkpoint"]
-    ):
+    resumes_own = "checkpoint" in files and options.get("resume") == options["checkpoint"]
+    if resumes_own and "resume" not in files:
         own["resume"] = Unkeyed(files["checkpoint"])  # another process may write it until then
     return own
 

@@ -98,9 +98,7 @@ class TaskStudy:
         self._lock = ExitStack()
         self._made: dict[int, Outcome] = {}  # by this task, before the study is shared
         self._plan: _Plan | None = None
-        self._slots: list[Slot | None] = [None] * len(
-            trials
-        )  # only rank 0 of a shared study has any
+        self._slots: list[Slot | None] = [None] * len(trials)  # only rank 0 fills them
         self._claims = Claims()
         self._tried: set[int] = set()  # the runs that rank 0 has tried to claim
         self._early: dict[int, Outcome | Exception] = {}  # the run in which it became shared
