@@ -2,8 +2,8 @@
 
 Invariant: an operation on :class:`Batched` values gives every rank exactly what it would compute
 alone, or raises :class:`NotVectorized`. The general rule, :func:`for_each_rank`, repeats the
-operation for each rank. Elementwise operations and those in ``_batched_rules.py`` take one NumPy
-call instead.
+operation for each rank. Elementwise operations and those in ``_rules.py`` and
+``_device_rules.py`` take one NumPy call instead.
 
 A value can reach plain Python, as in ``if`` or ``float``, only if all ranks agree on it.
 
@@ -21,7 +21,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched import _rules as rules
+from dectool._batched import _device_rules as device_rules, _rules as rules
+from dectool._batched._device_rules import Views
 from dectool._utils._device_base import is_device_array
 
 RANKS: ContextVar[int] = ContextVar("ranks", default=0)
@@ -42,6 +43,7 @@ _USUAL_NUMBERS = frozenset({int, float, np.float64, np.float32})
 _SHAREABLE = (type(None), bool, int, str, np.dtype, np.random.Generator)
 _ELEMENTWISE = {np.where: 3, np.clip: 3, np.nan_to_num: 1}
 """Elementwise functions that are not ufuncs, and their number of arguments."""
+_ARITHMETIC = (operator.add, operator.sub, operator.mul, operator.truediv)
 _CREATING = (np.array, np.asarray, np.empty, np.full, np.ones, np.zeros)
 """Functions that reach a value through their argument ``like``."""
 
@@ -99,6 +101,8 @@ class Batched:
                 return lambda order="C": (
                     _call_method("copy", self, order) if order != "C" else (Batched(rows.copy()))
                 )
+        elif type(rows) is Views and name in ("shape", "dtype", "ndim", "size"):
+            return first
         if callable(first):
             return partial(_call_method, name, self)
         return for_each_rank(getattr, self, name)
@@ -142,6 +146,10 @@ class Batched:
             if first.ndim or isinstance(first, np.generic):
                 result = rows[(slice(None), *parts)]
                 return Batched(result if first.ndim and rows.ndim > 1 else result.copy())
+        if type(rows) is Views and RANKS.get() and all(map(_is_basic, parts)):
+            result = Batched(rows.whole)[index]
+            is_view = _get_device_rows(result) is not None
+            return Batched(Views(result._rows)) if is_view else result
         if any(map(_is_minibatch, parts)):
             return self[_replace_minibatches(index)]
         if isinstance(rows, np.ndarray) and KEEPS_LAYOUT.get() and not rows.strides[0]:
@@ -162,6 +170,8 @@ class Batched:
     def __setitem__(self, index: Any, value: Any) -> None:
         index = _replace_minibatches(index)
         parts = index if type(index) is tuple else (index,)
+        if type(self._rows) is not np.ndarray and _assign_on_device(self, parts, value):
+            return
         if _apply_rule(rules.put_entries, (self, value, *parts)) is None:
             for_each_rank(operator.setitem, self, index, value)
 
@@ -293,7 +303,8 @@ def call_function(function: Any, /, *args: Any, **options: Any) -> Any:
         )
         if result is not None:
             return result
-    return for_each_rank(function, *args, **options)
+    result = _call_on_device(function, *args, **options) if args else None
+    return for_each_rank(function, *args, **options) if result is None else result
 
 
 def combine(results: Sequence[Any]) -> Any:
@@ -342,6 +353,8 @@ def stacked(value: Any) -> Any:
     rows = value._rows
     if type(rows) is np.ndarray or is_device_array(rows):
         return rows
+    if type(rows) is Views:
+        return rows.whole.copy()
     if len({(np.shape(a), np.result_type(a)) for a in rows}) > 1:
         raise NotVectorized("passes on arrays whose shapes differ between ranks", "")
     return np.stack(rows) if is_device_array(rows[0]) else np.asarray(rows)
@@ -413,6 +426,89 @@ def _apply_rule(rule: Callable[..., Any], operands: Sequence[Any]) -> Any:
     return None if result is None else Batched(result)
 
 
+def _get_device_rows(value: Any) -> Any:
+    """Return the device array (n, ...) of a value that has axes, or else ``None``."""
+    if type(value) is not Batched:
+        return None
+    rows = value._rows
+    if type(rows) is Views:
+        return rows.whole
+    return rows if is_device_array(rows) and rows.ndim > 1 else None
+
+
+def _is_dense_on_device(value: Any) -> bool:
+    rows = _get_device_rows(value)
+    return rows is not None and rows.size > 0 and bool(rows[0].is_dense)
+
+
+def _can_join(value: Any) -> bool:
+    is_scalar = type(value) is Batched and is_device_array(value._rows) and value._rows.ndim == 1
+    return is_scalar or _is_dense_on_device(value)
+
+
+def _apply_device_rule(rule: Any, function: Any, rows: Any, /, *args: Any, **options: Any) -> Any:
+    """Do :func:`_apply_rule` for one of ``_device_rules.py``."""
+    if Batched in map(type, (*args, *options.values())):
+        return None
+    return _apply_rule(partial(rule, function, rows, *args, **options), ())
+
+
+def _call_on_device(function: Any, first: Any, /, *args: Any, **options: Any) -> Any:
+    """Return the result of a function's rule for a device; ``None`` if none applies."""
+    if function is np.append:
+        first = first, *args
+        args = ()
+    if type(first) in (tuple, list):
+        rule = device_rules.OF_SEQUENCE.get(function)
+        if rule is None or not all(map(_can_join, first)):
+            return None
+        arrays = [one._rows.whole if type(one._rows) is Views else one._rows for one in first]
+        return _apply_device_rule(rule, function, arrays, *args, **options)
+    rule = device_rules.OF_ARRAY.get(function)
+    if rule is None or not _is_dense_on_device(first):
+        return None
+    return _apply_device_rule(rule, function, _get_device_rows(first), *args, **options)
+
+
+def _assign_on_device(target: Batched, parts: tuple[Any, ...], value: Any) -> bool:
+    """Assign a number, or an array of the same shape, to a slice; return whether that applies."""
+    rows = _get_device_rows(target)
+    if rows is None or not (RANKS.get() and all(map(_is_basic, parts))):
+        return False
+    view = rows[(slice(None), *parts)]
+    if type(value) not in _USUAL_NUMBERS:
+        value = _get_device_rows(value)
+        if value is None or value.shape != view.shape:
+            return False
+    view[...] = value
+    return True
+
+
+def _join_on_device(function: Any, args: Sequence[Any], dtype: Any) -> list[Any] | None:
+    """Return elementwise operands with arrays for their lists, if a device can take them so."""
+    takes_floats = function in _ARITHMETIC and dtype.char in "fd"
+    joined = []
+    for operand in args:
+        rows: Any = operand._rows if type(operand) is Batched else None
+        if type(rows) is Views:
+            joined.append(Batched(rows.whole))
+        elif type(rows) is list and takes_floats and type(rows[0]) is float:  # as in push-sum
+            joined.append(Batched(np.array(rows, dtype)))
+        elif is_device_array(rows) or issubclass(type(operand), _NUMBERS):
+            joined.append(operand)
+        else:
+            return None
+    return joined
+
+
+def _elementwise_of_lists(function: Any, args: Sequence[Any]) -> Any:
+    for rows in map(_get_device_rows, args):
+        if rows is not None and (joined := _join_on_device(function, args, rows.dtype)):
+            result = _elementwise(function, joined)._rows
+            return Batched(result if rules.is_dense(result) else Views(result))
+    return for_each_rank(function, *args)
+
+
 def _multiply_matrices(op: Any, a: Any, b: Any) -> Any:
     result = _apply_rule(rules.multiply_matrices, (a, b))
     return for_each_rank(op, a, b) if result is None else result
@@ -442,6 +538,11 @@ def _call_method(name: str, target: Batched, /, *args: Any, **options: Any) -> A
         type(operand) is Batched for operand in (*args, *options.values())
     ):
         raise NotVectorized("shuffles a plain sequence in place", "use rng.permutation")
+    if _is_dense_on_device(target):
+        rows = _get_device_rows(target)
+        result = _apply_device_rule(device_rules.call_method, name, rows, *args, **options)
+        if result is not None:
+            return result
     if all(map(_is_literal, (*args, *options.values()))):
         return for_each_rank(operator.methodcaller(name, *args, **options), target)
     return for_each_rank(
@@ -479,6 +580,8 @@ def _count_axes(value: Any) -> int:
     """Return ``np.ndim`` of a rank's value."""
     if type(value) is Batched and isinstance(value._rows, np.ndarray) and RANKS.get():
         return value._rows.ndim - 1
+    if type(value) is Batched and type(value._rows) is Views:
+        return int(value.ndim)
     return 0 if type(value) in _USUAL_NUMBERS else np.ndim(value)
 
 
@@ -494,7 +597,7 @@ def _elementwise(function: Any, args: Sequence[Any]) -> Any:
         elif kind is np.ndarray:
             ndim = max(ndim, operand.ndim + 1)
         elif not issubclass(kind, _NUMBERS):
-            return for_each_rank(function, *args)
+            return _elementwise_of_lists(function, args)
     aligned = []
     for operand in args:
         if type(operand) is not Batched:
@@ -514,6 +617,9 @@ def _raise_to_power(op: Any, base: Any, exponent: Any) -> Any:
     # Powers of scalars, and powers by each rank's scalar, take other code paths in NumPy.
     if isinstance(base, np.ndarray) and type(exponent) is not Batched:  # a batched array, too
         return _elementwise(op, (base, exponent))
+    is_on_device = type(base) is Batched and is_device_array(base._rows)
+    if is_on_device and type(exponent) in (int, float) and exponent in (2, 0.5):
+        return _elementwise(op, (base, exponent))  # a product or a root, whatever the shape
     return for_each_rank(op, base, exponent)
 
 

@@ -26,6 +26,7 @@ The modules are:
 - ``_array``: the array, which receives NumPy's calls through its dispatch protocols.
 - ``_ufuncs``, ``_functions``, ``_indexing``: the implementations on the device.
 - ``_mirrors``: NumPy views of device memory.
+- ``_errors``: recognizes the errors of CUDA.
 - ``_generator``: ``comm.rng`` for arguments on the device.
 """
 

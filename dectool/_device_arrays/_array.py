@@ -15,6 +15,7 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from dectool._device_arrays import _indexing, _mirrors
 from dectool._device_arrays._dtypes import NUMPY_DTYPES, TORCH_DTYPES
+from dectool._device_arrays._errors import is_cuda_error
 from dectool._device_arrays._functions import FUNCTIONS, UFUNC_METHODS, VIEWS
 from dectool._device_arrays._ufuncs import UFUNCS, call_ufunc
 from dectool._utils._device_base import DeviceArrayBase
@@ -28,6 +29,7 @@ _METHODS = """
     nonzero prod ravel repeat round squeeze std sum swapaxes take trace var
 """.split()  # noqa: SIM905
 """Methods of an array that equal NumPy's function of the same name."""
+_REJECTED = ("_STATUS_NOT_SUPPORTED", "_STATUS_INVALID_VALUE", "contains NaN")
 
 
 @final
@@ -39,7 +41,10 @@ class _IfSupported:
 
     def __exit__(self, kind: object, error: BaseException | None, _: TracebackType | None) -> bool:
         rejections = AttributeError, LookupError, OverflowError, RuntimeError, TypeError, ValueError
-        return isinstance(error, rejections) and not isinstance(error, torch.OutOfMemoryError)
+        if not isinstance(error, rejections):
+            return False
+        # A library of CUDA rejects arguments too, as cuSOLVER does a matrix with NaN.
+        return not is_cuda_error(error) or any(status in str(error) for status in _REJECTED)
 
 
 _if_supported = _IfSupported()

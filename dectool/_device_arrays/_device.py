@@ -163,7 +163,8 @@ class ArrayDevice:
             return self._upload_constant(array.tobytes(), array.dtype, array.shape)
         self._note(
             "a large NumPy array is copied to the GPU at each use; if it is constant, keep "
-            "np.asarray(array, like=x) in the state"
+            "np.asarray(array, like=x) in the state. Random numbers are drawn on the CPU, so noise "
+            "of a model's size can take much longer than the rest of a step"
         )
         return copy_to_device(array, self.place)
 

@@ -28,6 +28,11 @@ Implementation = Callable[..., Any]
 _Qr = type(np.linalg.qr(np.eye(1)))
 _Svd = type(np.linalg.svd(np.eye(1)))
 
+_SHORT_AXIS = 8
+"""Length up to which comparisons replace CUDA's stable sort, which pads each line to 32 or more."""
+_MANY_LINES = 1 << 12
+"""Lines from which that is worth its launches."""
+
 
 def _inexact(device: ArrayDevice, a: Any) -> torch.Tensor:
     """Return an operand with integers as float64, where PyTorch would choose float32."""
@@ -220,7 +225,7 @@ def _spread(
 def _median(device: ArrayDevice, a: Any, axis: int | None = None) -> Any:
     # PyTorch's median of an even number of values is the lower of the two in the middle.
     x, axis = _flatten_without_axis(_inexact(device, a), axis)
-    ordered = xp.sort(x, axis=axis).movedim(axis, 0)
+    ordered = _sort_values(x, axis).movedim(axis, 0)
     middle = ordered[(len(ordered) - 1) // 2 : len(ordered) // 2 + 1].mean(0)
     return torch.where(ordered[-1].isnan(), ordered[-1], middle)
 
@@ -232,6 +237,24 @@ def _norm(
 
 
 # -- sorting and selecting -------------------------------------------------------------------------
+
+
+def _sort_values(x: torch.Tensor, axis: int, *, stable: bool = True) -> torch.Tensor:
+    length = x.shape[axis]
+    is_wide = length <= _SHORT_AXIS and x.numel() >= _MANY_LINES * length
+    if not (is_wide and x.is_floating_point()):
+        return x.sort(dim=axis, stable=stable).values
+    # An odd-even transposition sort. `minimum` and `maximum` would spread NaN and reorder ±0.
+    ordered = x.clone()
+    rows = ordered.unbind(axis)
+    for sweep in range(length):
+        for k in range(sweep % 2, length - 1, 2):
+            low, high = rows[k : k + 2]
+            stays = (low <= high) | high.isnan()
+            least = torch.where(stays, low, high)
+            torch.where(stays, high, low, out=high)
+            low.copy_(least)
+    return ordered
 
 
 def _sort(
@@ -390,7 +413,7 @@ FUNCTIONS: dict[Any, Implementation] = {
     np.ones_like: partial(_filled_like, 1),
     np.outer: _of_flat_pair(torch.outer),
     np.pad: _pad,
-    np.partition: partial(_partition, xp.sort),
+    np.partition: partial(_partition, _sort_values),
     np.prod: partial(_total, xp.prod),
     np.ptp: lambda _, a, axis=None: a.max(axis) - a.min(axis),
     np.put_along_axis: _put_along_axis,
@@ -402,7 +425,7 @@ FUNCTIONS: dict[Any, Implementation] = {
     np.round: lambda device, a, decimals=0: device.tensor(a).round(decimals=decimals),
     np.shape: lambda _, a: a.shape,
     np.size: lambda _, a, axis=None: math.prod(a.shape) if axis is None else a.shape[axis],
-    np.sort: partial(_sort, xp.sort),
+    np.sort: partial(_sort, _sort_values),
     np.stack: lambda device, arrays, axis=0: xp.stack(device.promote(*arrays), axis=axis),
     np.std: partial(_spread, xp.std),
     np.sum: partial(_total, xp.sum),

@@ -53,7 +53,7 @@ from dectool.communicator._supervision import RunStoppedError, cleanup_on_sigter
 from dectool.errors import BackendError, DeadlockError, MessageLostError
 from dectool.metrics import _list_replaced, _select_measured, _takes_state
 from dectool.problems.objectives._on_device import evaluate_on
-from dectool.problems.torch._network import require_network
+from dectool.problems.torch._network import Network, require_network
 
 if TYPE_CHECKING:
     from dectool._experiments.solving._request import Request
@@ -332,6 +332,7 @@ class PreparedSolve:
             may_repeat=self._program.common_duration is not None,
             checks_effects=request.options.check,
             check_size=request.count.check_arrays,
+            is_model=isinstance(request.problem._source, Network),
         )
 
     def _create_recorder(self, advance: Callable[[int], None]) -> HistoryRecorder:

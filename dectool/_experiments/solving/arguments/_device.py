@@ -5,11 +5,14 @@ from __future__ import annotations
 import logging
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any, final
 
 from dectool._experiments.solving.arguments._offload import check_offload
 from dectool._utils._optional import require
+from dectool.communicator.arrays._devices import install
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.problems.objectives._absent import NoProblem
@@ -66,6 +69,19 @@ class SolveDevice:
                 codec = RowCodec()
             self._opened = ArrayDevice(place, self.fallbacks.append, self.batch_size, codec)
         return self._opened
+
+    @contextmanager
+    def accept_tensors(self) -> Iterator[None]:
+        """Let simulated ranks communicate tensors on this GPU, as real processes can."""
+        from dectool.backends.devices._arrays import Arrays
+        from dectool.backends.devices._torch_device import TorchGpu
+
+        with self.open().selected():
+            previous = install(Arrays(TorchGpu()))
+            try:
+                yield
+            finally:
+                install(previous)
 
     def close(self) -> None:
         """Free the problem's data on the device."""

@@ -39,6 +39,7 @@ from dectool._user_code._undo import can_undo, prepare_undo
 from dectool._user_code._walk import find_reachable
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool._utils._warnings import Advice, warn
+from dectool.algorithms import TorchAlgorithm
 from dectool.communicator._generators import global_states, set_global_states
 
 if TYPE_CHECKING:
@@ -175,10 +176,21 @@ class _Attempts:
             if is_out_of_memory(error):
                 message = describe_full_gpu(program.problem, program.start.itemsize)
             elif isinstance(error, NotVectorized):
+                self._raise_cuda_error(error)
                 raise DeviceError(explain(self.who, error, _NOT_ON_DEVICE)) from error.__cause__
             else:
                 raise
         raise DeviceError(message)  # without the traceback, whose frames keep the GPU full
+
+    def _raise_cuda_error(self, stop: NotVectorized) -> None:
+        """Raise the failure of the GPU that has stopped a step, if it is one."""
+        from dectool._device_arrays._errors import find_cuda_error  # it imports PyTorch
+
+        if (error := find_cuda_error(stop)) is not None:
+            raise DeviceError(
+                f"the GPU has failed in {self.who}: {str(error).strip()}; check it with "
+                "`dectool doctor --gpu`"
+            ) from error
 
     def run_like_sim(self, channel: Any = None) -> Conclusion:
         """Run all ranks at once if no code can tell that from "sim", which also raises errors."""
@@ -272,8 +284,11 @@ class _Attempts:
         is_own = not is_builtin(type(algorithm)) and program.checked
         is_watched = is_own and backend in ("stacked", "sim")
         batched = path in ("batched", "indexed")
+        has_tensors = backend == "sim" and isinstance(algorithm, TorchAlgorithm)
+        gpu = program.device if has_tensors else None
         try:
             with (
+                nullcontext() if gpu is None else gpu.accept_tensors(),
                 self._variables.watch(batched=batched) if is_watched else nullcontext(),
                 watch_attributes(algorithm) if is_own else nullcontext(),
             ):

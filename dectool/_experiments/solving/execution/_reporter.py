@@ -155,8 +155,12 @@ class Reporter:
         program = self.program
         windows: list[str] = []
         requests: list[str] = []
-        if keep or program.reports_state:
+        is_on_device = program.device is not None and program.device.stacks_ranks
+        is_borrowed = keep and is_on_device and self._recorder is not None
+        needs_state = keep or program.reports_state
+        if needs_state:
             values, windows, requests = name_handles(self._gathered(state) | {"x": x})
+        if needs_state and not is_borrowed:
             # A timed run reports every step, and the recorder reads only the last.
             if program.device is not None and not (self._stacked and program.common_duration):
                 values = map_arrays(to_host, values)
@@ -185,6 +189,7 @@ class Reporter:
             unsaved=self._list_unsaved(requests) if keep else (),
             unreceived=sum(log.unreceived for log in logs),
             inputs=self._find_new_inputs() if program.reports_inputs else None,
+            is_borrowed=is_borrowed,
             **fields,
         )
         self._clock.observe(step, report._replace(**self.held) if self.held else report)

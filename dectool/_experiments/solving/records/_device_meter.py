@@ -26,6 +26,8 @@ _Array = np.ndarray[Any, Any]
 
 _ELEMENTS = 1 << 20
 """Elements that are converted to float64 at a time, which bounds the memory of a record."""
+_MODEL_BLOCKS = 32
+"""Most blocks of a `Network`, which bounds the launches. The blocks decide a record's rounding."""
 
 
 @final
@@ -39,7 +41,10 @@ class DeviceMeter:
         optimum: bool,
         call: Callable[..., Any],
         previous: _Array | None,
+        *,
+        is_model: bool,
     ) -> None:
+        self._is_model = is_model
         self._device = device
         self._judged = judged
         self._call = call
@@ -79,6 +84,8 @@ class DeviceMeter:
         squares: dict[str, Any] = defaultdict(float)
         is_finite: Any = True
         width = max(1, _ELEMENTS // len(X))
+        if self._is_model:
+            width = max(width, math.ceil(X.shape[1] / _MODEL_BLOCKS))
         for start in range(0, X.shape[1], width):
             part = slice(start, start + width)
             block = rows(X[:, part]).astype(np.float64)

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._device_arrays._placement import to_host
+from dectool._device_arrays._placement import is_device_array, map_arrays, to_host
 from dectool._display._job_log import log_line
 from dectool._experiments.solving._identity import Identity
 from dectool._experiments.solving._inputs import InputFiles, find_inputs
@@ -35,7 +35,7 @@ from dectool._experiments.solving.records._timer import RecordTimer
 from dectool._io._atomic import remove_drafts
 from dectool._utils._columns import COSTS, has_negative_gap
 from dectool._utils._warnings import Advice, warn
-from dectool.algorithms._states import describe_widening, encode
+from dectool.algorithms._states import describe_widening, encode, map_leaves, snapshot
 from dectool.communicator import Observation
 from dectool.communicator._used_graphs import UsedGraphs, describe_split
 from dectool.history import UNFINISHED, History
@@ -198,6 +198,8 @@ class HistoryRecorder:
             x = reports.gather("x") if "x" in first.state else None
             records.add(number, costs or self._add_up(reports, steps), x, reports)
         self._last = reports
+        if first.is_borrowed:  # only now, so that the host never holds two states
+            first.state.update(map_leaves(_copy_to_host, first.state))
         if not first.is_extra:
             records.judge_stop(has_iterates=first.summary is None)
         self._reported = len(records.rows)
@@ -248,7 +250,7 @@ class HistoryRecorder:
             history = self._create_history(records.status if ends else UNFINISHED)
             if first.is_extra:
                 own = [report.summary.previous for report in reports.each if report.summary]
-                history._previous = np.stack(own) if own else before
+                history._previous = np.stack(own) if own else to_host(before)
             self._save(history, self.checkpoint.path)
             if first.is_saved and self.has_log:
                 log_line(f"saved step {step} to {self.checkpoint.path} after a signal")
@@ -410,6 +412,10 @@ class HistoryRecorder:
         history._evaluations = evaluations
         history._identity = identity
         return history
+
+
+def _copy_to_host(leaf: Any) -> Any:
+    return to_host(leaf) if is_device_array(leaf) else snapshot(map_arrays(to_host, leaf))
 
 
 def _unseen(progress: object) -> None:

@@ -74,6 +74,7 @@ class Records:
         may_repeat: Whether consecutive records may be of the same step.
         checks_effects: Whether to check that the records leave the user's gradient alone.
         check_size: Gets the size of a record's arrays [byte], and raises if all would not fit.
+        is_model: Whether the variables are those of a `Network`.
 
     Attributes:
         status: That of the history, if the run were to end now.
@@ -101,6 +102,7 @@ class Records:
     may_repeat: bool = False
     checks_effects: bool = False
     check_size: Callable[[int], None] | None = None
+    is_model: bool = False
 
     def __post_init__(self) -> None:
         self.status = "completed"
@@ -118,7 +120,12 @@ class Records:
         wide = None
         if self.device is not None and self.device.stacks_ranks:
             self._device_meter = DeviceMeter(
-                self.device.open(), self.among, self.optimum, evaluate, self.previous
+                self.device.open(),
+                self.among,
+                self.optimum,
+                evaluate,
+                self.previous,
+                is_model=self.is_model,
             )
         elif self.previous is not None:
             wide = np.ascontiguousarray(self.previous, np.float64)
@@ -242,14 +249,21 @@ class Records:
             variance = self.problem.smooth._variance
             cause = find_far_away(self.complete(), self.among.problem, variance, scales)
         else:
-            first = _norm(self.among.models(repeat_start(self.start, self.problem.size)))
+            first = self._measure_norm(repeat_start(self.start, self.problem.size))
             early = [row.norm for row in self.rows if 2 * row.number <= self.steps]
             if self.previous is not None and 2 * self.first <= self.steps:
-                early.insert(0, _norm(self.among.models(self.previous)))
+                early.insert(0, self._measure_norm(self.previous))
             cause = find_growth(self.complete(), first, max([first, *early]), self.rows[-1].norm)
         if cause:
             self.status = "diverged"
             self.cause = cause
+
+    def _measure_norm(self, X: _Array) -> float:
+        """Return the norm of the judged iterates, given those of all ranks on the host."""
+        if self._device_meter is None:
+            return _norm(self.among.models(X))
+        # All rows in float64 would take as much memory as two arrays of the state.
+        return math.hypot(*(_norm(X[rank]) for rank in self.among.models(self.problem.ranks)))
 
     @np.errstate(over="ignore", invalid="ignore")
     def truncate(self, count: int, x: _Array | None) -> None:

@@ -45,6 +45,7 @@ class Report(NamedTuple):
         is_at_time: Whether it shows a rank at a time, and not after a step that all ranks take.
         stall: At the end of a duration, what a real process has long been waiting for, if anything.
         inputs: The files that its process has read, if there are new ones.
+        is_borrowed: Whether the recorder must copy ``state`` from the device before the next step.
     """
 
     state: dict[str, Any]
@@ -70,6 +71,7 @@ class Report(NamedTuple):
     is_at_time: bool = False
     stall: str = ""
     inputs: InputFiles | None = None
+    is_borrowed: bool = False
 
     @staticmethod
     def create_blank(x: Any) -> Report:
