@@ -228,10 +228,10 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 
 # Installs nothing: the packages must match the machine's GPU driver.
 gpu:  ## tests and measurements on a GPU, in the current Python environment
-	$(PYTHON) -m pytest -c tests/gpu/pytest.ini --rootdir . --confcutdir tests/gpu \
-	  --import-mode=importlib tests/gpu
 	mkdir -p benchmarks/results
-	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json
+	$(PYTHON) -m pytest -c tests/gpu/pytest.ini --rootdir . --confcutdir tests/gpu \
+	  --import-mode=importlib tests/gpu; status=$$?; \
+	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json && exit $$status
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
 	rm -rf .venv .venv-openmpi $(OLDEST) $(NEWEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \

@@ -1,4 +1,4 @@
-"""Kernels, averages and a training step on a GPU; with several, also against DDP over NCCL.
+"""Kernels, averages, a training step and ``solve`` on a GPU; with several, also against DDP.
 
 A rate counts the bytes that have to be read and written, each once, however many passes a kernel
 takes. The file that is written has the GPU's model and all versions, and the manual shows it.
@@ -24,6 +24,8 @@ from benchmarks._training import DDP, images, mlp, step_with
 from dectool import compression, optim, topology
 from dectool._runtime._init import torchrun_variables
 from dectool.backends import devices
+from dectool.cli._gpu_check import CHECKS
+from dectool.cli._gpu_worker import run_check
 
 NUMBERS, AVERAGED, BATCH = 1 << 27, 1 << 24, 8192
 KERNELS, AVERAGE, STEP = 0.7, 0.6, 1.05
@@ -120,6 +122,20 @@ def against_ddp(comm: Any, device: str, batch: int, times: int, backend: str = "
     ]
 
 
+def solves() -> list[Row]:
+    """Return the time and the memory of the checks of ``dectool doctor --gpu``."""
+    plain, *others = map(run_check, CHECKS)
+    rows = []
+    for one in others:
+        case = f"solve, {one.check}; a plain loop"
+        if plain.failure or one.failure:
+            rows.append(compare(f"{case}, failures (see dectool doctor --gpu)", 1, at_most=0))
+            continue
+        rows.append(compare(f"{case}, ms", 1e3 * one.step_seconds, 1e3 * plain.step_seconds))
+        rows.append(compare(f"{case}, MiB", one.peak_bytes / 2**20, plain.peak_bytes / 2**20))
+    return rows
+
+
 def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
     """Measure on the first GPU, and then on all."""
     if not (torch.cuda.is_available() and installed("cupy")):
@@ -143,7 +159,8 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
         rows += dectool.run(against_ddp, backend="mpi", topology=graph, args=args).values[0]
     versions = ", ".join(f"{m.__name__} {m.__version__}" for m in (dectool, torch, cupy, mpi4py))
     machine = f"{devices.own_device().identity()}; {versions}, Python {platform.python_version()}"
-    return rows, [machine]
+    tell("solve")
+    return rows + solves(), [machine]
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from dectool._utils._units import seconds
 from dectool.backends import names
 from dectool.cli import _options as options
 from dectool.cli._errors import FAILED, describe
+from dectool.cli._gpu_check import check_gpu
 from dectool.cli._gpus import describe_gpus, describe_libfabric
 from dectool.cli._link_check import SiteBackend, check_site
 from dectool.cli._options import make_option
@@ -116,8 +117,22 @@ def doctor(
             parse=seconds,
         ),
     ] = None,
+    gpu: Annotated[
+        bool,
+        typer.Option(
+            "--gpu",
+            help="Check solve on one GPU instead: results against the CPU, and time and memory "
+            "next to a plain PyTorch loop. Needs only PyTorch.",
+        ),
+    ] = False,
 ) -> None:
     """Check the installed packages and backends, and suggest fixes; fail if the core is broken."""
+    if gpu:
+        if cluster or any(v is not None for v in (n, hosts, launcher, join, backend, sites, wait)):
+            raise ArgumentError("--gpu checks one GPU of this machine; omit all options but --json")
+        if not check_gpu(as_json):
+            raise typer.Exit(FAILED)
+        return
     if join is not None:
         if cluster or n or hosts or launcher:
             raise ArgumentError(
