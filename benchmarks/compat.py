@@ -26,6 +26,7 @@ ROUNDS = 30
 
 WINDOW_GOALS: dict[str, tuple[int, dict[str, float | None]]] = {
     "8 bytes": (8, {"win_put": 30, "win_accumulate": 30, "win_update": 10}),
+    "4 MB": (4 << 20, {"win_update_then_collect": 1.5}),
     "100 MB": (10**8, {"win_put": 1.5, "win_accumulate": None, "win_update": 1.1}),
 }
 """For each size [byte], the goals for the time relative to mpi4py."""
@@ -116,10 +117,16 @@ def windows(comm: dectool.Communicator, size: int) -> dict[str, Rounds]:
         memory.Sync()
         x.mul_(0.5).add_(slot, alpha=0.5)
 
+    def collect() -> None:
+        memory.Sync()
+        x.add_(slot)
+        slot.zero_()
+
     pairs = {
         "win_put": (lambda: bf.win_put(x, "x"), put),
         "win_accumulate": (lambda: bf.win_accumulate(x, "x"), accumulate),
         "win_update": (lambda: bf.win_update("x"), update),
+        "win_update_then_collect": (lambda: bf.win_update_then_collect("x"), collect),
     }
     rounds = {}
     if comm.rank == 0:
