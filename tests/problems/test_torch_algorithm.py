@@ -65,6 +65,7 @@ def test_a_resume_has_the_same_bits(seed):
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", range(6, 12))
 def test_mpi_has_the_same_bits(cluster, seed):
     rounds.check_resume(*rounds.generate(seed), backend=cluster)

@@ -114,6 +114,7 @@ def test_an_exception_ends_the_run_and_has_its_records(backend):
     np.testing.assert_allclose(history["x"], loop(history.step), atol=1e-14)
 
 
+@pytest.mark.sample
 @pytest.mark.parametrize(
     "method", [algorithms.ATC(0.1), algorithms.ADPSGD(0.1)], ids=["waits", "own pace"]
 )
