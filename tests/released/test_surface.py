@@ -73,7 +73,7 @@ def test_released_names_and_arguments_are_there(module: str) -> None:
 
 def test_released_flags_are_there() -> None:
     flags = {line for line in RELEASED if re.match(r"dectool\.cli:\w+ ", line)}
-    assert len(flags) == 235
+    assert len(flags) == 236
     assert not flags - surface().keys()
 
 
