@@ -54,7 +54,7 @@ OLDEST := .venv-oldest
 OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py dectool/_io dectool/_utils dectool/_display \
   dectool/_runtime dectool/_experiments/_compare.py dectool/_experiments/solving dectool/_experiments/_calibrate.py \
   --deselect dectool/problems/data/_bundled.py::dectool.problems.data._bundled.mnist \
-  --ignore dectool/problems/torch $(addprefix --ignore=,$(shell grep -lE '^(import|from) torch' dectool/_utils/*.py)) \
+  --ignore dectool/problems/torch $(addprefix --ignore=,$(shell grep -lE '^(import|from) torch' dectool/_utils/*.py dectool/cli/*.py)) \
   tests/cli/test_app.py tests/cli/test_run.py tests/results/test_history.py tests/plotting/test_plotting.py
 # NEWEST_PYTHON=/path/to/python3 selects the interpreter that make newest tests.
 NEWEST := .venv-newest

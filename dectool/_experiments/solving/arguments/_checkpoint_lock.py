@@ -33,7 +33,7 @@ class CheckpointLock:
         self._lock: FileLock | None = None
 
     def acquire(
-        self, checkpoint: Any, steps: int, stop: Any, *, resumes_own: bool, waits: bool
+        self, checkpoint: Any, steps: int, stop: Any, *, resumes_own: bool, waits: bool = False
     ) -> bool:
         """Return whether the run may write its checkpoint; one that is finished need not.
 
