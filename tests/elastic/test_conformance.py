@@ -38,7 +38,7 @@ def test_the_conformance_suite_passes(pool, elastic, small_suite, check):
     check(testing.BackendRunner(backend, timeout=choose_timeout(check)))
 
 
-@pytest.mark.sample
+@pytest.mark.sample(10)  # test_training_equals_the_simulator has every synchronous strategy
 @pytest.mark.parametrize("name", strategies.builtin_cases())
 @pytest.mark.parametrize("check", strategies.CHECKS)
 def test_the_strategy_suite_passes(cases, name, check):

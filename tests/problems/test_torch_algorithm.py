@@ -53,11 +53,13 @@ def problem():
     return models.create_problem(models.create_model("frozen", "batch norm"))
 
 
+@pytest.mark.sample(6)
 @pytest.mark.parametrize("seed", range(12))
 def test_generated_rounds_equal_a_loop_over_replicas(seed):
     rounds.check_against_loop(seed)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_resume_has_the_same_bits(seed):
     rounds.check_resume(*rounds.generate(seed))

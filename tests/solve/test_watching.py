@@ -90,6 +90,17 @@ def test_every_path_gives_the_records_of_a_loop(path):
     watch(path, metrics=None)
 
 
+@pytest.mark.parametrize(
+    "backend",
+    [
+        "stacked",
+        "sim",
+        pytest.param("mpi", marks=SLOW),
+        pytest.param("sim-processes", marks=[*SLOW, pytest.mark.nightly]),
+        pytest.param("elastic", marks=[*SLOW, pytest.mark.nightly]),
+    ],
+    indirect=True,
+)
 def test_a_stopped_and_a_resumed_run_give_only_their_own_records(backend, tmp_path):
     options = {"backend": backend, "checkpoint": tmp_path, "checkpoint_every": 100, "steps": 300}
     stopped = watch(stop=lambda record: record["step"] == 17, **options)
