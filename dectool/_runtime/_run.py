@@ -151,10 +151,10 @@ def run(
             auto-detected by MPI on real machines. A fabric places the ranks itself.
         trace: Whether to record spans and messages ("sim" and "mpi").
         timeout: Maximum wall-clock time [s] that a rank waits for a message or a GPU transfer
-            before raising; may be ``inf`` ("mpi" only; the simulator detects deadlocks at once).
+            before raising; may be ``inf``. The simulator detects deadlocks at once instead.
         stall_timeout: Wall-clock time [s] after which a blocked rank reports which ranks it is
-            waiting for ("mpi" only).
-        env: Additional environment variables for the processes ("mpi" only).
+            waiting for ("mpi" and "elastic").
+        env: Additional environment variables for the processes ("mpi" and "elastic").
         hosts: Hosts of a multi-node job ("mpi" only), each with its number of ranks (default 1), as
             in ``["first:2", "second:2"]``. Ranks are assigned to hosts in order. Every host needs
             the same Python installation at the same path.
