@@ -344,7 +344,8 @@ class _RankProxy:
                 raise BackendError(
                     "backend 'sim-processes' forks its ranks, and PyTorch cannot run a backward "
                     "pass in a fork of a process that has started autograd's threads; start it "
-                    "from a new process, such as dectool run, or use backend='sim'"
+                    "from a new process, such as dectool run, or use backend='sim', or set "
+                    "DECTOOL_START_METHOD=spawn"
                 ) from None
             if text := vars(error).pop("remote_traceback", None):
                 error.__cause__ = RemoteTraceback(f"\n\n{text}")

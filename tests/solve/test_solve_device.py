@@ -103,6 +103,16 @@ def test_a_missing_gpu_is_an_error_and_not_a_result(monkeypatch):
         compare(device="cuda")
 
 
+def test_a_process_that_cannot_start_cuda_names_the_start_method(monkeypatch):
+    def fail():
+        raise RuntimeError("CUDA driver initialization failed")
+
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "init", fail)
+    with pytest.raises(RuntimeError, match="DECTOOL_START_METHOD=spawn"):
+        dectool.solve(DGD, solves.least_squares(), steps=1, device="cuda")
+
+
 class Own(problems.Problem):
     def value(self, x, rank):
         return x @ x

@@ -148,6 +148,14 @@ def _find_gpu(name: str) -> Any:
         if not torch.backends.cuda.is_built():
             why = "is built without CUDA; install a CUDA build of PyTorch"
         raise DeviceError(f"device={name!r}, but PyTorch {torch.__version__} {why}, or omit device")
+    try:
+        torch.cuda.init()
+    except RuntimeError as error:
+        error.add_note(
+            "A forked process, such as a rank of 'sim-processes', cannot start CUDA if its parent "
+            "has looked for a GPU. Use backend='sim', or set DECTOOL_START_METHOD=spawn."
+        )
+        raise
     count = torch.cuda.device_count()
     index = torch.device(name).index
     if index is None:

@@ -39,7 +39,8 @@ def check_offload(offload: Any, backend: str, *, has_device: bool, has_channel: 
     if not offload and backend != "stacked":
         raise ArgumentError(
             f"offload=False, but backend={backend!r} runs the steps on the CPU; omit offload, or "
-            "use backend='mpi', or 'stacked' for a synchronous algorithm without faults"
+            "use backend='mpi', or 'stacked' for a synchronous algorithm without faults. A "
+            "TorchAlgorithm is simulated on 'sim', and trains on the GPU without offload=False"
         )
     if not offload and has_channel:
         raise ArgumentError("offload=False, but a channel alters messages on the CPU; omit one")
