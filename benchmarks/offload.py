@@ -1,7 +1,7 @@
 """ResNet-20 on one GPU with ``offload=False``, against a PyTorch loop over an (n, d) tensor.
 
 No GPU is used, so the counts are exact and the times are those of the host. It needs the
-environment of ``make test-cuda``, and about 15 minutes:
+environment of ``make test-cuda``, and about 7 minutes:
 
     .venv-cuda/bin/python -m benchmarks.offload [RANKS ...]
 
