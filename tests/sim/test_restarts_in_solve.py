@@ -120,9 +120,7 @@ def solve_with_restarts(algorithm, **options):
     return dectool.solve(algorithm, problem, batch_size=3, faults=faults, **length, **options)
 
 
-@pytest.mark.parametrize(
-    "backend", ["sim", pytest.param("sim-processes", marks=pytest.mark.processes)]
-)
+@pytest.mark.parametrize("backend", ["sim", pytest.param("sim-processes", marks=pytest.mark.slow)])
 def test_init_repeats_its_draws_and_steps_do_not(backend):
     metrics = {
         "first": lambda X, state: state.first,
