@@ -410,6 +410,16 @@ def at_end_of_backward(callback: Callable[[], Any]) -> None:
     _torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
+def exempt_from_flight_recorder(backend: str) -> None:
+    """Keep PyTorch from attaching its flight recorder to the groups of a backend.
+
+    From 2.16 on, it does so for every group with devices, and fails unless C++ implements it.
+    """
+    exempt = getattr(_torch.distributed.distributed_c10d, "_FR_SELF_RECORDING_BACKENDS", None)
+    if exempt is not None:
+        exempt.add(backend)
+
+
 def count_collectives(rank: int, peers: set[int]) -> int:
     """Return the collectives that this rank has started in process groups with any of ``peers``.
 

@@ -85,8 +85,18 @@ def pause_collection() -> Iterator[None]:
         yield
     finally:
         gc.freeze()
+        atexit.register(_release_triton)
         if was_enabled:
             gc.enable()
+
+
+def _release_triton() -> None:
+    """Let the last collection free Triton's objects, which its bindings would list as leaks.
+
+    PyTorch's compiler imports Triton where it is installed.
+    """
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 @contextmanager

@@ -6,13 +6,19 @@ with its default threshold of 700 objects during the import, and with the module
 
 import atexit
 import gc
+import sys
 
 
 def _lower_threshold(phase: str, info: dict[str, int]) -> None:
     gc.set_threshold(100_000)
 
 
+def _skip_last_collection() -> None:
+    if "triton" not in sys.modules:  # it would list its objects as leaks
+        gc.freeze()
+
+
 # Importing PyTorch and a framework creates up to 800,000 objects, so most processes never collect.
 gc.set_threshold(1_000_000)
 gc.callbacks.append(_lower_threshold)
-atexit.register(gc.freeze)
+atexit.register(_skip_last_collection)

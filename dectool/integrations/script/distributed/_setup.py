@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from dectool._training._script_patches import FUTURES, OBJECT_COLLECTIVES, PROCESS_GROUPS
+from dectool._training._torch_compat import exempt_from_flight_recorder
 from dectool._utils._patches import Patch
 from dectool.backends.devices import has_device
 from dectool.communicator import _ambient
@@ -83,6 +84,7 @@ def install(options: _state.Options) -> None:
     on_gpus = has_device() and not (options.simulated or options.cuda_is_cpu)
     devices = ["cpu", "cuda"] if on_gpus else ["cpu"]
     dist.Backend.register_backend(NAME, ScriptProcessGroup, extended_api=True, devices=devices)
+    exempt_from_flight_recorder(NAME)
     # Keep the originals, which the replacements below call.
     init = dist.init_process_group
     new_group = dist.new_group
