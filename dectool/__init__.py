@@ -7,6 +7,9 @@ of a :class:`Communicator`, and :func:`run_script` an unchanged PyTorch script w
 elastic processes, which survive failures.
 """
 
+# SciPy must be imported before the modules that use it.
+# ruff: noqa: E402
+
 from __future__ import annotations
 
 import importlib as _importlib
@@ -18,6 +21,10 @@ from typing import TYPE_CHECKING, Any as _Any
 # Without symbolic links, Git checks out dectool/sim and dectool/backends as text files.
 if _os.path.isfile(_os.path.join(__path__[0], "sim")):
     __path__.append(_os.path.dirname(__path__[0]))
+
+from dectool._utils._fast_import import import_sparse as _import_sparse
+
+_import_sparse()
 
 from dectool import topology
 from dectool._experiments._calibrate import calibrate

@@ -14,6 +14,8 @@ from dectool.topology._edges import ARRAYS, Edges, Floats, Matrix, check_memory
 
 TOLERANCE = 1e-9
 """Largest error of a row sum, a column sum or a symmetry that still counts as rounding."""
+_SMALL_GRAPH = 200
+"""Number of entries up to which a search in Python is as fast as SciPy's."""
 _MANY = 10**7
 """Number of ranks above which even a nearly empty matrix needs a memory check."""
 
@@ -136,6 +138,9 @@ def check_support(W: Matrix, edges: Edges) -> None:
 
 def check_connected(W: Matrix, name: str, labels: Sequence[Any] | None = None) -> None:
     """Raise, naming the components, unless every rank can reach every other."""
+    # Importing SciPy's graph routines takes a quarter of a rank's start-up time.
+    if W.nnz <= _SMALL_GRAPH and _is_strongly_connected(W):
+        return
     from scipy.sparse.csgraph import connected_components
 
     number, member = connected_components(W, directed=True, connection="strong")
@@ -154,6 +159,29 @@ def check_connected(W: Matrix, name: str, labels: Sequence[Any] | None = None) -
         "require_connected=False for one member of a schedule. The largest has "
         f"{max(map(len, groups)):,} of {len(member):,} nodes. {remedy}"
     )
+
+
+def _is_strongly_connected(W: Matrix) -> bool:
+    """Return whether rank 0 reaches every rank, and every rank reaches rank 0."""
+    n = W.shape[0]
+    sources: list[list[int]] = [[] for _ in range(n)]
+    destinations: list[list[int]] = [[] for _ in range(n)]
+    receivers = np.repeat(np.arange(n), np.diff(W.indptr))
+    for i, j in zip(receivers.tolist(), W.indices.tolist(), strict=True):
+        sources[i].append(j)
+        destinations[j].append(i)
+    return _count_reachable(sources) == _count_reachable(destinations) == n
+
+
+def _count_reachable(neighbors: list[list[int]]) -> int:
+    """Return the number of ranks that a search from rank 0 finds."""
+    seen = {0}
+    waiting = [0]
+    while waiting:
+        unseen = set(neighbors[waiting.pop()]) - seen
+        seen |= unseen
+        waiting += unseen
+    return len(seen)
 
 
 def explain_largest_component(*, directed: bool) -> str:

@@ -164,6 +164,20 @@ def test_every_dependency_has_a_reason():
     assert dependencies() - reasoned == set()
 
 
+@pytest.mark.slow
+def test_a_small_graph_loads_no_slow_module_and_numpy_stays_whole(tmp_path):
+    code = """
+import sys, dectool, numpy
+dectool.topology.ring(8)
+print(*sys.modules)
+assert numpy.testing is sys.modules["numpy.testing"]
+assert numpy.f2py is sys.modules["numpy.f2py"]
+"""
+    result = python(code, cwd=tmp_path)
+    assert result.returncode == 0, result.stderr
+    assert {"numpy.f2py", "numpy.testing", "scipy.linalg"}.isdisjoint(result.stdout.split())
+
+
 def test_the_theory_imports_slow_libraries_only_for_their_use():
     code = "import sys, dectool.theory; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()

@@ -257,3 +257,20 @@ def test_disconnected_names_the_components():
 def test_labels_must_fit():
     with pytest.raises(ArgumentError, match=r"labels must name 2 ranks, got 3"):
         Topology(np.full((2, 2), 0.5), labels="abc")
+
+
+@pytest.mark.parametrize("n", [2, 5, 12, 60])  # the last is too large for the search in Python
+def test_a_random_digraph_is_accepted_if_it_is_strongly_connected(n):
+    rng = np.random.default_rng(n)
+    outcomes = set()
+    for _ in range(20):
+        A = (rng.random((n, n)) < np.log(2 * n) / n) | np.eye(n, dtype=bool)
+        W = A / A.sum(axis=1, keepdims=True)
+        is_connected = nx.is_strongly_connected(nx.DiGraph(A))
+        outcomes.add(is_connected)
+        if is_connected:
+            assert Topology(W).size == n
+        else:
+            with pytest.raises(TopologyError, match="is not connected"):
+                Topology(W)
+    assert outcomes == {False, True}

@@ -32,29 +32,20 @@ test -x "$0" || {{
 exec "$0" "$@"
 """
 _PYTHON = f"""
-import os, sys
+import gc, os, sys
 channel = os.dup(2)
 os.dup2(1, 2)
 if os.path.isdir(sys.argv[1]):
     os.chdir(sys.argv[1])
 sys.path.insert(0, sys.argv[2])
+gc.disable()  # imports create many objects and little garbage
 try:
-    # SciPy copies the names of all modules of NumPy. These two are loaded when they are used: they
-    # take a fifth of the time in which a rank starts.
-    import numpy
-    from importlib.util import LazyLoader, find_spec, module_from_spec
-    for name in ("numpy.f2py", "numpy.testing"):
-        spec = None if name in sys.modules else find_spec(name)
-        if spec is not None:
-            spec.loader = LazyLoader(spec.loader)
-            sys.modules[name] = module = module_from_spec(spec)
-            spec.loader.exec_module(module)
-            setattr(numpy, name.partition(".")[2], module)
     from dectool.backends.mpi.job._worker import main
 except BaseException as error:
     os.write(channel, (f"{CANNOT_START} {{os.uname().nodename}}: {{sys.executable}} cannot "
                        f"import it: {{type(error).__name__}}: {{error}}\\n").encode())
     sys.exit(1)
+gc.enable()
 sys.path.remove(sys.argv[2])
 main(channel)
 """
