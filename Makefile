@@ -29,6 +29,9 @@ UNSAMPLED = $(filter all,$(SAMPLE))
 NIGHTLY ?=
 # --no-compile: most installed modules are never imported.
 PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile $(VERSIONS)
+# The environments of CI are installed with uv, which takes a fraction of pip's time.
+UV_ENV := .venv-uv
+UV := $(UV_ENV)/bin/uv --no-config --quiet
 # Some pinned versions have no wheels for Intel Macs.
 VERSIONS := $(if $(findstring Darwin x86_64,$(shell uname -sm)),--prefer-binary,-c constraints.txt)
 INSTALL_NVRTC := $(PIP) --only-binary :all: nvidia-cuda-nvrtc-cu12 2> /dev/null \
@@ -58,11 +61,14 @@ OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py decto
   tests/cli/test_app.py tests/cli/test_run.py tests/results/test_history.py tests/plotting/test_plotting.py
 # NEWEST_PYTHON=/path/to/python3 selects the interpreter that make newest tests.
 NEWEST := .venv-newest
-# The newest CUDA build of PyTorch, which pip chooses. It runs the tests on the CUDA stub, and those
-# that depend most on the version and build of PyTorch.
+# The CUDA build of the PyTorch that the extra all installs. It runs the tests on the CUDA stub, the
+# quick start, and the tests that depend most on the version and build of PyTorch.
 CUDA := .venv-cuda
-CUDA_PIP := $(CUDA)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(CUDA)/constraints.txt
-CUDA_TESTS := tests/cuda tests/package/test_torch_compat.py tests/conformance/test_coverage.py tests/optim/test_ddp.py \
+# TORCH=torch installs the newest release in a new $(CUDA), even if it is not supported yet.
+TORCH ?= $(shell sed -n 's/^all = .*"\(torch<[0-9.]*\)".*/\1/p' pyproject.toml)
+CUDA_INSTALL := $(UV) pip install --python $(CUDA) -c $(CUDA)/constraints.txt
+CUDA_TESTS := tests/cuda tests/package/test_torch_compat.py tests/package/test_torch_versions.py \
+  tests/docs/test_readme.py tests/conformance/test_coverage.py tests/optim/test_ddp.py \
   $(addprefix tests/integrations/test_scripts.py::,test_a_script_sees_a_gpu \
     test_every_public_name_of_pytorch_is_served_or_excluded \
     test_torchvision_trains_on_the_virtual_gpu) \
@@ -79,7 +85,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows bytecode etcd slurm resolve oldest newest oldest-torch lint docs notebooks pages bench gpu clean
+.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows bytecode etcd slurm resolve oldest newest oldest-torch newest-torch lint docs notebooks pages bench gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -116,7 +122,7 @@ test-manual: $(VENV)/.dev docs
 	$(call tests,manual,manual) $(call marked,manual)
 
 test-cuda: BIN = $(CUDA)/bin
-test-cuda: $(CUDA)/.tests  ## the GPU path on PyTorch's newest CUDA build and CuPy, over a stub; needs no GPU
+test-cuda: $(CUDA)/.tests  ## the quick start and the GPU path on the newest supported PyTorch, over a stub; needs no GPU
 	$(call tests,cuda,not gpu) $(or $(TESTS),$(CUDA_TESTS))
 
 # Python under Wine cannot start with its output in a file, hence the pipe.
@@ -143,12 +149,16 @@ resolve: $(VENV)/.dev  ## check that the pins and each extra install on every cl
 oldest: $(OLDEST)/.tests  ## some tests with the oldest supported core, plotting and scikit-learn versions
 	$(OLDEST)/bin/python -m pytest -q --sample=$(SAMPLE) -W ignore::DeprecationWarning $(OLDEST_TESTS)
 
-newest: $(NEWEST)/.uv  ## the README and the tests of users' code, on a wheel with the newest Python and dependencies
-	SAMPLE=$(SAMPLE) $(NEWEST)/uv/bin/python .ci/newest.py $(NEWEST) $(TESTS)
+newest: $(UV_ENV)/.uv  ## the README and the tests of users' code, on a wheel with the newest Python and dependencies
+	SAMPLE=$(SAMPLE) $(UV_ENV)/bin/python .ci/newest.py $(NEWEST) $(TESTS)
 
 # Downgrades PyTorch in the environment, for the targets that follow; make clean undoes it.
 oldest-torch: $(VENV)/.dev
 	$(BIN)/python -m pip install --quiet "torch==$$(sed -n 's/^torch = .*"torch>=\([0-9.]*\)".*/\1/p' pyproject.toml).*"
+
+# Upgrades it likewise, also beyond the supported versions.
+newest-torch: $(VENV)/.dev
+	$(BIN)/python -m pip install --quiet --upgrade torch
 
 lint: $(VENV)/.dev  ## style, types, and import contracts
 	$(BIN)/ruff check .
@@ -235,7 +245,7 @@ gpu:  ## tests and measurements on a GPU, in the current Python environment
 	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json && exit $$status
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
-	rm -rf .venv .venv-openmpi $(OLDEST) $(NEWEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
+	rm -rf .venv .venv-openmpi $(UV_ENV) $(OLDEST) $(NEWEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
 	  demo-output .etcd .slurm
 	rm -rf .coverage .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	rm -f backends/mpi/memory/*.so dectool/kernels/*.so
@@ -260,36 +270,34 @@ $(VENV)/.dev: $(VENV)/bin/python $(FILES)
 	@$(INSTALL_NVRTC)
 	@touch $@
 
-# Without --clear, packages of an older pyproject.toml would remain.
-$(OLDEST)/.tests: pyproject.toml constraints.txt .ci/oldest.py
-	$(PYTHON) -m venv --clear $(OLDEST)
-	$(OLDEST)/bin/python .ci/oldest.py $(OLDEST)
-	$(OLDEST)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile --only-binary :all: \
-	  -r $(OLDEST)/requirements.txt -c $(OLDEST)/constraints.txt
+$(UV_ENV)/.uv: constraints.txt
+	$(PYTHON) -m venv --clear $(UV_ENV)
+	$(UV_ENV)/bin/python -m pip --disable-pip-version-check install --quiet -c constraints.txt uv
 	@touch $@
 
-# Only the installer is pinned and kept; each run installs the newest dependencies again.
-$(NEWEST)/.uv: constraints.txt
-	$(PYTHON) -m venv --clear $(NEWEST)/uv
-	$(NEWEST)/uv/bin/python -m pip --disable-pip-version-check install --quiet -c constraints.txt uv
+# Without --clear, packages of an older pyproject.toml would remain.
+$(OLDEST)/.tests: pyproject.toml constraints.txt .ci/oldest.py | $(UV_ENV)/.uv
+	$(PYTHON) -m venv --clear --without-pip $(OLDEST)
+	$(OLDEST)/bin/python .ci/oldest.py $(OLDEST)
+	$(UV) pip install --python $(OLDEST) --only-binary :all: -r $(OLDEST)/requirements.txt -c $(OLDEST)/constraints.txt
 	@touch $@
 
 # The last two are the headers that the stub needs and PyTorch does not install. The import caches
 # the bytecode, which four ranks would otherwise compile at once.
-$(CUDA)/.torch: constraints.txt
-	$(PYTHON) -m venv --clear $(CUDA)
+$(CUDA)/.torch: pyproject.toml constraints.txt | $(UV_ENV)/.uv
+	$(PYTHON) -m venv --clear --without-pip $(CUDA)
 	grep -v '^torch==' constraints.txt > $(CUDA)/constraints.txt
-	$(CUDA_PIP) torch torchvision 'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*'
+	$(CUDA_INSTALL) '$(TORCH)' torchvision 'nvidia-cuda-crt==13.*' 'nvidia-cuda-cccl==13.*'
 	$(STARTUP) $(CUDA)/bin/python -W ignore -c 'import torch._dynamo, torch.distributed.fsdp'
 	@touch $@
 
 # CuPy is kept off the path, so that only its own tests use it. Its dependencies are installed anyway.
 $(CUDA)/.cupy: $(CUDA)/.torch
-	$(CUDA_PIP) --no-deps --upgrade --target $(CUDA)/cupy-wheel cupy-cuda13x
+	$(CUDA_INSTALL) --no-deps --upgrade --target $(CUDA)/cupy-wheel cupy-cuda13x
 	@touch $@
 
 $(CUDA)/.tests: $(CUDA)/.torch $(FILES) | $(CUDA)/.cupy
-	$(CUDA_PIP) hypothesis pytest pytest-timeout -e '.[elastic,mpi,torch]' scikit-learn transformers
+	$(CUDA_INSTALL) hypothesis pytest pytest-timeout -e '.[data,elastic,mpi,plot,torch]' transformers
 	@touch $@
 
 $(WINE_ENV)/.tests: pyproject.toml constraints.txt .ci/wine | $(VENV)/.dev
@@ -301,6 +309,8 @@ $(VENV)/.docs: $(VENV)/bin/python $(FILES)
 	@touch $@
 
 # .dev and .docs in one installation, which builds the C extensions once. NVRTC is required here.
-$(VENV)/.ci: $(VENV)/bin/python $(FILES)
-	$(PIP) -e '.[dev,docs,nvrtc,$(EXTRA)]'
+# pip installs PyTorch, since its settings may select the CPU build.
+$(VENV)/.ci: $(VENV)/bin/python $(FILES) | $(UV_ENV)/.uv
+	$(PIP) --no-deps torch
+	$(UV) pip install --python $(VENV) -c constraints.txt -e '.[dev,docs,nvrtc,$(EXTRA)]'
 	@touch $(VENV)/.dev $(VENV)/.docs $@

@@ -15,6 +15,7 @@ from dectool.cli._errors import FAILED
 from dectool.cli._output import console, print_verdict
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
+from dectool.integrations.script._launch import import_strategies
 from dectool.integrations.script._state import Options
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ def check(script: Options, settings: dict[str, Any], backend: str, *, as_json: b
     """Check a script and print the answer; the command fails unless the script is safe."""
     require_posix("running a script")
     require("torch", extra="torch", purpose="--check")
+    import_strategies()
     from dectool.integrations.script.check._verdict import check_script
 
     size = settings["topology"].size

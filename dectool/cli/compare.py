@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import importlib
 import itertools
 import os
 import pkgutil
@@ -34,6 +33,7 @@ from dectool.cli._tables import print_json, save_table
 from dectool.cli.plan import _load_function
 from dectool.comparison import Comparison
 from dectool.errors import ArgumentError, DectoolError
+from dectool.integrations.script._launch import import_strategies
 from dectool.topology._parsing import parse_worker_topology
 
 _RANKS = 4
@@ -325,7 +325,7 @@ def _share_imports(command: Callable[..., None]) -> Callable[..., None]:
             with suppress(DectoolError, OSError):
                 if _script.owns_process and start_method() == "fork":
                     with pause_collection():
-                        importlib.import_module("dectool.optim")
+                        import_strategies()
                     stack.enter_context(keep_template(functools.partial(serve, forks=True)))
             command(**arguments)
 

@@ -17,6 +17,7 @@ import dectool
 from dectool._runtime._arguments import check_timeout
 from dectool._utils._checks import check_int
 from dectool._utils._system import IS_WINDOWS, NEEDS_POSIX, require_posix
+from dectool._utils._torch_versions import read_tested_range
 from dectool._utils._units import seconds
 from dectool.backends import names
 from dectool.cli import _options as options
@@ -194,6 +195,7 @@ def _summarize_checks(
             for package, wrong in faults.items()
         ],
         "backends": {name: wrong or "works" for name, wrong in backends.items()},
+        "pytorch": _describe_torch(),
         "gpus": describe_gpus(),
         "libfabric": describe_libfabric(),
         "core_works": works,
@@ -215,6 +217,8 @@ def _show(faults: _Faults, backends: dict[str, str | None], works: bool) -> None
     out.print(table)
     for name, wrong in backends.items():
         out.print(f"backend {name}: {wrong or f'{_RANKS} ranks average correctly'}")
+    if pytorch := _describe_torch():
+        out.print(f"PyTorch: {pytorch}", soft_wrap=True)
     out.print(f"GPUs: {describe_gpus()}", soft_wrap=True)
     if fabric := describe_libfabric():
         out.print(f"libfabric: {fabric}", soft_wrap=True)
@@ -225,6 +229,20 @@ def _show(faults: _Faults, backends: dict[str, str | None], works: bool) -> None
         brings = ", ".join(p.name for p in broken if p.remedy == remedy)
         out.print(f"{remedy}    # {brings}", soft_wrap=True)
     print_verdict(works, "The core works.", "The core is broken.")
+
+
+def _describe_torch() -> str | None:
+    """Return the tested versions of PyTorch, and the fix if the installed one is newer."""
+    tested = read_tested_range()
+    if tested is None:
+        return None
+    installed = version("torch")
+    if installed is None or not tested.ends_before(installed):
+        return f"versions {tested} are tested"
+    return (
+        f"versions {tested} are tested, but {installed} is installed; if training fails, run: "
+        f"pip install '{tested.requirement}'"
+    )
 
 
 def version(name: str) -> str | None:

@@ -35,10 +35,11 @@ def seeded_process(seed: int, rank: int) -> Iterator[None]:
     python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002 (what programs use)
     random.seed(process_seed(seed, rank, "random"))
     np.random.seed(process_seed(seed, rank, "numpy"))  # noqa: NPY002
-    before: list[Any] = []
+    # The module is kept, since it leaves sys.modules if a later hook fails its import.
+    before: list[tuple[Any, Any]] = []
 
     def seed_torch(torch: Any) -> None:
-        before.append(torch.random.get_rng_state())
+        before.append((torch, torch.random.get_rng_state()))
         torch.manual_seed(process_seed(seed, rank, "torch"))
 
     hook = when_imported("torch", seed_torch)
@@ -48,8 +49,8 @@ def seeded_process(seed: int, rank: int) -> Iterator[None]:
         hook.cancel()
         random.setstate(python)
         np.random.set_state(numpy)  # noqa: NPY002
-        for state in before:
-            sys.modules["torch"].random.set_rng_state(state)
+        for torch, state in before:
+            torch.random.set_rng_state(state)
 
 
 class when_imported:  # noqa: N801 (it is called as a function is)

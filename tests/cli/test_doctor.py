@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import dectool
+from dectool._utils._torch_versions import read_tested_range
 from dectool.cli import doctor
 
 CONFIG = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))["project"]
@@ -108,3 +109,14 @@ def test_json(cli, quick):
         ("numpy", "works"),
         ("no-such-package", "missing"),
     ]
+
+
+@pytest.mark.parametrize(("installed", "has_fix"), [(None, False), ("2.6.0", False), ("9.0", True)])
+def test_the_tested_versions_of_pytorch(cli, monkeypatch, installed, has_fix):
+    monkeypatch.setattr(doctor, "PACKAGES", ())
+    monkeypatch.setattr(doctor, "version", lambda name: installed)
+    tested = read_tested_range()
+    result = cli("doctor")
+    assert result.exit_code == 0
+    assert f"PyTorch: versions {tested} are tested" in result.stdout
+    assert (f"pip install '{tested.requirement}'" in result.stdout) == has_fix

@@ -24,6 +24,7 @@ from dectool._runtime._run import run
 from dectool._utils._checks import check_int
 from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix
+from dectool._utils._torch_versions import noting_untested_torch
 from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _source
@@ -252,12 +253,18 @@ def launch(
     require_posix("running a script")
     if last and options.strategy is not None:
         with pause_collection():
-            importlib.import_module("dectool.optim")  # to parse the strategy
+            import_strategies()
     if last or backend not in SIMULATED:
         return _launch_here(options, n, backend, settings)
     from dectool.backends._jobs._workers import call_in_new_process
 
     return call_in_new_process(_launch_here, options, n, backend, settings)
+
+
+@noting_untested_torch()
+def import_strategies() -> None:
+    """Import ``dectool.optim``, and with it the private parts of PyTorch that training uses."""
+    importlib.import_module("dectool.optim")
 
 
 def _launch_here(
@@ -279,6 +286,8 @@ def _launch_here(
         raise ArgumentError(
             f"{options.target} is a script, which needs --backend sim or mpi, or elastic"
         )
+    if options.strategy is not None:
+        import_strategies()
     file = _source.locate(options.target, module=options.module)
     simulated = backend in SIMULATED
     settings = {"timeout": TIMEOUT, "stall_timeout": TIMEOUT / 6, **settings}

@@ -21,6 +21,7 @@ from typing import Any
 from dectool._display._tracebacks import LIBRARIES as _INSTALLED
 from dectool._training._script_patches import MODULE_ATTRIBUTES, WARNINGS
 from dectool._utils._patches import Patch
+from dectool._utils._torch_versions import note_untested_torch
 from dectool.backends.devices import has_device
 from dectool.compat import LIBRARIES
 from dectool.errors import DectoolError
@@ -216,6 +217,8 @@ def explain(error: Exception, options: Options) -> None:
         error.add_note(f"in {_named(*places[-1])}")
     if advice := _advice(error, options):
         error.add_note(advice)
+    else:
+        note_untested_torch(error)
 
 
 def _advice(error: Exception, options: Options) -> str | None:

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, cast, final
 
 from dectool._runtime._init import torchrun_variables
 from dectool._runtime._nodes import Nodes
+from dectool._utils._torch_versions import noting_untested_torch
 from dectool.communicator import Communicator, _ambient, _stop, when_imported
 from dectool.communicator._step_counts import get_counter
 from dectool.compat import install
@@ -126,6 +127,7 @@ def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: flo
     _children.install(functools.partial(_describe_child, options, own_group))
 
 
+@noting_untested_torch()
 def _patch_torch(options: Options, own_group: bool) -> None:
     """Apply the patches of PyTorch that the options call for.
 
