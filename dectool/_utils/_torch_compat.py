@@ -36,7 +36,11 @@ def new_group(store: Any, rank: int, size: int, device: torch.device, timeout: A
         kind = dist.ProcessGroup.BackendType.NCCL
         options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
         options._timeout = timeout
-        backend = dist.ProcessGroupNCCL(store, rank, size, options)
+        if dist.ProcessGroupNCCL is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None):
+            # From 2.16 on, a group is bound to one GPU, by default the one numbered like the rank.
+            backend = dist.ProcessGroupNCCL(store, rank, size, options, device)
+        else:
+            backend = dist.ProcessGroupNCCL(store, rank, size, options)
     group = dist.ProcessGroup(store, rank, size)
     group._set_default_backend(kind)
     group._register_backend(torch.device(device.type), kind, backend)

@@ -14,7 +14,9 @@ def _lower_threshold(phase: str, info: dict[str, int]) -> None:
 
 
 def _skip_last_collection() -> None:
-    if "triton" not in sys.modules:  # it would list its objects as leaks
+    if "triton" in sys.modules:  # it would list its objects as leaks
+        gc.unfreeze()
+    else:
         gc.freeze()
 
 
