@@ -58,7 +58,7 @@ def main() -> int:
     commands = [
         [PYTHON, "-m", "tests.windows.exchange", "save", BUILD],
         [*pytest, "tests/windows/research.py", "tests/sim/test_shards.py"],
-        [*pytest, "-m", "not slow and not large", *fast],
+        [*pytest, "-m", "not slow and not large", "--with-costly", *fast],
     ]
     if sys.argv[1:]:
         commands[1:] = [[*pytest, *sys.argv[1:]]]

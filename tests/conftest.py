@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import json
 import logging
@@ -67,24 +68,38 @@ def pytest_collection() -> Iterator[None]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Add the implied markers, before ``-m`` selects tests."""
     for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
+        markers = {marker.name: marker for marker in item.iter_markers()}
         fixtures = getattr(item, "fixturenames", ())
         has_processes = not _CLUSTERS.isdisjoint(fixtures)
-        if has_processes or item.path.parent in _FOLDERS:
+        if has_processes or _find_folder(item.path):
             item.add_marker(pytest.mark.processes)
         compiles = "cuda_bodies" in fixtures
-        if has_processes or compiles or not markers.isdisjoint(_IMPLY_SLOW):
+        is_costly = "costly" in markers and not _is_kept_fast(item, markers["costly"])
+        if has_processes or compiles or is_costly or not markers.keys().isdisjoint(_IMPLY_SLOW):
             item.add_marker(pytest.mark.slow)
     if path := getattr(config, "workerinput", {}).get("process_tests"):
         groups = {item.nodeid: group for item in items if (group := _process_group(item))}
         Path(path).write_text(json.dumps(groups), encoding="utf-8")
 
 
+def _is_kept_fast(item: pytest.Item, costly: pytest.Mark) -> bool:
+    """Return whether a case is one that the marker ``costly`` leaves in the fast tier."""
+    if item.config.getoption("with_costly"):
+        return True
+    return hasattr(item, "callspec") and item.callspec.id in costly.kwargs.get("fast", ())
+
+
+@functools.cache
+def _find_folder(file: Path) -> str | None:
+    """Return the name of a file's folder, if it is one of ``_FOLDERS``."""
+    return file.parent.name if file.parent in _FOLDERS else None
+
+
 def _process_group(item: pytest.Item | None) -> str | None:
     """Return the name of the tests that share this test's MPI processes, if it has any."""
     if item is None or not item.get_closest_marker("processes"):
         return None
-    return item.path.parent.name if item.path.parent in _FOLDERS else "mpi"
+    return _find_folder(item.path) or "mpi"
 
 
 @pytest.hookimpl(trylast=True)
@@ -126,6 +141,17 @@ def no_user_modules(monkeypatch: pytest.MonkeyPatch) -> None:
     A worker has imported about a hundred of them, and the search takes most of such a job's time.
     """
     monkeypatch.setattr("dectool._user_code._modules._own_modules", lambda among=None: iter(()))
+
+
+@pytest.fixture
+def no_torch_in_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For ``backend="elastic"`` without PyTorch: do not preload what other tests have imported."""
+    from dectool.backends._jobs._forkserver import _import_modules
+
+    def preload_libraries(*modules: str) -> object:
+        return functools.partial(_import_modules, [*modules, "dectool.algorithms", "dectool.sim"])
+
+    monkeypatch.setattr("dectool.backends.elastic._launcher.preload_libraries", preload_libraries)
 
 
 @pytest.fixture(scope="session")

@@ -17,8 +17,17 @@ from pathlib import Path
 import psutil
 import pytest
 
-SLOW_DOCTESTS = ("dectool/algorithms/", "dectool/theory/claims/")
-"""Their examples solve problems, and take two thirds of the time of all doctests."""
+SLOW_DOCTESTS = (
+    "dectool/_experiments/_planner.py",
+    "dectool/algorithms/",
+    "dectool/problems/torch/_network.py::dectool.problems.torch._network.Network.local_accuracy",
+    "dectool/theory/_stability.py::dectool.theory._stability.largest_stable_lr",
+    "dectool/theory/_transient.py::dectool.theory._transient.transient_time",
+    "dectool/theory/claims/",
+    "dectool/theory/proofs/_certificate.py::dectool.theory.proofs._certificate.Certificate",
+    "dectool/topology/weights/_fastest.py::dectool.topology.weights._fastest.fastest",
+)
+"""Prefixes of the ids of doctests that solve problems; a docstring cannot have a marker."""
 
 
 def has_gpu() -> bool:
@@ -71,6 +80,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--shard", default="1/1", metavar="K/N", help="run one of N disjoint parts")
     parser.addoption("--reverse", action="store_true", help="run the files in reverse order")
+    parser.addoption(
+        "--with-costly", action="store_true", help="leave tests marked 'costly' in the fast tier"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:

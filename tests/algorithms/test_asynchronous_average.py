@@ -57,6 +57,7 @@ def average_once(comm, algorithm, size):
 ONCE = algorithms.AsynchronousModelAverage(0.1, period=10**9)
 
 
+@pytest.mark.costly(fast=["1"])
 @pytest.mark.parametrize("n", [1, 4, 16])
 def test_traffic_and_memory_do_not_grow_with_the_ranks(n):
     size = 1 << 14
@@ -127,6 +128,7 @@ def test_a_rank_that_has_returned_still_averages_its_shard(cluster, way):
 
 
 @pytest.mark.nightly
+@pytest.mark.usefixtures("no_torch_in_workers")
 def test_on_elastic_workers():
     found = dectool.run(average_unevenly, n=2, backend="elastic").values
     np.testing.assert_array_equal(found[1], np.arange(7.0) + 0.5)

@@ -13,6 +13,7 @@ def average(comm):
 
 
 @pytest.mark.parametrize("backend", ["sim-processes", "mpi", "elastic"])
+@pytest.mark.usefixtures("no_torch_in_workers")
 def test_ranks_average_on_processes(backend, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     result = dectool.run(average, topology=topology.path(3), backend=backend)

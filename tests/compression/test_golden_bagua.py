@@ -175,6 +175,7 @@ def qadam(compress=lambda m: there_and_back(there_and_back(m)), warmup=20, lr=0.
     return training.norm
 
 
+@pytest.mark.costly(fast=["initial"])
 @pytest.mark.parametrize(
     ("norm", "asserted", "relative"),
     [
@@ -191,6 +192,7 @@ def test_norms_of_baguas_ci(norm, asserted, relative):
     assert norm() == pytest.approx(asserted, rel=relative)
 
 
+@pytest.mark.costly
 def test_norms_tell_the_compression():
     """Without the second pass, or with none, the same norms come out different."""
     assert abs(sgd(2, there_and_back) - 2.835047960281372) > 1e-7

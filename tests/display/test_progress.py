@@ -141,6 +141,7 @@ def test_a_search_inside_a_run_has_no_bar(notebook: Kernel) -> None:
     assert len(notebook.shown) == 1
 
 
+@pytest.mark.costly
 def test_a_terminal_shows_no_search(capsys: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     topology.star(4, weights="fastest_mixing")

@@ -35,7 +35,7 @@ def marked(page: Path) -> Any:
     marks = [pytest.mark.manual] if find_figures(page) else []
     if any(mpi.search(s.code) for s in SNIPPETS[page] if not s.not_run):
         marks.append(pytest.mark.processes)
-    if page.name == "scripts.md":  # it runs scripts, as quickstart.md does
+    if page.name in ("quickstart.md", "scripts.md"):  # test_readme.py runs the quick start in CI
         marks.append(pytest.mark.nightly)
     return pytest.param(page, id=page.relative_to(ROOT).as_posix(), marks=marks)
 

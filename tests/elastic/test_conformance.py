@@ -86,6 +86,7 @@ def test_a_trace_has_every_message(elastic):
     assert sorted(real) == sorted(simulated)
 
 
+@pytest.mark.usefixtures("no_torch_in_workers")
 def test_workers_load_no_mpi_and_forward_their_output(capsys):
     def program(comm):
         print(f"from rank {comm.rank}")

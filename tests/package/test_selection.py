@@ -101,3 +101,27 @@ def test_all_ids_are_short_and_independent_of_the_clock_the_hash_seed_and_the_di
     ids = list_ids("1")
     assert ids == list_ids("2")
     assert [name for name in ids if len(name.partition("[")[2]) > 100 or f"{root}/" in name] == []
+
+
+COSTLY = """
+import pytest
+
+@pytest.mark.costly
+def test_whole(): ...
+
+@pytest.mark.costly(fast=["1"])
+@pytest.mark.parametrize("x", [0, 1, pytest.param(2, marks=pytest.mark.slow)])
+def test_cases(x): ...
+"""
+
+
+@pytest.mark.slow
+def test_costly_cases_are_slow_unless_they_are_named(tmp_path):
+    (tmp_path / "test_a.py").write_text(COSTLY)
+
+    def select(*arguments):
+        ids = collect(tmp_path, "-p", "tests.conftest", *arguments)
+        return [name.removeprefix("test_a.py::test_") for name in ids]
+
+    assert select("-m", "not slow") == ["cases[1]"]
+    assert select("-m", "not slow", "--with-costly") == ["whole", "cases[0]", "cases[1]"]

@@ -80,6 +80,7 @@ class Vectorized(Frozen):
     vectorized = True
 
 
+@pytest.mark.costly(fast=["method1-stacked-batched"])
 @pytest.mark.filterwarnings("ignore:.*rank by rank")
 @pytest.mark.parametrize(
     ("method", "backend", "execution"),

@@ -55,6 +55,7 @@ def test_optimum_against_scikit_learn(golden):
     assert golden.accuracy(golden.optimum) == model.score(A, data.y)
 
 
+@pytest.mark.costly
 def test_softmax_against_scikit_learn():
     from sklearn.linear_model import LogisticRegression
 

@@ -33,6 +33,7 @@ def test_a_run_warns_if_samples_that_were_read_once_have_changed(options):
         models.solve(problem, on_record=lambda record: dataset.targets.zero_())
 
 
+@pytest.mark.costly(fast=["options1"])
 @pytest.mark.parametrize(
     "options",
     [
@@ -80,6 +81,7 @@ def watch_sizes(model):
     return sizes
 
 
+@pytest.mark.costly
 def test_a_record_takes_few_large_samples_at_once():
     model = nn.Sequential(nn.Conv2d(3, 32, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten())
     sizes = watch_sizes(model)

@@ -371,6 +371,7 @@ def test_a_solve_removes_only_the_drafts_of_its_checkpoint(tmp_path):
     assert [draft.exists() for draft in drafts] == [False, True]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 def test_a_solve_resumes_from_the_error_of_its_checkpoint(backend, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", fail_with(errno.ENOSPC))

@@ -12,6 +12,8 @@ from dectool import algorithms, problems, sim, topology
 from dectool._experiments.solving.arguments import _record_interval
 from dectool.errors import ArgumentError
 
+pytestmark = pytest.mark.usefixtures("no_torch_in_workers")
+
 N = 4
 RING = topology.ring(N)
 CENTERS = np.random.default_rng(0).normal(size=(N, 3))
@@ -80,6 +82,7 @@ def backend(request):
     return request.getfixturevalue("cluster") if request.param == "mpi" else request.param
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("path", ["vectorized", *RATE_OF])
 def test_every_path_gives_the_records_of_a_loop(path):
     history = watch(path)
@@ -90,6 +93,7 @@ def test_every_path_gives_the_records_of_a_loop(path):
     watch(path, metrics=None)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     "backend",
     [
@@ -125,6 +129,7 @@ def test_an_exception_ends_the_run_and_has_its_records(backend):
     np.testing.assert_allclose(history["x"], loop(history.step), atol=1e-14)
 
 
+@pytest.mark.costly
 @pytest.mark.sample
 @pytest.mark.parametrize(
     "method", [algorithms.ATC(0.1), algorithms.ADPSGD(0.1)], ids=["waits", "own pace"]
@@ -137,6 +142,7 @@ def test_timed_runs_have_arrays_and_records(method, backend):
     np.testing.assert_allclose(distances, history["distance"])
 
 
+@pytest.mark.costly(fast=["global"])
 @pytest.mark.parametrize("rng", [np.random, np.random.default_rng(0)], ids=["global", "own"])
 def test_on_record_changes_no_number(rng):
     class Noisy(algorithms.Algorithm):

@@ -125,6 +125,7 @@ def test_stop_and_tolerance():
     }  # fmt: skip
 
 
+@pytest.mark.costly
 def test_default_tolerance_is_the_gap():
     run = compare({"EXTRA": algorithms.EXTRA(lr=0.05)}, steps=800).runs[0]
     assert run.reached["gap"] <= 1e-6
@@ -141,6 +142,7 @@ def test_backends_give_the_same_table(backend):
     )
 
 
+@pytest.mark.costly
 def test_a_problem_for_each_seed():
     c = compare(what=problem, seeds=range(3))
     for seed in range(3):
@@ -403,6 +405,7 @@ def test_repr(sweep):
 # -- files -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.costly
 def test_round_trip(sweep, tmp_path):
     path = sweep.save(tmp_path / "sweep.json")
     loaded = Comparison.load(path)
@@ -416,6 +419,7 @@ def test_round_trip(sweep, tmp_path):
     assert loaded.save(tmp_path / "again.json").read_bytes() == path.read_bytes()
 
 
+@pytest.mark.costly
 def test_file_is_strict_json(sweep, tmp_path):
     def refuse(word):
         raise AssertionError(word)

@@ -153,6 +153,9 @@ REFUSED = {
 }
 
 
+@pytest.mark.costly(
+    fast=["Own draws random", "does not repeat", "draws random", "step to step \\\\(past"]
+)
 @pytest.mark.parametrize("reason", REFUSED)
 def test_a_step_without_a_matrix_is_refused(reason):
     with pytest.raises(ArgumentError, match=reason):
@@ -187,6 +190,7 @@ def from_functions(**options):
     )
 
 
+@pytest.mark.costly(fast=["penalty"])
 @pytest.mark.parametrize(
     "create",
     [
@@ -267,6 +271,7 @@ def test_the_noise_defaults_to_that_of_the_problem():
         )
 
 
+@pytest.mark.costly(fast=["True"])
 @pytest.mark.parametrize("per_rank", [False, True])
 def test_noise_belongs_to_the_minibatch(per_rank):
     def twice(comm, x, grad, *, shared):

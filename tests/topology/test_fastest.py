@@ -268,6 +268,7 @@ def test_gradients_where_the_block_is_the_whole_space(monkeypatch):
     assert topology.from_graph(graph, weights=AVERAGING).rho == pytest.approx(exact, abs=0.003)
 
 
+@pytest.mark.costly
 def test_the_gap_survives_pickling():
     t = topology.ring(6, weights=MIXING)
     assert pickle.loads(pickle.dumps(t)).certified_gap == t.certified_gap

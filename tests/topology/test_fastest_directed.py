@@ -79,6 +79,7 @@ def test_no_asymmetry_helps_on_an_undirected_graph(weights):
     assert topology.from_graph(graph.to_directed(), weights=weights).rho == t.rho
 
 
+@pytest.mark.costly(fast=["4-fastest_averaging", "4-fastest_mixing"])
 @pytest.mark.parametrize("weights", [MIXING, AVERAGING])
 @pytest.mark.parametrize("n", [3, 4, 7, 20])
 def test_directed_ring(n, weights):
@@ -88,6 +89,7 @@ def test_directed_ring(n, weights):
     assert t.certified_gap < 1e-7
 
 
+@pytest.mark.costly
 def test_signs_help():
     """Weights of any sign are faster, and those of one sign than the rules."""
     graph = topology.random_digraph(10, 0.4, seed=3).graph

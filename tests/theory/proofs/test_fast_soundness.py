@@ -16,6 +16,7 @@ CLASS = {"mu": 1.0, "L": 4.0}
 PATH = topology.path(3)
 
 
+@pytest.mark.costly(fast=["0.45"])
 @pytest.mark.parametrize("lr", [0.1, 0.45])
 def test_gradient_descent_has_its_textbook_rate_and_no_smaller_one(lr, tmp_path):
     rate = max(1 - lr, 4 * lr - 1)
