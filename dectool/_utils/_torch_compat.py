@@ -36,8 +36,9 @@ def new_group(store: Any, rank: int, size: int, device: torch.device, timeout: A
         kind = dist.ProcessGroup.BackendType.NCCL
         options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
         options._timeout = timeout
-        if dist.ProcessGroupNCCL is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None):
-            # From 2.16 on, a group is bound to one GPU, by default the one numbered like the rank.
+        # From 2.16 on, a group is bound to one GPU, by default the one numbered like the rank.
+        is_bound = dist.ProcessGroupNCCL is vars(dist.distributed_c10d).get("ProcessGroupNCCL2")
+        if is_bound:
             backend = dist.ProcessGroupNCCL(store, rank, size, options, device)
         else:
             backend = dist.ProcessGroupNCCL(store, rank, size, options)
