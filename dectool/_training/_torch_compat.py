@@ -481,7 +481,7 @@ def get_running_node_number() -> int | None:
 # -- what dectool run changes for a script -----------------------------------------------------
 
 WORKER_LOOP: Callable[..., None] = _torch.utils.data._utils.worker._worker_loop
-"""Runs a loader's worker; it takes the kind of dataset, the dataset and two queues first."""
+"""Runs a loader's worker; its third and fourth arguments are its two queues."""
 
 
 def replace_worker_loop(work: Callable[..., None]) -> None:
