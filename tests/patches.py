@@ -17,11 +17,18 @@ def list_rows(*modules):
     return {name: row for name, row in items if isinstance(row, _patches.Patch)}
 
 
+def list_targets(row):
+    """Return the targets of a row, without those in a module that PyTorch 2.14 has added."""
+    added = "torch.accelerator.random"
+    has_module = importlib.util.find_spec(added) is not None
+    return [target for target in row.targets if has_module or not target.startswith(added)]
+
+
 def find_missing(rows):
     """Return the targets that an installed library lacks."""
     missing = []
     for row in rows.values():
-        for target in row.targets:
+        for target in list_targets(row):
             path, _, pattern = target.rpartition(".")
             # PyTorch's writer cannot be imported without TensorBoard.
             library = path.removeprefix("torch.utils.") if ".tensorboard." in path else path
@@ -69,7 +76,7 @@ def find_rows(rows, owner, name):
     """Return the names of the rows that list an attribute."""
     found = set()
     for key, row in rows.items():
-        for path, _, pattern in (target.rpartition(".") for target in row.targets):
+        for path, _, pattern in (target.rpartition(".") for target in list_targets(row)):
             is_imported = path.partition(".")[0] in sys.modules
             if is_imported and fnmatchcase(name, pattern) and pkgutil.resolve_name(path) is owner:
                 found.add(key)

@@ -381,7 +381,7 @@ GPU_QUERIES = Patch(
 GPU_RUNTIME = Patch(
     (
         *_name_all("torch.cuda", "* memory.* random.* nvtx.* profiler.* nccl.version"),
-        *_name_all("torch.accelerator", "* memory.*"),
+        *_name_all("torch.accelerator", "* memory.* random.*"),
     ),
     "Serves device selection, properties, streams, events, memory statistics and RNG state from "
     "the CPU and the script's clock. Profiling and cache control do nothing.",
@@ -409,11 +409,17 @@ GPU_MOVES = Patch(
 )
 GPU_LOADING = Patch(
     (
-        *_name_all("torch", "load jit.load UntypedStorage.cuda TypedStorage.cuda"),
+        *_name_all("torch", "load UntypedStorage.cuda TypedStorage.cuda"),
         "safetensors.safe_open",
     ),
     "Loads on the CPU what was saved on a GPU, or is mapped to one.",
     _GPU,
+)
+GPU_TORCHSCRIPT_LOADING = Patch(
+    ("torch.jit.load",),
+    "Loads a TorchScript module on the CPU, in the versions of PyTorch that have this function.",
+    _GPU,
+    may_be_absent=True,
 )
 GPU_AMP = Patch(
     (

@@ -17,7 +17,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dectool._training._script_patches import GPU_CONSTRUCTORS, GPU_DEVICES, GPU_LOADING, GPU_MOVES
+from dectool._training._script_patches import (
+    GPU_CONSTRUCTORS,
+    GPU_DEVICES,
+    GPU_LOADING,
+    GPU_MOVES,
+    GPU_TORCHSCRIPT_LOADING,
+)
 from dectool._training._torch_compat import map_default_devices, operators_with_device
 from dectool.communicator import when_imported
 from dectool.integrations.script._lines import serve_by_caller
@@ -114,7 +120,7 @@ def _patch_loading() -> None:
     replace(GPU_LOADING, torch, "load", load_on_host)
     for kind in (torch.UntypedStorage, torch.TypedStorage):
         replace(GPU_LOADING, kind, "cuda", lambda storage, *args, **named: storage)
-    redirect(GPU_LOADING, torch.jit, "load", "map_location", 1)
+    redirect(GPU_TORCHSCRIPT_LOADING, torch.jit, "load", "map_location", 1)
     when_imported("safetensors", _patch_safetensors)
 
 
