@@ -13,14 +13,13 @@ def _lower_threshold(phase: str, info: dict[str, int]) -> None:
     gc.set_threshold(100_000)
 
 
-def _skip_last_collection() -> None:
+def _release_triton() -> None:
     if "triton" in sys.modules:  # it would list its objects as leaks
         gc.unfreeze()
-    else:
-        gc.freeze()
 
 
 # Importing PyTorch and a framework creates up to 800,000 objects, so most processes never collect.
 gc.set_threshold(1_000_000)
 gc.callbacks.append(_lower_threshold)
-atexit.register(_skip_last_collection)
+atexit.register(_release_triton)  # handlers run in reverse order
+atexit.register(gc.freeze)
