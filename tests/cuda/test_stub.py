@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 
 import pytest
 import torch
@@ -78,6 +79,22 @@ def test_a_fault_in_dectool_is_found(gpus, fault):
 
     assert gpus.run(program, n=2, args=[False]).values == [0, 0]
     assert min(gpus.run(program, n=2, args=[True]).values) > 0
+
+
+def test_a_late_wait_for_a_collective_is_no_race(gpus, tmp_path):
+    def program(comm):
+        x = torch.ones(3, device=own_gpu(comm))
+        dist.init_process_group("nccl", f"file://{tmp_path}/store", world_size=2, rank=comm.rank)
+        try:
+            with torch.cuda.device(x.device):
+                work = dist.all_reduce(x, async_op=True)
+                time.sleep(1.5)  # PyTorch's watchdog polls the work every second
+                work.wait()
+                assert x.sum().item() == 6
+        finally:
+            dist.destroy_process_group()
+
+    assert gpus.run(count_races, n=2, args=[program]).values == [0, 0]
 
 
 def call_two_communicators(comm, store, name, is_swapped):

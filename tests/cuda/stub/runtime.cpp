@@ -20,11 +20,12 @@ constexpr Stream STREAM_SPACING = 16;      // PyTorch takes an odd handle for an
 // A GPU lags behind the host, so an event is pending until it has been polled this often. A count,
 // unlike a time, gives the same result on every machine.
 constexpr int POLLS = 100;
+constexpr int WATCHDOG_POLLS = 10;  // watchdogs pause for up to a second between polls
 
 struct Event {
     int gpu;
     Clock clock = {};
-    int polls = 0;
+    int polls = 0, watchdog_polls = 0;
 };
 
 struct Allocation {
@@ -439,13 +440,15 @@ cudaError_t cudaEventSynchronize(cudaEvent_t event) {
 cudaError_t cudaEventQuery(cudaEvent_t handle) {
     LOCK;
     if (process.sticky_error) return process.sticky_error;
-    // A watchdog thread polls at times that vary, so what it learns must not order anything.
-    if (!has_submitted || stub_is_dry) return cudaSuccess;
+    if (stub_is_dry) return cudaSuccess;
     Event &event = *(Event *)handle;
     Clock &host = process.detector.host;
     auto is_known = [&](auto &entry) { return entry.second <= host[entry.first]; };
-    if (!std::all_of(event.clock.begin(), event.clock.end(), is_known) && ++event.polls < POLLS)
-        return cudaErrorNotReady;
+    if (std::all_of(event.clock.begin(), event.clock.end(), is_known)) return cudaSuccess;
+    // A watchdog thread polls at times that vary, so what it learns must not order anything. It must
+    // also learn it late: PyTorch 2.16 omits the wait for work that its watchdog has seen complete.
+    if (!has_submitted) return ++event.watchdog_polls < WATCHDOG_POLLS ? cudaErrorNotReady : cudaSuccess;
+    if (++event.polls < POLLS) return cudaErrorNotReady;
     merge(host, event.clock);
     return cudaSuccess;
 }
