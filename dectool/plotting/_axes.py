@@ -14,6 +14,9 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 _DOLLAR = re.compile(r"(?<!\\)\$")
+_PAIR = re.compile(r"(?<!\\)\$(.*?)(?<!\\)\$", re.DOTALL)
+_MANY_DIGITS = 5
+"""The power of ten from which the ticks of a horizontal axis would touch."""
 _LABELS = {
     "step": "step",
     "time": "time [s]",
@@ -55,12 +58,31 @@ def escape_text(text: str) -> str:
     Example:
         >>> escape_text("$x^2$"), escape_text("$5"), escape_text("$^$")
         ('$x^2$', '\\$5', '\\$^\\$')
+        >>> escape_text("$3 or $12"), escape_text("$k=$10")
+        ('\\$3 or \\$12', '$k=$10')
     """
     for title in FILE_TITLES:
         text = text.replace(title, _DOLLAR.sub(r"\\$", title))
     count = len(_DOLLAR.findall(text))
     is_valid = count % 2 == 0 and (count == 0 or _can_typeset(text))
-    return text if is_valid else _DOLLAR.sub(r"\\$", text)
+    if not is_valid:
+        return _DOLLAR.sub(r"\\$", text)
+    return _PAIR.sub(lambda pair: rf"\${pair[1]}\$" if _is_currency(pair) else pair[0], text)
+
+
+def _is_currency(pair: re.Match[str]) -> bool:
+    """Return whether two dollar signs stand for money.
+
+    By Pandoc's rule, a formula has no space inside either sign, and no digit after the second.
+    Labels such as "$ x $" and "$k=$10" break that rule, so the text must look like prose too.
+    """
+    inside = pair[1]
+    after = pair.string[pair.end() :]
+    is_spaced = inside != inside.strip() or inside.endswith(("(", "[", "/"))
+    if re.search(r"[\\^{]", inside) or not (is_spaced or after[:1].isdigit()):
+        return False
+    are_prices = all(re.match(r" ?\.?\d", text) for text in (inside, after))
+    return are_prices or ("=" not in inside and bool(re.search(r"[^\W\d_]{2}", inside)))
 
 
 def _can_typeset(text: str) -> bool:
@@ -101,8 +123,18 @@ def label_axes(axes: Axes, x: str, y: str, replaced: Collection[str] = ()) -> No
     axes.set_ylabel(labels.get(y, as_label(y)))
     if x == "bytes":
         show_bytes(axes.xaxis)
+    else:
+        _shorten_counts(axes)
     if y == "bytes":
         show_bytes(axes.yaxis)
+
+
+def _shorten_counts(axes: Axes) -> None:
+    """Factor a power of ten out of large ticks, which are wider than matplotlib expects."""
+    from matplotlib.ticker import ScalarFormatter
+
+    if type(formatter := axes.xaxis.get_major_formatter()) is ScalarFormatter:
+        formatter.set_powerlimits((-_MANY_DIGITS, _MANY_DIGITS))
 
 
 def show_bytes(axis: Any) -> None:

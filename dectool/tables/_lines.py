@@ -30,6 +30,15 @@ _ATTRIBUTE = re.compile(r"""@attribute\s+((['"])(.+?)\2|\S+)""", re.IGNORECASE)
 """The declaration of a column in Weka's ARFF."""
 _COMMENTS = ("#", "%", "//")
 _FENCE = "```"
+SPREADSHEET_ERRORS = (
+    "#DIV/0!", "#N/A", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!", "#SPILL!", "#CALC!",
+    "#ERROR!", "#NV", "#WERT!", "#ZAHL!", "#BEZUG!", "#VALEUR!", "#NOMBRE!", "#N/D", "#¡DIV/0!",
+    "#¡VALOR!",
+)  # fmt: skip
+"""Error values that spreadsheets write into cells, in English and some other languages."""
+_ERROR_CELL = re.compile(
+    rf"({'|'.join(map(re.escape, SPREADSHEET_ERRORS))})( *[,;\t|#]| +[-+.\d]|$)"
+)
 
 
 def records(lines: Iterable[str], delimiter: str, name: str, skipped: int = 0) -> Iterator[Record]:
@@ -95,6 +104,16 @@ class Preamble(NamedTuple):
     comment: Record | None
 
 
+def is_comment(text: str) -> bool:
+    """Return whether a stripped line is a comment, and no row that starts with an error value.
+
+    Example:
+        >>> is_comment("#N/A marks a gap"), is_comment("#N/A,2")
+        (True, False)
+    """
+    return text.startswith(_COMMENTS) and not _ERROR_CELL.match(text)
+
+
 def preamble(lines: Sequence[str]) -> Preamble:
     """Parse the comments, delimiter directives and ARFF declarations above a table.
 
@@ -115,7 +134,7 @@ def preamble(lines: Sequence[str]) -> Preamble:
             delimiter, comment = ",", (line, [",".join(attributes)])
         elif text.lower().startswith(("@relation", "@data")):
             pass
-        elif text.startswith(_COMMENTS):
+        elif is_comment(text):
             comment = (line, [text.lstrip("#%/ ")])
         elif text and not text.startswith(_FENCE):
             break

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
 import dectool
 from dectool import algorithms, problems, theory, topology
+from dectool.plotting._axes import escape_text
 from dectool.plotting._labels import shorten_labels
 
 Figure = pytest.importorskip("matplotlib.figure", reason="needs the extra plot").Figure
@@ -60,3 +63,49 @@ def test_rates_of_one_method_are_named_by_what_differs():
     methods = [algorithms.NIDS(0.1), algorithms.NIDS(0.05)]
     axes = theory.plot_rates(methods, rho=[0.0], mu=1, L=10, ax=Figure().gca())
     assert read_legend(axes)[:2] == ["NIDS, lr=0.1", "NIDS, lr=0.05"]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "spot $3/h, on-demand $12/h",
+        "$3-$5",
+        "US$ 3 or US$ 12",
+        "3$ spot, 12$ reserved",
+        "cost ($) per saved ($)",
+        "$/h against $/GB",
+        "$0.5, n=4, $2",
+    ],
+)
+def test_prices_are_text(name):
+    assert escape_text(name) == name.replace("$", r"\$")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        r"$\eta=$0.1",
+        "$lr=$0.1",
+        "$ x_i $",
+        "$ lr = 0.1 $",
+        r"$2\times$3",
+        "($n$)",
+        "$10$ 5",
+        "$k$-$m$",
+    ],
+)
+def test_formulas_with_spaces_and_digits_are_typeset(name):
+    assert escape_text(name) == name
+    assert escape_text(f"$3 or $4, {name}") == rf"\$3 or \$4, {name}"
+
+
+@pytest.mark.parametrize("count", [9e4, 1.5e5, 3e5])
+def test_the_ticks_of_large_counts_do_not_touch(count):
+    history = solve()
+    history.records["gradients"] = history["step"] * count / 2
+    with dectool.plotting.style():
+        axes = history.plot(x="gradients")
+        axes.figure.draw_without_rendering()
+    labels = [label for label in axes.get_xticklabels() if 0 <= label.get_position()[0] <= count]
+    boxes = [label.get_window_extent() for label in labels]
+    assert min(right.x0 - left.x1 for left, right in itertools.pairwise(boxes)) > 5

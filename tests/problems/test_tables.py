@@ -333,3 +333,15 @@ def test_a_long_first_line_that_only_counts_stays_a_sample_with_a_warning(tmp_pa
     with pytest.warns(RuntimeWarning, match=r"counts from 1 to 6.*header=True"):
         assert len(problems.load_csv(file).y) == 4
     assert len(problems.load_csv(file, header=False).y) == 4
+
+
+@pytest.mark.parametrize("delimiter", [",", ";", "\t", " "])
+@pytest.mark.parametrize("cell", ["#DIV/0!", "#N/A", "#WERT!"])
+def test_an_error_value_in_the_first_cell_is_no_comment(cell, delimiter, tmp_path):
+    rows = "1.25,1\n1.5,0.25,0\n2.5,2.25,1\n3.5,1.75,0\n".replace(",", delimiter)
+    file = tmp_path / "table.csv"
+    file.write_text(f"{cell}{delimiter}{rows}")
+    with pytest.raises(DataError, match="line 1"):
+        problems.load_data(file)
+    file.write_text(f"{cell} marks a gap\n0.5{delimiter}{rows}")
+    assert len(problems.load_data(file).y) == 4

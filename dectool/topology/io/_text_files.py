@@ -21,6 +21,7 @@ from dectool.tables import (
     preamble,
     records,
 )
+from dectool.tables._lines import SPREADSHEET_ERRORS, is_comment
 from dectool.topology._repair import is_stochastic
 from dectool.topology._validation import as_csr
 from dectool.topology.io._counts import Counted, split_counts
@@ -37,9 +38,6 @@ _TARGETS = {
     *("receiver", "head", "end", "v", "j", "node2", "node_2", "vertex2"),
 }
 _WEIGHTS = {"weight", "weights", "w", "w_ij", "wij", "value", "strength"}
-_COMMENTS = ("#", "%", "//")
-_ERRORS = ("#DIV/0!", "#N/A", "#NAME?", "#NULL!", "#NUM!", "#REF!", "#VALUE!")
-"""Error values that spreadsheets write into cells."""
 _BRACKETS = re.compile(r"\[([^\[\]]+)\]")
 _RULE = re.compile(r"[\s|:+-]*--[\s|:+-]*")
 """The separator below the header of a Markdown table."""
@@ -119,7 +117,8 @@ def _normalize_header(name: str) -> str:
 
 def _strip_comment(line: str) -> str:
     start = line.lstrip()
-    if (start.startswith(_COMMENTS) and not start.startswith(_ERRORS)) or _RULE.fullmatch(line):
+    is_error = start.partition(" ")[0] in SPREADSHEET_ERRORS  # a label may follow it
+    if (is_comment(start) and not is_error) or _RULE.fullmatch(line):
         return ""
     return line.partition(" #")[0].partition("\t#")[0]
 
@@ -285,7 +284,7 @@ def _are_signs(lines: Sequence[Record]) -> bool:
 
 
 def _is_none(node: str) -> bool:
-    return is_missing(node) or node.startswith(_ERRORS)
+    return is_missing(node) or node.startswith(SPREADSHEET_ERRORS)
 
 
 def _find_header(found: Sequence[Record], width: int, decimal: str) -> list[str] | None:
