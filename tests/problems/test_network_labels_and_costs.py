@@ -49,6 +49,20 @@ def test_labels_beyond_the_outputs_have_no_accuracy(options):
     assert np.isfinite(history["objective"]).all()
 
 
+@pytest.mark.costly
+@pytest.mark.parametrize("options", [{}, {"collate_fn": torch.utils.data.default_collate}])
+@pytest.mark.parametrize("ignored", [255, 0])
+def test_the_accuracy_leaves_out_the_ignore_index_of_the_loss(ignored, options):
+    labels = torch.as_tensor(LABELS).clone()
+    labels[::3] = ignored
+    inputs = torch.as_tensor(INPUTS)
+    loss = torch.nn.CrossEntropyLoss(ignore_index=ignored)
+    problem = models.create_problem(models.create_model(), (inputs, labels), loss=loss, **options)
+    history = models.solve(problem)
+    is_right = problem.model(history.x.mean(axis=0))(inputs).argmax(dim=1) == labels
+    assert history["accuracy"][-1] == pytest.approx(is_right[labels != ignored].double().mean())
+
+
 def test_shifted_test_labels_are_refused():
     with pytest.raises(ArgumentError, match="test"):
         models.create_problem(models.create_model(), test=(INPUTS, LABELS + 1))

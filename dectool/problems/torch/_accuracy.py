@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -26,6 +27,15 @@ def _mark_beyond(count: torch.Tensor, labels: torch.Tensor, classes: int) -> tor
     return count.masked_fill(labels.max() >= classes, BEYOND_OUTPUTS)
 
 
+def mask_ignored(labels: torch.Tensor, loss: Any) -> torch.Tensor:
+    """Return labels with -100 in place of the ``ignore_index`` of a loss or a ``partial``."""
+    keywords = loss.keywords if isinstance(loss, partial) else {}
+    ignored = keywords.get("ignore_index", getattr(loss, "ignore_index", IGNORED))
+    if type(ignored) is not int or ignored == IGNORED or labels.is_floating_point():
+        return labels
+    return labels.long().masked_fill(labels == ignored, IGNORED)
+
+
 def count_labeled(targets: torch.Tensor) -> Any:
     """Count the samples that have a label other than -100."""
     return (targets != IGNORED).reshape(len(targets), math.prod(targets.shape[1:])).any(1).sum()
@@ -37,7 +47,7 @@ def score_outputs(
     """Return `count_correct` and `count_labeled` for outputs of any structure, given their loss."""
     own = find_loss(outputs)
     loss = loss if own is None else own.detach()
-    if (reading := _choose_reading(loss, outputs, batch)) is None:
+    if (reading := _choose_reading(forward, loss, outputs, batch)) is None:
         return math.nan, 0.0
     logits, labels = reading
     if logits.shape == (len(labels), 1) and labels.dim() == 1:
@@ -54,10 +64,12 @@ def score_outputs(
     return float(correct), float(count_labeled(labels))
 
 
-def _choose_reading(loss: torch.Tensor, outputs: Any, batch: Any) -> tuple[Any, Any] | None:
+def _choose_reading(
+    forward: Forward, loss: torch.Tensor, outputs: Any, batch: Any
+) -> tuple[Any, Any] | None:
     """Return the logits and the labels, beside which there may be features and sample indices."""
     readings = [
-        (logits, labels.to(logits.device))
+        (logits, mask_ignored(labels.to(logits.device), forward.loss))
         for labels in list_labels(batch)
         for logits in list_logits(outputs)
         if len(logits) == len(labels)

@@ -27,7 +27,7 @@ from torch.func import functional_call, grad, vmap
 
 from dectool._device_arrays._placement import is_device_array
 from dectool.problems._arrays import FloatArray, IndexArray
-from dectool.problems.torch._accuracy import count_correct, count_labeled
+from dectool.problems.torch._accuracy import count_correct, count_labeled, mask_ignored
 from dectool.problems.torch._forward import Forward, Loss
 from dectool.problems.torch._model import copy_trained
 from dectool.problems.torch._reader import Samples
@@ -286,8 +286,9 @@ class Copies:
                     outputs = forward(some.to(factors.device, copy=True))
                     shares = factors[first : first + len(some)]
                     total = total + self.compute_each_loss(outputs, aims).double() @ shares
-                    right = right + count_correct(outputs, aims, self.compute_each_loss)
-                    labeled = labeled + count_labeled(aims)
+                    labels = mask_ignored(aims, self._loss)
+                    right = right + count_correct(outputs, labels, self.compute_each_loss)
+                    labeled = labeled + count_labeled(labels)
                     first += len(some)
         return float(total), float(right) / max(1, int(labeled))
 

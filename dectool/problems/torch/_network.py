@@ -400,7 +400,7 @@ class Network(LoadsShards):
             warn(
                 f"the accuracy of {self.name} is NaN, because a label is beyond the model's "
                 "outputs; number the classes from 0 in the dataset and in test=, and mark "
-                "padding with -100"
+                "padding with -100, or with the ignore_index of a loss module"
             )
         return math.nan
 

@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 from dectool._device_arrays._placement import find_span, is_device_array
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray
-from dectool.problems.torch._accuracy import count_labeled
+from dectool.problems.torch._accuracy import count_labeled, mask_ignored
 from dectool.problems.torch._checks import (
     NO_CLASSIFIER,
     check_casts,
@@ -290,7 +290,7 @@ class Pairs:
         if self._test is not None:
             own = slice(rank, None, self._size)
             if isinstance(self._test, tuple):
-                labels = self._test[1]
+                labels = mask_ignored(self._test[1], self._copies.losses[0])
                 fraction = int(count_labeled(labels[own])) / max(1, int(count_labeled(labels)))
             else:
                 fraction = len(range(len(self._test))[own]) / len(self._test)
