@@ -83,8 +83,11 @@ class MissingDependencyError(DectoolError, ImportError):
 
 
 class AdviceWarning(RuntimeWarning):
-    """The results are correct, but an argument is slow, wasteful or has no effect.
+    """Advice for a program that may well be right.
 
-    Hide these with ``warnings.simplefilter("ignore", dectool.errors.AdviceWarning)``. A warning
-    that a result may be wrong is a plain ``RuntimeWarning``.
+    An argument is slow, wasteful or has no effect, or dectool has done something that you may not
+    intend, such as emptying a cache. Hide these with
+    ``warnings.simplefilter("ignore", dectool.errors.AdviceWarning)``. A program that passes with
+    that filter and all other warnings as errors keeps passing after an upgrade. A warning that a
+    result is probably wrong is a plain ``RuntimeWarning``.
     """

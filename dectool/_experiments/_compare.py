@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dectool._display._users_traceback import UsersTraceback
@@ -36,7 +36,7 @@ def compare(
     duration: float | None = None,
     networks: Mapping[str, NetworkModel | None] | Sequence[NetworkModel | None] = (None,),
     computes: Mapping[str, ComputeModel | None] | Sequence[ComputeModel | None] = (None,),
-    seeds: Sequence[int] | int | None = (0,),
+    seeds: Iterable[int] | int | None = (0,),
     sweep: Mapping[str, Sequence[Any]] | None = None,
     metric: str | Sequence[str] | None = None,
     target: float | None = None,
@@ -75,25 +75,22 @@ def compare(
 ) -> Comparison:
     r"""Run every combination of method, swept value, topology, network, compute model and seed.
 
-    It compares algorithms on a problem, or training strategies on a function or an unchanged
-    script; see :doc:`/comparing`. An invalid combination of an algorithm has the status "refused",
-    and a training run that raises an exception "failed"; neither ends the study. The results do not
-    depend on the number of processes. For a grid per algorithm, or several problems, see
-    :func:`dectool.study`.
+    >>> import dectool
+    >>> from dectool import algorithms, problems
+    >>> methods = [algorithms.DGD(lr=0.05), algorithms.EXTRA(lr=0.05)]
+    >>> problem = problems.Quadratic.random(4, 2, seed=1)
+    >>> result = dectool.compare(methods, problem, steps=500, processes=1)
+    >>> [(run.algorithm, run.reached is not None) for run in result]
+    [('DGD', False), ('EXTRA', True)]
+
+    It compares algorithms on a problem, with the arguments of :func:`dectool.solve`, or training
+    strategies on a function or an unchanged script; see :doc:`/comparing`. An invalid combination
+    of an algorithm has the status "refused", and a training run that raises an exception "failed";
+    neither ends the study. The results do not depend on the number of processes. For a grid per
+    algorithm, or several problems, see :func:`dectool.study`.
 
     Under ``mpiexec``, ``srun`` or torchrun, the tasks share a comparison of algorithms or of a
     training function on "mpi": all get every run, and only rank 0 uses ``directory``.
-
-    The metrics of a training function are averaged over the ranks that report them and never crash.
-    One named "loss" is taken to be the training loss. Blocks of ``optimizer.averaged()`` count
-    toward neither time nor bytes.
-
-    A script's metric belongs to the last optimizer step before it was reported, and is the mean
-    over the ranks that report it. The default metric must change during the run, and have a value
-    in its last quarter. Totals are preferred to the values of single batches, validation to test
-    data, and an accuracy to a loss. A name that training and evaluation share means the
-    evaluation's, but "loss" is always the training loss, as a trailing mean over a twentieth of the
-    run.
 
     Args:
         algorithms: Algorithms or strategies, as a list or a mapping by name; the first is the
@@ -105,8 +102,8 @@ def compare(
             It may instead return :meth:`dectool.optim.Record.curves`, a dict by step, a list with
             one loss per step, or a dict of final metrics. Omit it if the algorithms have their own
             data, and pass ``x0``, as for :func:`dectool.solve`.
-        topologies: Topologies, as a list or a mapping; required for a problem. There, each may also
-            be a function of ``n`` and optionally ``seed``, such as ``topology.ring``.
+        topologies: Topologies, as a list or a mapping; default: a ring. For a problem, each may
+            also be a function of ``n`` and optionally ``seed``, such as ``topology.ring``.
         steps: Number of steps per run; a problem needs this or ``duration``. For training, it
             replaces ``{steps}`` in a script's ``args``, or is the function's argument ``steps``.
         equal: For training with ``steps``: "time" gives each strategy the steps that fit into the
@@ -117,7 +114,7 @@ def compare(
         networks: Network models, as a list or a mapping; default: messages arrive instantly.
         computes: Compute-time models, as a list or a mapping; default: gradients take no time, and
             the work of a script takes its measured time.
-        seeds: Random seeds; each combination runs once per seed. For training, also their number.
+        seeds: Random seeds, or their number; each combination runs once per seed.
             ``None`` lets a study of training choose its runs: 3 seeds at your own length, then
             longer runs and up to 8 seeds where they can change the verdict. With ``equal`` or
             ``target``, it means 3 seeds.
@@ -209,6 +206,15 @@ def compare(
     Notes:
         These rules apply to studies of training.
 
+        - The metrics of a training function are averaged over the ranks that report them and never
+          crash. One named "loss" is taken to be the training loss. Blocks of
+          ``optimizer.averaged()`` count toward neither time nor bytes.
+        - A script's metric belongs to the last optimizer step before it was reported, and is the
+          mean over the ranks that report it. The default metric must change during the run, and
+          have a value in its last quarter. Totals are preferred to the values of single batches,
+          validation to test data, and an accuracy to a loss. A name that training and evaluation
+          share means the evaluation's, but "loss" is always the training loss, as a trailing mean
+          over a twentieth of the run.
         - The seed replaces ``{seed}`` in a script's arguments. Without that placeholder, it shifts
           the values that the script passes to ``torch.manual_seed``, ``numpy.random.seed`` and
           ``random.seed``. A script's time and bytes count from its first backward pass, and include
@@ -233,15 +239,6 @@ def compare(
           tqdm, ``logging`` and similar libraries are trusted only to display the time.
         - With ``as_model``, the script's own collectives are scaled too, and its evaluation takes
           no time.
-
-    Example:
-        >>> import dectool
-        >>> from dectool import algorithms, problems, topology
-        >>> q = problems.Quadratic.random(4, 2, seed=1)
-        >>> c = dectool.compare([algorithms.DGD(lr=0.05), algorithms.EXTRA(lr=0.05)], q,
-        ...                     topologies={"ring": topology.ring(4)}, steps=500, processes=1)
-        >>> [(run.algorithm, run.reached is not None) for run in c]
-        [('DGD', False), ('EXTRA', True)]
     """
     given = CompareArguments(locals())
     with UsersTraceback():
@@ -258,7 +255,7 @@ def _is_training(problem: Any, steps: float | None) -> bool:
     if isinstance(problem, Problem) or not callable(problem):
         return (isinstance(problem, (str, os.PathLike)) and steps is None) or _is_file(problem)
     parameters = list(read_signature(problem).parameters.values())
-    if steps is not None and {one.name for one in parameters[:2]} == {"n", "seed"}:
+    if parameters and parameters[0].name in ("n", "seed"):  # training gets a communicator first
         return False
     if len(parameters) > 1 and parameters[1].default is inspect.Parameter.empty:
         return parameters[1].kind is inspect.Parameter.POSITIONAL_OR_KEYWORD or steps is None

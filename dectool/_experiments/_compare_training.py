@@ -56,8 +56,6 @@ def compare_training(
         judging["margin"] = check_margin(judging["margin"])
     is_adaptive = seeds is None and equal is None and judging["target"] is None
     seeds = _SEEDS if seeds is None else seeds
-    if type(seeds) is int and seeds > 0:
-        seeds = range(seeds)
     settings = {**given.settings, **given.common, "backend": given["backend"] or "sim"}
     swept, steps, places = check_sweep(given["sweep"]), given["steps"], given.places
     study = _study(

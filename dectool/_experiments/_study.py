@@ -10,7 +10,6 @@ from dectool._display._users_traceback import UsersTraceback
 from dectool._experiments.studies._arguments import check_seeds
 from dectool._experiments.studies._grids import check_across, check_tune
 from dectool._io._paths import expand_home
-from dectool._utils._checks import check_int
 from dectool.comparison import Comparison
 from dectool.errors import ArgumentTypeError
 from dectool.history import History
@@ -126,7 +125,7 @@ def study(
         )
     columns = check_across(across)
     methods = check_tune(tune, columns)
-    listed = list(seeds) if isinstance(seeds, Iterable) else range(check_int("seeds", seeds, 1))
+    checked_seeds = check_seeds(seeds)
     execution = Execution(processes, executor, progress, directory)
     with UsersTraceback():
-        return run_experiment(experiment, methods, columns, check_seeds(listed), execution)
+        return run_experiment(experiment, methods, columns, checked_seeds, execution)

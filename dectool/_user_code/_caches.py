@@ -41,7 +41,7 @@ from dectool._user_code._inputs import (
 from dectool._user_code._uses import Uses
 from dectool._utils._origin import is_dectool
 from dectool._utils._text import listing
-from dectool._utils._warnings import advise, warn
+from dectool._utils._warnings import Advice, advise, warn
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _ALL_ITEMS = object()
@@ -252,15 +252,16 @@ class _Watch:
         self.assigned |= dict.fromkeys(names, self.version)
         if dropped and (new := sorted(names - self.named)):
             self.named.update(new)
-            warn(_describe_assignment(dropped, new), always=True)
+            warn(Advice(_describe_assignment(dropped, new)), always=True)
 
 
 def _describe_assignment(dropped: str, names: list[str]) -> str:
     name = names[0]
     parameter = name if name.isidentifier() else "value"
     return (
-        f"an assignment to {listing(names)} makes dectool compute {dropped} again. To keep the "
-        "old value, bind it where you define the function that reads it, as in "
+        f"an assignment to {listing(names)} makes dectool compute {dropped} again, which is "
+        "right for a sweep. To keep the old value instead, bind it where you define the function "
+        "that reads it, as in "
         f"`lambda ..., {parameter}={name}: ...`, or use another name"
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from types import FunctionType
 from typing import Any
 
@@ -30,3 +31,8 @@ def read_members(kind: type) -> dict[str, Any]:
 def is_vectorized(instance: object) -> bool:
     """Return whether an object's code is known to handle arrays with one row per rank."""
     return is_builtin(type(instance)) or getattr(instance, "vectorized", False) is True
+
+
+def get_version() -> str:
+    """Return ``dectool.__version__``, for the modules that the package itself imports."""
+    return str(sys.modules["dectool"].__version__)

@@ -12,7 +12,7 @@ from typing import Any
 
 from dectool._user_code._annotations import read_annotations
 from dectool._utils._origin import is_builtin
-from dectool._utils._warnings import warn
+from dectool._utils._warnings import Advice, warn
 
 
 @lru_cache(256)  # so it warns once
@@ -56,7 +56,8 @@ def _list_reserved(kind: type) -> list[str]:
 
 
 def _warn(kind: type, name: str, effect: str) -> None:
-    warn(
+    text = (
         f"the field {name!r} of {kind.__name__} is also an attribute of Algorithm, so {effect}. "
         "Rename it if it is a hyperparameter, or omit its annotation to set that attribute"
     )
+    warn(Advice(text))

@@ -21,6 +21,7 @@ from dectool._io._paths import expand_home
 from dectool._utils import _columns
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
+from dectool._utils._origin import get_version
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _notebook, _report, _run
 from dectool.comparison._grid import Grid
@@ -57,8 +58,10 @@ class Comparison:
             "script" has what the baseline's first run has shown: the "metric", the "labels" of all
             metrics and the "lines" of their final values, the "length", the "shapes" and
             "model_bytes" of the trained parameters, and "uses_gpu".
+        version: The version of dectool that has made the comparison; ``None`` before 0.10.
     """
 
+    version: str | None = None
     _bandwidths = Bandwidths()  # without runs, so it stays empty
     _other_lengths: tuple[Run, ...] = ()
     """Runs of the same settings with another length, which only the verdict uses."""
@@ -66,9 +69,15 @@ class Comparison:
     def __init__(self, runs: Sequence[Run], about: Mapping[str, Any]) -> None:
         self.runs = tuple(runs)
         self.about = dict(about)
+        self.version = get_version()
+
+    def _describe_state(self) -> dict[str, Any]:
+        """Return what the keys of stored runs hash, if an experiment uses this comparison."""
+        return {name: value for name, value in vars(self).items() if name != "version"}
 
     def _with_runs(self, runs: Sequence[Run]) -> Comparison:
         comparison = Comparison(runs, self.about)
+        comparison.version = self.version
         comparison._bandwidths = self._bandwidths
         kept = {(run.key, run.seed) for run in runs}
         comparison._other_lengths = tuple(r for r in self._other_lengths if (r.key, r.seed) in kept)
@@ -106,6 +115,7 @@ class Comparison:
             # What only one part assumes does not hold for the verdicts on the other.
             about["rests_on"] = [p for p in self.about["rests_on"] if p in other.about["rests_on"]]
         both = Comparison([*self, *other], about)
+        both.version = self.version
         both._other_lengths = (*self._other_lengths, *other._other_lengths)
         both._bandwidths = self._bandwidths | other._bandwidths
         return both._with_target()
@@ -658,6 +668,7 @@ class Comparison:
         is_study = any(run.across or _run.peek_x(run) is not None for run in self)
         content = {
             "format": _FORMAT if is_study else 2,
+            "version": self.version,
             "about": self.about,
             "runs": [to_json(asdict(run)) for run in self.runs],
         }
@@ -697,6 +708,7 @@ class Comparison:
             if not isinstance(about.get("assumptions", []), list):
                 raise TypeError("its assumptions are no list")
             comparison = cls(runs, about)
+            comparison.version = content.get("version")
             comparison._other_lengths = others
             comparison._bandwidths = Bandwidths.from_json(content.get("bandwidths", {}))
             return comparison

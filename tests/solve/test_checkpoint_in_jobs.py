@@ -177,7 +177,9 @@ def test_other_hyperparameters_warn_only_for_the_runs_own_checkpoint(file):
     solve(file)
     solve(file, steps=6)
     solve(file, 0.2, steps=8, checkpoint=file.with_name("other.npz"))
-    with pytest.warns(RuntimeWarning, match=r"resume has lr=0\.1, but this run has lr=0\.2"):
+    with pytest.warns(
+        dectool.errors.AdviceWarning, match=r"resume has lr=0\.1, but this run has lr=0\.2"
+    ):
         solve(file, 0.2, steps=8)
     solve(file, 0.3, steps=10, check=False)
 

@@ -9,7 +9,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool.errors import ArgumentError
+from dectool.errors import AdviceWarning, ArgumentError
 
 SCRIPT = """
 import functools, numpy as np, dectool
@@ -77,6 +77,8 @@ def test_a_restarted_study_repeats_the_runs_of_an_edited_file_and_no_others(kind
 def test_a_cached_function_that_lives_on_follows_its_file(kind):
     scope = start(CACHES[kind])
     scope["read"]()
+    with pytest.warns(AdviceWarning, match="empties the cache"):
+        assert study(scope) == [1.0] * 3
     for value in (1.0, 5.0, 2.0):
         np.save("a.npy", value)
         assert study(scope) == [value] * 3

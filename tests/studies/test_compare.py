@@ -298,7 +298,8 @@ def test_progress(capsys):
         ({"topologies": RING}, ArgumentTypeError, ["topologies is a Topology"]),
         ({"topologies": ["ring"]}, ArgumentTypeError, ["topologies contains an invalid entry"]),
         ({"networks": AlphaBeta()}, ArgumentTypeError, ["networks is a AlphaBeta"]),
-        ({"seeds": 3}, ArgumentTypeError, ["seeds is 3", "range(5)"]),
+        ({"seeds": 2.5}, ArgumentTypeError, ["seeds is 2.5", "range(5)"]),
+        ({"seeds": 0}, ArgumentError, ["seeds=0"]),
         ({"seeds": []}, ArgumentTypeError, ["seeds is []"]),
         ({"seeds": [0, 0]}, ArgumentError, ["seeds=[0, 0] contains a duplicate"]),
         ({"seeds": [-1]}, ArgumentError, ["seeds contains -1"]),
@@ -482,3 +483,25 @@ def test_to_csv(sweep, tmp_path):
     assert path.read_text().splitlines()[1].startswith("'=1+2,ring,")
     with pytest.raises(ArgumentError, match="without runs"):
         Comparison([], {}).to_csv(path)
+
+
+def test_it_takes_a_number_of_seeds_and_the_ring_of_solve():
+    noisy = problem().with_noise(1.0)
+    result = dectool.compare([ALGORITHMS["DGD"]], noisy, steps=3, seeds=2, processes=1)
+    assert [(run.topology, run.seed) for run in result] == [("ring", 0), ("ring", 1)]
+    history = dectool.solve(ALGORITHMS["DGD"], noisy, steps=3, seed=1)
+    np.testing.assert_array_equal(result.runs[1].records["distance"], history["distance"])
+
+
+@pytest.mark.costly
+def test_the_default_ring_follows_the_number_of_ranks():
+    def create(n, seed):
+        return problems.Quadratic.random(n, 2, seed=seed)
+
+    options = {"sweep": {"n": [3, 5]}, "processes": 1}
+    result = dectool.compare([ALGORITHMS["DGD"]], create, steps=1, **options)
+    assert [run.records["messages"][-1] for run in result] == [6, 10]
+    with pytest.raises(ArgumentTypeError, match="needs steps= or duration="):
+        dectool.compare([ALGORITHMS["DGD"]], create, topologies=[topology.ring], **options)
+    (run,) = dectool.compare([algorithms.Gossip()], x0=np.eye(4), steps=1, processes=1)
+    assert run.records["messages"][-1] == 8

@@ -238,8 +238,105 @@ def run_session(seed, processes=1):
                 raise
 
 
+CACHED_CELL = """
+OFFSET = 0.0
+rng = np.random.default_rng({seed})
+
+
+@{decorator}
+def draw(dim):
+    return {source} + np.zeros((2, dim))
+
+
+def experiment(method, seed, dim):
+    return dectool.solve(method(), problems.Averaging(draw({argument}).copy()), steps=0)
+"""
+DECORATORS = ("functools.cache", "functools.lru_cache", "functools.lru_cache(4, typed=True)")
+SOURCES = {
+    "random": "np.random.random(dim)",
+    "generator": "rng.random(dim)",
+    "variable": "np.random.random(dim) + OFFSET",
+    "file": "np.random.random(dim) + np.load(FILE)",
+    "fixed": "np.arange(dim) / dim + OFFSET",
+}
+"""Each result lies between the offset and 1 more, until 0.25 is subtracted in place."""
+
+
+def run_cache_session(seed, processes=1):
+    """Run studies on cached data, which are drawn, changed in place and edited between them."""
+    rng = random.Random(seed)
+    kind = [*SOURCES][seed % len(SOURCES)]
+    argument = rng.choice(["dim", "dim=dim"])
+    cell = CACHED_CELL.format(
+        seed=seed, decorator=rng.choice(DECORATORS), source=SOURCES[kind], argument=argument
+    )
+    with tempfile.TemporaryDirectory() as root:
+        scope = {"__name__": "__main__", "FILE": f"{root}/offset.npy", "functools": functools}
+        scope.update(np=np, dectool=dectool, problems=problems)
+        np.save(scope["FILE"], 0.0)
+        exec(cell, scope)
+        is_stored = kind == "file" or rng.random() < 0.7
+        options = {"processes": processes, "directory": root if is_stored else None}
+        dims = (2, 3)
+        offset = 0.0
+        if kind == "generator":  # a study then knows the variable
+            dectool.study(scope["experiment"], {algorithms.Gossip: {"dim": [1]}}, processes=1)
+        for number in range(4):
+            events = rng.sample(["edit", "draw", "change"], rng.choice([0, 1, 1, 2, 3]))
+            is_edited = "edit" in events and kind in ("variable", "file", "fixed")
+            if is_edited:
+                offset = scope["OFFSET"] = offset + 10
+                np.save(scope["FILE"], offset)
+            held = {}
+            for dim in (
+                rng.sample(dims, rng.choice([1, 2])) if {"draw", "change"} & {*events} else ()
+            ):
+                result = eval(f"draw({argument})", scope, {"dim": dim})
+                if "change" in events:
+                    result -= 0.25
+                held[dim] = result.copy()
+            for dim in dims if kind == "generator" else ():  # a run must not change a variable
+                held[dim] = eval(f"draw({argument})", scope, {"dim": dim}).copy()
+            with warnings.catch_warnings(record=True, action="always") as caught:
+                runs = dectool.study(
+                    scope["experiment"],
+                    [algorithms.Gossip],
+                    across={"dim": dims},
+                    seeds=2 + number,
+                    **options,
+                ).runs
+            is_uncertain = is_edited or kind == "file" or (not number and "OFFSET" in SOURCES[kind])
+            try:
+                check_cached_runs(runs, caught, held, offset, kind, is_uncertain=is_uncertain)
+            except Exception as error:
+                error.add_note(f"seed {seed}, study {number} after {events} of {cell}")
+                raise
+
+
+def check_cached_runs(runs, caught, held, offset, kind, *, is_uncertain):
+    """Check that all runs have the user's data of the present offset, or that advice says not."""
+    assert all(warning.category is dectool.errors.AdviceWarning for warning in caught)
+    texts = [str(warning.message) for warning in caught]
+    emptied = sum("empties the cache of draw" in text for text in texts)
+    mixed = sum("different results of draw" in text for text in texts)
+    assert emptied + mixed == len(texts)
+    assert emptied <= is_uncertain
+    assert mixed <= (kind != "fixed" and (len(held) < 2 or emptied or kind == "file"))
+    data = {}
+    for run in runs:
+        dim = run.across["dim"]
+        assert (offset - 1 <= run.x).all()
+        assert (run.x < offset + 1).all()
+        if dim in held and not emptied and not (mixed and kind == "file"):
+            # A result of the previous study that the user has only looked at may be outdated.
+            assert np.array_equal(run.x, held[dim]) or held[dim].max() < offset - 1
+        assert mixed or np.array_equal(data.setdefault(dim, run.x), run.x)
+
+
 if __name__ == "__main__":
     first, count = map(int, sys.argv[1:])
     for seed in range(first, first + count):
         run_session(seed, processes=2 if seed % 4 == 3 else 1)
+        run_cache_session(seed, processes=2 if seed % 4 == 3 else 1)
     print(f"{2 * len(CALLS) * count} calls equal those on new objects")
+    print(f"the studies of {count} sessions have the user's cached data, or give advice")

@@ -60,7 +60,7 @@ def test_an_assigned_name_is_reported_once(setup, name, wrap):
             exec(f"{name} = {value}", scope)
             assert problem.optimum == pytest.approx([value])
     (warning,) = caught
-    assert warning.category is RuntimeWarning
+    assert warning.category is dectool.errors.AdviceWarning
     assert f"an assignment to {name} makes" in str(warning.message)
     assert f"={name}: ..." in str(warning.message)
 

@@ -520,3 +520,9 @@ def test_check_leaves_no_trace_in_keys_pickles_or_memory():
 @pytest.mark.parametrize("seed", range(3))
 def test_generated_edits_give_the_results_of_new_objects(seed):
     generated_edits.run_session(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "processes"), [*((seed, 1) for seed in range(10)), (10, 2)])
+def test_generated_studies_have_the_cached_data_or_give_advice(seed, processes):
+    generated_edits.run_cache_session(seed, processes)

@@ -71,6 +71,9 @@ class Sources:
         inputs: Their files.
         checkpoints: The checkpoints that they write.
         differences: The parts in which a resumed checkpoint is that of another run.
+        faults: The classes of their faults, by name.
+        events: The kinds of events that their ranks have had, such as "restart".
+        versions: The versions of the histories that they resume; "" for one before 0.10.
     """
 
     is_keyed: bool
@@ -78,6 +81,9 @@ class Sources:
     inputs: InputFiles = field(default_factory=InputFiles)
     checkpoints: set[Path] = field(default_factory=set)
     differences: set[str] = field(default_factory=set)
+    faults: set[str] = field(default_factory=set)
+    events: set[str] = field(default_factory=set)
+    versions: set[str] = field(default_factory=set)
 
 
 current_sources: ContextVar[Sources | None] = ContextVar("current_sources", default=None)

@@ -125,11 +125,12 @@ class Request:
         self.record_every = usual_interval(problem, steps) if every is None else every
         schedule = _check_schedule(self.algorithm, problem, topology)
         check_numbers(problem, steps, self.record_every, options.batch_size)
-        self.count = RecordCount(steps // self.record_every, "record_every", self.record_every)
+        may_stop = options.stop is not None
+        total = steps // self.record_every
+        self.count = RecordCount(total, "record_every", self.record_every, may_stop)
         if self.duration is not None:
-            self.count = RecordCount(steps, "record_interval", self.duration.interval)
-        if options.stop is None:
-            self.count.check_columns()
+            self.count = RecordCount(steps, "record_interval", self.duration.interval, may_stop)
+        self.count.check_columns()
         check_field_order(type(self.algorithm))
         self.schedule = seed_schedule(schedule, check_int("seed", options.seed, 0))
 

@@ -17,7 +17,7 @@ from dectool._experiments.solving.arguments._checkpoint import (
     list_edited_metrics,
 )
 from dectool._utils._text import listing
-from dectool._utils._warnings import warn
+from dectool._utils._warnings import Advice, warn
 from dectool.history import History
 from dectool.metrics import measure
 
@@ -33,6 +33,7 @@ _OF_STEPS = (
     "seed",
     "batch_size",
     "sampler",
+    "version",
 )
 """The entries of ``about`` that stay those of the history if no step remains."""
 
@@ -48,7 +49,7 @@ class Resumption:
 
     Attributes:
         history: The history, with NaN in the columns of metrics that ``compare`` finds edited.
-        about: The entries that the run's own ``about`` keeps from it.
+        about: The run's own ``about``, with the entries that it keeps from the history.
         expected: An objective that the ranks are to check, since this process cannot.
     """
 
@@ -56,9 +57,10 @@ class Resumption:
         self._request = request
         self._is_finished = request.first == request.steps > 0
         before = history.about
-        self.about = {
-            name: before[name] for name in _OF_STEPS if self._is_finished and name in before
-        }
+        self.about = dict(about)
+        if self._is_finished:
+            del self.about["version"]  # a history before 0.10 has none
+            self.about |= {name: before[name] for name in _OF_STEPS if name in before}
         self.history = history
         self._settings = _compare_settings(history, about)
         self._numbers = _compare_numbers(
@@ -118,6 +120,8 @@ class Resumption:
             found.append(
                 f"resume holds the checkpoint of a run that differs in {listing(parts, len(parts))}"
             )
+        # Other numbers alone may be the next stage of a step size.
+        is_advice = not (found or self._is_finished or self._objective or self._metrics)
         if self._is_finished or self._request.resumes_own:
             found += self._numbers.values()
         if found and self._is_finished:
@@ -138,7 +142,9 @@ class Resumption:
             for name in self._metrics
         ]
         if found:
-            warn("; ".join(found), always=True)  # a cell that is run again has the same line
+            text = "; ".join(found)
+            # A cell that is run again has the same line.
+            warn(Advice(text) if is_advice else text, always=True)
 
     def note_differences(self) -> None:
         """Tell later checkpoints, and a study, that the arguments alone do not give this run."""

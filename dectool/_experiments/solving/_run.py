@@ -36,7 +36,10 @@ from dectool._experiments.solving.arguments._checkpoint import (
 )
 from dectool._experiments.solving.arguments._duration import count_period
 from dectool._experiments.solving.arguments._losses import find_losses
-from dectool._experiments.solving.arguments._record_interval import review_interval
+from dectool._experiments.solving.arguments._record_interval import (
+    RecordsTooLargeError,
+    review_interval,
+)
 from dectool._experiments.solving.execution._execute import execute
 from dectool._experiments.solving.execution._program import Program
 from dectool._experiments.solving.records._interrupt import attach_history
@@ -46,6 +49,7 @@ from dectool._experiments.solving.records._records import Records
 from dectool._experiments.solving.records._shard_meter import Measurement
 from dectool._runtime._run import start
 from dectool._user_code._effects import is_stateless
+from dectool._utils._origin import get_version
 from dectool._utils._warnings import warn
 from dectool.algorithms import TorchAlgorithm
 from dectool.backends._jobs._report import deadlock
@@ -64,7 +68,14 @@ _OF_BACKENDS = (
     "timeout", "env", "hosts", "launcher", "trace",
 )  # fmt: skip
 """The options that go to the backend as they are, as those of :func:`dectool.run` do."""
-_KEEP_RECORDS = (KeyboardInterrupt, SystemExit, RunStoppedError, DeadlockError, MessageLostError)
+_KEEP_RECORDS = (
+    KeyboardInterrupt,
+    SystemExit,
+    RunStoppedError,
+    DeadlockError,
+    MessageLostError,
+    RecordsTooLargeError,
+)
 
 
 @final
@@ -201,10 +212,16 @@ class PreparedSolve:
         return conclusion.history
 
     def _note_sources(self, conclusion: Conclusion) -> None:
-        """Tell the study that this solve belongs to, if any, which files it has used."""
+        """Tell the study that this solve belongs to, if any, which files and faults it has had."""
         if (sources := current_sources.get()) is None:
             return
         request = self._request
+        sources.faults |= {type(fault).__name__ for fault in request.faults}
+        for history in (request.resume, conclusion.history):
+            if history is not None and history.faults is not None:
+                sources.events |= {event.kind for event in history.faults.events}
+        if request.resume is not None:
+            sources.versions.add(request.resume.about.get("version", ""))
         sources.inputs.add(conclusion.inputs or InputFiles())
         sources.inputs.add(find_inputs(request.problem, with_read_once=not sources.is_keyed))
         sources.inputs.add(InputFiles(unchecked=explain_hidden_reads(request.problem)))
@@ -234,7 +251,7 @@ class PreparedSolve:
             if request.options.check:
                 resumption.warn()
             request.resume = resumption.history
-            self._about |= resumption.about
+            self._about = resumption.about
             expected = resumption.expected
         if history is not None and request.first < request.steps:
             warn_of_unsaved(history, request.algorithm)
@@ -405,6 +422,7 @@ def _describe(request: Request) -> dict[str, Any]:
         "seed": _plain(options.seed),
         "batch_size": _plain(options.batch_size),
         "sampler": request.sampler,
+        "version": get_version(),
         **problem._source._describe_data(),
     }
     optional = {

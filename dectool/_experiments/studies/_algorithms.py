@@ -88,15 +88,16 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
             "compare has no on_record=, since it joins runs; use dectool.study, and pass on_record "
             "to the solve in its experiment"
         )
-    if given["steps"] is given["duration"] is None or None in places["topologies"].values():
+    if given["steps"] is given["duration"] is None:
+        of_training = "; a training function needs two arguments, as in train(comm, strategy)"
         raise ArgumentTypeError(
-            "a comparison on a problem needs steps= and topologies=; a training function needs two "
-            "arguments, as in train(comm, strategy)"
+            "a comparison on a problem needs steps= or duration=, such as steps=1000"
+            + (of_training if callable(problem) else "")
         )
-    seeds = (0,) if given["seeds"] is None else given["seeds"]
+    seeds = (0,) if given["seeds"] is None else check_seeds(given["seeds"])
     if "seed" in settings and seeds != (0,):
         raise ArgumentError("seed= and seeds= are mutually exclusive; omit one of them")
-    seeds = [settings.pop("seed")] if "seed" in settings else seeds
+    seeds = check_seeds([settings.pop("seed")]) if "seed" in settings else seeds
     backend = given["backend"]
     # A cluster's ranks belong to this process, and more processes would only share the same GPUs.
     is_local = isinstance(backend, BaseCluster) or given["device"] not in (None, "cpu")
@@ -106,7 +107,7 @@ def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -
     options |= settings
     # The options are part of the key of a stored run, so those that are not given are left out.
     options |= {name: value for name, value in given.if_given.items() if value is not None}
-    grid = places, check_seeds(seeds), check_sweep(given["sweep"])
+    grid = places, seeds, check_sweep(given["sweep"])
     return _solve_all(algorithms, problem, *grid, given["tolerance"], options, execution)
 
 
@@ -135,7 +136,7 @@ def _solve_all(
         raise ArgumentError("tolerance is empty; specify a metric, such as {'gap': 1e-6}")
     if problem is None:
         problem = _describe_absent(places["topologies"], options)
-    sizes = _sizes(sweep, problem, places["topologies"])
+    sizes = _sizes(sweep, problem, places["topologies"], algorithms)
     problems = {(n, seed): _problem(problem, n, seed) for n in sizes for seed in seeds}
     first = problems[sizes[0], seeds[0]]
     derived = ["record_every"] if options["record_every"] is None else []
@@ -157,6 +158,8 @@ def _solve_all(
     @cache
     def graph_of(name: str, n: int, seed: int) -> Any:
         graph = places["topologies"][name]
+        if graph is None:
+            return ring(n)  # as in solve
         return _create(f"topologies[{name!r}]", graph, "n", n, seed) if callable(graph) else graph
 
     if tolerance is None and "distance" in options.get("metrics", ()):
@@ -282,7 +285,8 @@ def _options_of(
 def _describe_absent(topologies: Mapping[str, Any], options: Mapping[str, Any]) -> Any:
     """Return a function of the seed, and of n if that is swept, in place of the problem."""
     x0 = options.get("x0")
-    fixed = next((graph for graph in topologies.values() if not callable(graph)), None)
+    graphs = [graph for graph in topologies.values() if graph is not None]
+    fixed = next((graph for graph in graphs if not callable(graph)), None)
 
     @cache  # runs are joined only if they have the same problem
     def share(size: int, shape: tuple[int, ...]) -> Problem:
@@ -300,11 +304,18 @@ def _describe_absent(topologies: Mapping[str, Any], options: Mapping[str, Any]) 
     return create
 
 
-def _sizes(sweep: Sweep, problem: Any, topologies: Mapping[str, Any]) -> list[int | None]:
+def _sizes(
+    sweep: Sweep, problem: Any, topologies: Mapping[str, Any], algorithms: Any
+) -> list[int | None]:
     """Return the swept numbers of ranks, or ``[None]``; "n" may also be a hyperparameter."""
-    if "n" not in sweep or not any(map(callable, topologies.values())):
+    if "n" not in sweep:
         return [None]
-    fixed = [f"topologies[{name!r}]" for name, graph in topologies.items() if not callable(graph)]
+    given = {name: graph for name, graph in topologies.items() if graph is not None}
+    methods = named("algorithms", algorithms, lambda method: method.name).values()
+    is_field = any(hasattr(method, "n") for method in methods)
+    if not any(map(callable, given.values())) and (given or is_field):
+        return [None]
+    fixed = [f"topologies[{name!r}]" for name, graph in given.items() if not callable(graph)]
     if not callable(problem):
         fixed.insert(0, "problem")
     if fixed:

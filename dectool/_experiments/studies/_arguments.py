@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._checks import is_int
+from dectool._utils._checks import check_int, is_int
 from dectool._utils._columns import KEYS, KNOWN
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -49,9 +49,15 @@ def _by_own_name(what: str, given: Sequence[Any], name: Callable[[Any], str]) ->
 
 
 def check_seeds(seeds: Any) -> tuple[int, ...]:
-    """Return distinct, non-negative seeds."""
-    if not isinstance(seeds, Sequence) or isinstance(seeds, str) or not seeds:
-        raise ArgumentTypeError(f"seeds is {seeds!r}; expected a list of seeds, such as range(5)")
+    """Return distinct, non-negative seeds, given them or their number."""
+    if is_int(seeds):
+        return tuple(range(check_int("seeds", seeds, 1)))
+    if isinstance(seeds, Iterable) and not isinstance(seeds, str):
+        seeds = list(seeds)
+    if not isinstance(seeds, list) or not seeds:
+        raise ArgumentTypeError(
+            f"seeds is {seeds!r}; expected their number, or a list of seeds, such as range(5)"
+        )
     for seed in seeds:
         if not is_int(seed) or seed < 0:
             raise ArgumentError(

@@ -21,6 +21,7 @@ from dectool._experiments.studies._claims import (
     run_claimed,
     run_remotely,
 )
+from dectool._experiments.studies._corrections import Corrected, report_corrections
 from dectool._experiments.studies._families import Families, Source
 from dectool._experiments.studies._progress import StudyProgress
 from dectool._experiments.studies._storage import DOUBT, Reader, name_run, run_job, save, start_job
@@ -72,12 +73,13 @@ class Batch:
 
     def load(self, found: Sequence[Stored]) -> None:
         """Complete the runs that are stored, and say why any stored run is repeated."""
+        report_corrections(found, [name.directory for name in self._names])
         reasons: dict[int, str] = {}
         for number, stored in enumerate(found):
             if isinstance(stored, Mapping):
                 self._runs[number] = self._finish(self._names[number], stored)
                 self._families.add(number, stored, self._names[number].directory)
-            elif isinstance(stored, str):
+            elif isinstance(stored, str) and not isinstance(stored, Corrected):
                 reasons[number] = stored
         reader = Reader()
         for number in reasons:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -40,6 +40,9 @@ class _Cache:
     misses: int = 0
 
 
+_OBJECTS_PER_CALL = 8
+"""Objects that the call of a setting adds to a search: itself, its arguments and their values."""
+
 _caches: dict[int, _Cache] = {}
 """The caches that this process's runs have filled, by the ids of living objects."""
 
@@ -51,11 +54,6 @@ def follow_cached_files(call: Any, inputs: InputFiles) -> Iterator[None]:
     reached = [value for value, _ in before.objects.values()]
     functions = [value for value in reached if _is_cached_function(value)]
     unchecked = next(filter(None, map(_explain_unknown_files, reached)), "")
-    if outdated := [*filter(_is_outdated, functions)]:
-        for function in outdated:
-            function.cache_clear()
-            _caches.pop(id(function), None)
-        before = _read_variables(call)
     counts = {id(function): function.cache_info() for function in functions}
     try:
         yield
@@ -69,7 +67,14 @@ def follow_cached_files(call: Any, inputs: InputFiles) -> Iterator[None]:
         after = _read_variables(call)
         holders = [_find_holder(change.path) for change in before.list_changes(after)]
         for holder in {id(holder): holder for holder in holders}.values():
-            _note_cache(holder, inputs)
+            note_cache(holder, inputs)
+
+
+def find_cached_functions(calls: Sequence[Any]) -> list[Any]:
+    """Return the functions in a ``functools.cache`` that some calls can reach."""
+    most = MOST_OBJECTS + _OBJECTS_PER_CALL * len(calls)
+    reached = Inputs(None, dict(enumerate(calls)), _read_caches, most=most).objects.values()
+    return [value for value, _ in reached if _is_cached_function(value)]
 
 
 def _read_variables(call: Any) -> Inputs:
@@ -112,14 +117,24 @@ def _is_cached_function(value: Any) -> bool:
     return getattr(sys.modules[str(module)], getattr(function, "__name__", ""), None) is function
 
 
-def _is_outdated(function: Any) -> bool:
-    """Return whether a function has results from an edited file, or from outside a stored run."""
-    cache = _caches.get(id(function), _Cache())
-    return cache.misses != function.cache_info().misses or bool(_find_edited(cache.files.digests))
+def get_files(function: Any) -> InputFiles:
+    """Return the files of the runs that have filled the cache of a function."""
+    return _caches.get(id(function), _Cache()).files
 
 
-def _find_edited(digests: dict[str, str]) -> str:
-    for path, known in digests.items():
+def forget_files(function: Any) -> None:
+    """Note that the cache of a function has been emptied."""
+    _caches.pop(id(function), None)
+
+
+def has_unwatched_results(function: Any) -> bool:
+    """Return whether a function has computed a result since the latest stored run that did."""
+    return bool(_caches.get(id(function), _Cache()).misses != function.cache_info().misses)
+
+
+def find_edited(files: InputFiles) -> str:
+    """Return the path of one of some files that has changed, or nothing."""
+    for path, known in files.digests.items():
         with suppress(OSError):
             if has_changed(path, known) and is_readable(path):
                 return path
@@ -130,7 +145,7 @@ def _inherit(cached: InputFiles, opened: dict[str, str], inputs: InputFiles) -> 
     """Add the files of a cache; one that the run has opened is taken to have filled it again."""
     cached.digests |= {path: opened[path] for path in opened.keys() & cached.digests.keys()}
     inputs.add(cached)
-    if path := _find_edited(cached.digests):
+    if path := find_edited(cached):
         inputs.unchecked = f"a cache in this process may still hold the old contents of {path}"
 
 
@@ -139,7 +154,8 @@ def _find_holder(path: Any) -> Any:
     return next(holder for holder, _ in reversed(path) if type(holder).__weakrefoffset__)
 
 
-def _note_cache(holder: Any, inputs: InputFiles) -> None:
+def note_cache(holder: Any, inputs: InputFiles) -> None:
+    """Note that an object holds results of a run with some files."""
     if id(holder) not in _caches:
         weakref.finalize(holder, _caches.pop, id(holder), None)
     cache = _caches.setdefault(id(holder), _Cache())

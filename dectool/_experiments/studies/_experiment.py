@@ -7,11 +7,10 @@ import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import _lru_cache_wrapper, partial
+from functools import partial
 from pathlib import Path
 from types import FunctionType
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -19,6 +18,13 @@ from dectool._display._progress import hide_progress
 from dectool._experiments.solving._inputs import Sources, collect_sources
 from dectool._experiments.solving.arguments._device import DeviceError
 from dectool._experiments.studies._cached_files import follow_cached_files
+from dectool._experiments.studies._cached_results import (
+    Kept,
+    describe_conflict,
+    find_conflict,
+    follow_caches,
+    use_kept_results,
+)
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._grids import Method, Setting
 from dectool._experiments.studies._solves import (
@@ -27,12 +33,12 @@ from dectool._experiments.studies._solves import (
     run_solves,
     summarize,
 )
-from dectool._experiments.studies._storage import DOUBT, hash_optima, load_iterates
+from dectool._experiments.studies._storage import CACHED, DOUBT, hash_optima, load_iterates
 from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._user_code._annotations import read_signature
 from dectool._user_code._code import is_user_module
-from dectool._user_code.hashing._fingerprint import Variable, fingerprint, list_own_parts
-from dectool._user_code.hashing._hashing import Hasher, is_users, list_closure
+from dectool._user_code.hashing._fingerprint import Variable, list_own_parts
+from dectool._user_code.hashing._hashing import Hasher, Unkeyed, list_closure
 from dectool._utils._columns import KEYS
 from dectool.backends._jobs._manifest import find_used, name_variables
 from dectool.communicator import seeded_process
@@ -44,9 +50,7 @@ _SAMPLED = 10_000
 """Number of an array's elements that are compared before and after a run."""
 _WATCHED = ("builtins", "collections", "functools", "itertools", "types", "argparse", "numpy")
 """Packages whose objects change only if the user changes them; others fill caches."""
-
-_cached_under: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
-"""The fingerprint that each cached function of the user's had in the latest study."""
+_NOTHING_KEPT = Unkeyed(Kept({}))
 
 
 def run_experiment(
@@ -58,23 +62,28 @@ def run_experiment(
 ) -> Comparison:
     """Call a function with every combination; see :func:`dectool.study`."""
     # In one process and without storage, a study is the user's own loop, whatever that changes.
-    run_call = _run_call if execution.processes == 1 and not execution.directory else _run_watched
-    if run_call is _run_watched:
+    is_loop = execution.processes == 1 and not execution.directory
+    is_stored = execution.directory is not None
+    if not is_loop:
         execution = replace(execution, joins_job=None)
-    trials = []
-    for method in methods:
-        for column in columns:
-            for tuned in method.grid:
-                names = Run(method.name, "", "", "", 0, "", settings=tuned.labels)
-                values = column.values | tuned.values
-                first = _bind(experiment, method, 0, values)
-                optima = "" if execution.directory is None else hash_optima(first)
-                for seed in seeds:
-                    call = _bind(experiment, method, seed, values)
-                    run = replace(names, seed=seed, across=column.labels)
-                    trials.append(Trial(run, partial(run_call, call, seed), optima=optima))
-    _clear_stale_caches([trial.job for trial in trials])
+    settings = [
+        (method, column, tuned) for method in methods for column in columns for tuned in method.grid
+    ]
+    firsts = [_bind(experiment, one, 0, a.values | b.values) for one, a, b in settings]
     errors = []
+
+    def list_trials(kept_by_setting: Sequence[Kept]) -> Iterator[Trial]:
+        run_call = _run_call if is_loop else _run_watched
+        pairs = zip(firsts, kept_by_setting, strict=True)
+        for (method, column, tuned), (first, kept) in zip(settings, pairs, strict=True):
+            names = Run(method.name, "", "", "", 0, "", settings=tuned.labels, across=column.labels)
+            optima = hash_optima(first) if is_stored else ""
+            options: dict[str, Any] = {"kept": Unkeyed(kept)} if kept.results else {}
+            cached = kept.list_hashes(), kept.list_given()
+            for seed in seeds:
+                call = _bind(experiment, method, seed, column.values | tuned.values)
+                job = partial(run_call, call, seed, **options)
+                yield Trial(replace(names, seed=seed), job, optima=optima, cached=cached)
 
     def refuse(run: Run, error: Exception) -> Run:
         error.add_note(f"in the run ({_run.label(run)})")
@@ -90,20 +99,16 @@ def run_experiment(
         return Comparison(load_iterates(_unify_names(runs)), about)
 
     parts = {"experiment": experiment, "tune": methods, "across": columns}
-    comparison = run_solves(execution, trials, parts, conclude, refuse)
+    with follow_caches(
+        firsts,
+        is_stored=is_stored,
+        is_loop=is_loop,
+        variables=lambda: _list_variables(firsts).values(),
+    ) as kept:
+        comparison = run_solves(execution, [*list_trials(kept)], parts, conclude, refuse)
     if errors and all(run.status == "refused" for run in comparison.runs):
         raise errors[0]
     return comparison
-
-
-def _clear_stale_caches(jobs: Sequence[Any]) -> None:
-    """Empty each ``functools.cache`` whose results may be those of other code or globals."""
-    for value in _list_variables(jobs).values():
-        if isinstance(value, _lru_cache_wrapper) and is_users(value.__wrapped__):
-            key = fingerprint(value.__wrapped__)
-            if _cached_under.get(value) != key:
-                value.cache_clear()
-            _cached_under[value] = key
 
 
 def _bind(
@@ -132,13 +137,16 @@ def _bind(
     return partial(experiment, *unnamed, **named)
 
 
-def _run_call(call: Callable[[], History], seed: int, place: Path | None) -> Outcome:
+def _run_call(
+    call: Callable[[], History], seed: int, place: Path | None, kept: Unkeyed = _NOTHING_KEPT
+) -> Outcome:
     """Return the outcome of one call."""
     sources = Sources(is_keyed=False, is_stored=place is not None)
     with (
         seeded_process(seed, 0),
         hide_progress(),
         record_warnings() as warned,
+        use_kept_results(call, kept.value, is_stored=sources.is_stored) as cached,
         follow_cached_files(call, sources.inputs) if sources.is_stored else nullcontext(),
         collect_sources(sources),
     ):
@@ -147,6 +155,8 @@ def _run_call(call: Callable[[], History], seed: int, place: Path | None) -> Out
         raise ArgumentTypeError(
             f"experiment returned {history!r:.60}; it must return the History of dectool.solve"
         )
+    if function := find_conflict(cached, kept.value.list_hashes()):
+        warned.append(describe_conflict(function))
     about = history.about
     network, compute = (about.get(name, "None") for name in ("network", "compute"))
     return {
@@ -157,13 +167,16 @@ def _run_call(call: Callable[[], History], seed: int, place: Path | None) -> Out
         "compute": "none" if compute == "None" else compute,
         "stop": about.get("stop"),
         "x": history.x,
+        **({CACHED: cached} if cached else {}),
     }
 
 
-def _run_watched(call: Callable[[], History], seed: int, place: Path | None) -> Outcome:
+def _run_watched(
+    call: Callable[[], History], seed: int, place: Path | None, kept: Unkeyed = _NOTHING_KEPT
+) -> Outcome:
     """Return the outcome of one call, which must leave the variables that it uses as they are."""
     before = _hash_variables(call)
-    outcome = _run_call(call, seed, place)
+    outcome = _run_call(call, seed, place, kept)
     after = _hash_variables(call)
     if not (changed := [name for name in before if after.get(name, before[name]) != before[name]]):
         return outcome

@@ -13,10 +13,18 @@ import numpy as np
 
 from dectool._experiments.solving._inputs import Sources
 from dectool._experiments.solving.records._interrupt import attach_comparison, expect_errors
+from dectool._experiments.studies._cached_results import describe_conflict, find_conflict
+from dectool._experiments.studies._corrections import (
+    FAULTS,
+    RESUMED,
+    describe_resumed,
+    parse_release,
+)
 from dectool._experiments.studies._execution import Execution
-from dectool._experiments.studies._storage import FOREIGN, UNCHECKED
+from dectool._experiments.studies._storage import CACHED, FOREIGN, UNCHECKED
 from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._utils._columns import select_numbers
+from dectool._utils._origin import get_version
 from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, advise_once, warn
 from dectool.backends._jobs._workers import record_runtime_warnings
@@ -62,9 +70,12 @@ def summarize(history: History, limits: Mapping[str, float], warned: Sequence[st
 
 def describe_sources(sources: Sources) -> Outcome:
     """Return the entries of an outcome that decide whether it is stored, and how long it holds."""
-    entries: dict[str, Any] = {}
+    faults = {"classes": sorted(sources.faults), "events": sorted(sources.events)}
+    entries: dict[str, Any] = {FAULTS: json.dumps(faults)}
+    if resumed := sources.versions - {get_version()}:
+        entries[RESUMED] = min(resumed, key=parse_release)
     if sources.inputs.digests or sources.inputs.unchecked:
-        entries = {"inputs": sources.inputs.digests, UNCHECKED: sources.inputs.unchecked}
+        entries |= {"inputs": sources.inputs.digests, UNCHECKED: sources.inputs.unchecked}
     if sources.differences:
         entries[FOREIGN] = listing(sorted(sources.differences))
     return entries
@@ -95,6 +106,8 @@ def run_solves(
     replaced: set[str] = set()
     untimed: set[tuple[str, str]] = set()
     is_shown: dict[str, bool] = {}
+    cached: dict[str, str] = {}
+    trials_by_name = {_identify(trial.run): trial for trial in trials}
     unsaid = {} if execution.directory is None else dict(_OF_STORAGE)
     # The threads of an executor share this process's handler of warnings, and replace it.
     may_have_threads = execution.executor is not None
@@ -105,7 +118,12 @@ def run_solves(
             warn(text)
 
     def finish(run: Run, outcome: Outcome) -> Run:
-        for text in read_warnings(outcome):
+        name = _identify(run)
+        texts = [*read_warnings(outcome), *describe_resumed(outcome, trials_by_name[name])]
+        if function := find_conflict(outcome.get(CACHED, {}), cached):
+            texts.append(describe_conflict(function))
+        cached.update(outcome.get(CACHED, {}))
+        for text in texts:
             is_shown.setdefault(text, False)
         for entry in [entry for entry in unsaid if outcome.get(entry)]:
             is_shown[unsaid.pop(entry).format(outcome[entry])] = False
@@ -115,7 +133,6 @@ def run_solves(
         if records := fields.get("records"):  # earlier versions have stored fewer columns
             fields["records"] = {name: np.full(len(records["step"]), np.nan) for name in COLUMNS}
             fields["records"].update(records)
-        name = _identify(run)
         run = dataclasses.replace(run, **fields)
         finished[name] = run
         replaced.update(json.loads(outcome.get("replaced", "[]")))

@@ -16,6 +16,12 @@ from typing import IO, TYPE_CHECKING, final
 
 import numpy as np
 
+from dectool._experiments.studies._corrections import (
+    UNCORRECTED,
+    VERSION,
+    apply_corrections,
+    infer_version,
+)
 from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
 from dectool._user_code._files import has_changed, is_readable
@@ -23,6 +29,7 @@ from dectool._user_code._searches import SEPARATOR
 from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
 from dectool._user_code.hashing._hashing import move_path
 from dectool._utils._memory import available_bytes, memory_limit
+from dectool._utils._origin import get_version
 from dectool._utils._system import avoid_device_name, try_lock
 from dectool._utils._warnings import advise, warn
 from dectool.backends._jobs._manifest import find_used
@@ -43,7 +50,7 @@ if TYPE_CHECKING:
     from dectool._experiments.studies._trial import Outcome, Trial
 
 RESULTS = 1
-"""Rises when a run with the same key would give another result; see tests/released/README.md."""
+"""Rises when most runs would give another result; see tests/released/README.md."""
 
 MARKER = ".dectool-runs"
 """Name of the file that marks, and locks, a directory of runs."""
@@ -65,6 +72,15 @@ _TRAINABLE = "trainable"
 
 _OPTIMA = "optima"
 """The entry of an outcome with the hash of the assigned optima, which its key leaves out too."""
+
+CACHED = "cached"
+"""The entry of an outcome with the hashes of the results that the user's caches had in its run."""
+
+_KEPT = "kept"
+"""The entry with the hashes of those that they had before the study."""
+
+_GIVEN = "given"
+"""The entry with the names of those among them that no stored run has computed, as JSON."""
 
 _FORMAT = 2
 """Has x in a file of its own; a result without such a file is saved in format 1."""
@@ -147,10 +163,12 @@ def hash_optima(code: object) -> str:
     return fingerprint(find_used(code).assigned)[:_KEY]
 
 
-def describe_unkeyed(trial: Trial) -> Outcome:
+def describe_unkeyed(trial: Trial, *, with_flags: bool = True) -> Outcome:
     """Return the entries by which a stored outcome is repeated although its key is the same."""
-    entries = {_OPTIMA: trial.optima}
-    if not trial.group and "torch" in sys.modules:  # the key of a problem covers its layers
+    kept, given = trial.cached
+    entries = {_OPTIMA: trial.optima, _KEPT: kept, _GIVEN: json.dumps(given) if given else ""}
+    # The key of a problem covers its layers.
+    if with_flags and not trial.group and "torch" in sys.modules:
         entries[_TRAINABLE] = find_used(trial.job).trainable
     return {name: value for name, value in entries.items() if value}
 
@@ -163,7 +181,7 @@ def save(place: Path, outcome: Outcome, origin: str = "") -> Outcome:
     """
     if FOREIGN in outcome:
         return outcome
-    outcome = drop_unreadable(outcome)
+    outcome = {VERSION: get_version(), **drop_unreadable(outcome)}
     content = {
         "results": RESULTS,
         "origin": origin or os.getcwd(),
@@ -173,7 +191,8 @@ def save(place: Path, outcome: Outcome, origin: str = "") -> Outcome:
         create_directory(place)
         x = _store_iterates(place, outcome.get("x"))
         entry = {"x": {"file": x.path.name, "dtype": x.dtype}} if x else {}
-        content |= {"format": _FORMAT if x else 1, "outcome": to_json({**outcome, **entry})}
+        stored = {name: value for name, value in outcome.items() if name != UNCORRECTED} | entry
+        content |= {"format": _FORMAT if x else 1, "outcome": to_json(stored)}
         with written_whole(place / "result.json") as temporary:
             temporary.write_text(json.dumps(content), encoding="utf-8")
     except OSError as error:
@@ -335,8 +354,8 @@ class Reader:
             if unkeyed is not None and not content.get("is_verified"):
                 return "only the driver can check a result of dectool 0.5 and earlier"
             if trial:  # a search for frozen tensors takes time
-                has_flags = content["outcome"].get(_TRAINABLE)
-                unkeyed = describe_unkeyed(trial) if has_flags else {_OPTIMA: trial.optima}
+                has_flags = bool(content["outcome"].get(_TRAINABLE))
+                unkeyed = describe_unkeyed(trial, with_flags=has_flags)
             if unkeyed is not None and (reason := _compare_unkeyed(content["outcome"], unkeyed)):
                 return reason
             if content["format"] in (1, _FORMAT):
@@ -349,7 +368,9 @@ class Reader:
                         return "the file of the final iterates is missing"
                     outcome = {**outcome, "x": x}
                 check_stored(outcome)
-                return {**outcome, "inputs": inputs} if inputs else outcome
+                outcome = {**outcome, VERSION: infer_version(outcome)}
+                outcome = {**outcome, "inputs": inputs} if inputs else outcome
+                return apply_corrections(outcome, trial)
         return "the result is unreadable, or of a newer version"
 
     def load_namesakes(self, place: Path, trial: Trial) -> Iterator[tuple[Outcome, str]]:
@@ -367,6 +388,12 @@ def _compare_unkeyed(stored: Outcome, unkeyed: Outcome) -> str:
     optima = unkeyed.get(_OPTIMA, "")
     if stored.get(_OPTIMA, optima) != optima:
         return "another optimum or optimal_value is assigned to the problem"
+    kept = unkeyed.get(_KEPT, {})
+    given = json.loads(stored.get(_GIVEN, "[]"))
+    for name, used in stored.get(CACHED, {}).items():
+        # The function would compute a missing result again, but not one that the user has given it.
+        if kept.get(name, None if name in given else used) != used:
+            return f"the cache of {name.rsplit(' ', 2)[0]} has other results"
     return ""
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -40,6 +40,8 @@ class Trial(NamedTuple):
         group: Set if it may run together with others.
         measure_model: Set for a training run: a job that returns its model's "bytes" and "shapes".
         optima: The result of ``hash_optima`` for a solve that is stored.
+        cached: The hashes of the results that the user's caches hold, by name, and the names of
+            those that no stored run has computed; see ``_cached_results.py``.
     """
 
     run: Run
@@ -49,3 +51,4 @@ class Trial(NamedTuple):
     group: Group | None = None
     measure_model: Callable[[Path | None], Outcome] | None = None
     optima: str = ""
+    cached: tuple[Mapping[str, str], Sequence[str]] = ({}, ())

@@ -6,6 +6,7 @@ uses, by which a worker checks that it has the caller's code.
 
 from __future__ import annotations
 
+import random
 import sys
 from collections.abc import Iterator
 from types import FunctionType, ModuleType
@@ -51,6 +52,7 @@ class Fingerprint:
         value: A job, or any part of one.
         root: Paths below this directory count relative to it.
         reads_arrays: Whether the contents of arrays count; only the keys need them.
+        reads_generators: Whether the states of random generators count.
 
     Attributes:
         key: See :func:`fingerprint`.
@@ -62,17 +64,27 @@ class Fingerprint:
         changes: The settings and functions of all these modules that differ from their files.
         trainable: The flag ``requires_grad`` of each tensor as a digit, which the keys leave out.
         assigned: The values that were assigned to each problem's cached properties; likewise.
+        generators: The random generators, unless their states count.
     """
 
-    def __init__(self, value: Any, root: str | None = None, *, reads_arrays: bool = True) -> None:
+    def __init__(
+        self,
+        value: Any,
+        root: str | None = None,
+        *,
+        reads_arrays: bool = True,
+        reads_generators: bool = True,
+    ) -> None:
         self.functions: list[FunctionType] = []
         self.variables: dict[Variable, Any] = {}
         self.imports: dict[str, bytes] = {}
         self.trainable = ""
         self.assigned: list[dict[str, Any]] = []
+        self.generators: list[Any] = []
         self._modules: dict[str, ModuleType] = {}
         self._names: set[str] = set()
         self._reads_arrays = reads_arrays
+        self._reads_generators = reads_generators
         hasher = Hasher(self._list_parts, root)
         self.earlier_key = hasher.digest(value).hex()
         # dectool's own wrapper may pickle a function as its path and its earlier key.
@@ -106,6 +118,9 @@ class Fingerprint:
                 self.trainable += str(int(value.requires_grad))
             if not self._reads_arrays:
                 return
+        if not self._reads_generators and _is_generator(value):
+            self.generators.append(value)
+            return
         if isinstance(value, ModuleType):
             if is_users(value) or _is_users_namespace(value):
                 self._modules[value.__name__] = value
@@ -180,6 +195,12 @@ def _is_array(value: Any) -> bool:
     if isinstance(value, np.ndarray):
         return not value.dtype.hasobject
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+
+
+def _is_generator(value: Any) -> bool:
+    if isinstance(value, np.random.Generator | np.random.RandomState | random.Random):
+        return True
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
 
 
 def _is_users_namespace(module: ModuleType) -> bool:

@@ -120,6 +120,8 @@ def list_parts(value: Any) -> Iterator[Any]:
         yield from (sys.implementation.cache_tag, value.co_code, value.co_consts, value.co_names)
         yield from (value.co_varnames, value.co_freevars, value.co_exceptiontable)
         yield from (value.co_argcount, value.co_kwonlyargcount)
+    elif isinstance(value, MethodType) and value.__self__ is np.random.mtrand._rand:
+        yield value.__name__  # as after `from numpy.random import normal`; each run seeds it
     elif isinstance(value, MethodType):
         yield from (value.__func__, value.__self__)
     elif isinstance(value, functools.partial):
@@ -162,7 +164,7 @@ def list_contents(value: Any) -> list[Any] | None:
             return [str(value.dtype), tuple(value.shape)]
         flat = value.detach().cpu().to_dense().contiguous().reshape(-1)
         return [str(value.dtype), tuple(value.shape), flat.view(sys.modules["torch"].uint8).numpy()]
-    if kind.__module__.startswith("scipy.sparse"):
+    if str(kind.__module__).startswith("scipy.sparse"):  # Cython's types have a descriptor
         return [value.shape, (entries := value.tocoo()).row, entries.col, entries.data]
     return None
 

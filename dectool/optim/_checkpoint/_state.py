@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from dectool._training._torch_compat import unwrap_compiled
+from dectool._utils._origin import get_version
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._checkpoint._generators import capture_rng
 from dectool.optim._checkpoint._storage import Flat, address, flatten
@@ -53,6 +54,7 @@ def capture(
             },
             "registered": get_registry(optimizer._comm).capture_storable(),
             "rng": capture_rng(optimizer._comm, optimizer._replica.trained[0].device),
+            "version": get_version(),
         }
     )
     for module in (*(member._model for member in optimizers), *others.values()):

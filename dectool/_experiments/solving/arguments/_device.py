@@ -21,9 +21,8 @@ if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
 
 
-@final
 class DeviceError(ArgumentError):
-    """A run cannot use the GPU as it asks. A study stores no such refusal, since no key has it."""
+    """A run lacks the GPU or memory that it needs. No key has that, so no study stores it."""
 
 
 @final

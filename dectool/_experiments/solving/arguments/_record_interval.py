@@ -38,21 +38,37 @@ _ARRAY_COPIES = 4
 """Copies of the recorded arrays that exist while a history is built and saved."""
 
 
+class RecordsTooLargeError(ArgumentError):
+    """The records of a run would not fit into memory; it has the ``history`` so far, if any."""
+
+
 class RecordCount(NamedTuple):
-    """The number of a run's records, and the argument that sets their interval, with its value."""
+    """The number of a run's records, and the argument that sets their interval, with its value.
+
+    With ``may_stop``, that number is only a limit.
+    """
 
     total: int
     argument: str
     interval: float
+    may_stop: bool
 
     def check_columns(self) -> None:
         """Raise an ``ArgumentError`` if memory cannot hold even the built-in columns."""
-        if self.total > _UNCHECKED_RECORDS:
+        if self.total > _UNCHECKED_RECORDS and not self.may_stop:
             self._check(8 * len(COLUMNS), "a stop= criterion")
 
-    def check_arrays(self, nbytes: int) -> None:
-        """Raise an ``ArgumentError`` if memory cannot hold arrays of this size in each record."""
-        self._check(_ARRAY_COPIES * nbytes, "metrics that return smaller arrays")
+    def check_arrays(self, nbytes: int, recorded: int) -> float:
+        """Raise if memory cannot hold arrays of this size in each record.
+
+        A run that may stop is checked as its records grow. So it gets the number that the run has
+        ``recorded``, and returns the number at which to check again.
+        """
+        total = min(self.total, recorded + 1 + recorded // 16) if self.may_stop else self.total
+        self._replace(total=total)._check(
+            _ARRAY_COPIES * nbytes, "metrics that return smaller arrays"
+        )
+        return total if total < self.total else math.inf
 
     def _check(self, nbytes: int, alternative: str) -> None:
         needed = self.total * nbytes
@@ -60,7 +76,7 @@ class RecordCount(NamedTuple):
             return
         fitting = max(1, limit // (2 * (nbytes + _RECORD_BYTES)))  # the run needs memory too
         interval = self.interval * math.ceil(self.total / fitting)
-        raise ArgumentError(
+        raise RecordsTooLargeError(
             f"the {self.total:,} records of this run would take {needed / 1e9:,.1f} GB of memory, "
             f"but only {limit / 1e9:,.1f} GB are available; pass {self.argument}={interval:.15g} "
             f"or more, or {alternative}"

@@ -73,7 +73,7 @@ class Records:
         defers: Whether nothing changes the problem during the run; see :class:`Meter`.
         may_repeat: Whether consecutive records may be of the same step.
         checks_effects: Whether to check that the records leave the user's gradient alone.
-        check_size: Gets the size of a record's arrays [byte], and raises if all would not fit.
+        check_size: Raises if arrays of some size would not fit; see ``RecordCount.check_arrays``.
         is_model: Whether the variables are those of a `Network`.
 
     Attributes:
@@ -101,7 +101,7 @@ class Records:
     defers: bool = True
     may_repeat: bool = False
     checks_effects: bool = False
-    check_size: Callable[[int], None] | None = None
+    check_size: Callable[[int, int], float] | None = None
     is_model: bool = False
 
     def __post_init__(self) -> None:
@@ -109,6 +109,7 @@ class Records:
         self.cause = ""
         self.first = 0 if self.resume is None else self.resume.step
         self.rows: list[Row] = []
+        self._next_check = math.inf
         self.latest = -1
         self.x: _Array | None = None
         self._before: _Array | None = None
@@ -354,8 +355,10 @@ class Records:
         for name, value in values.items():
             if type(value) is not float or self._shapes.get(name) != ():
                 self._check_shape(name, value)
-        if len(self._blanks) > known and self.check_size is not None:
-            self.check_size(sum(blank.nbytes for blank in self._blanks.values()))
+        is_due = len(self._blanks) > known or len(self.rows) >= self._next_check
+        if is_due and self.check_size is not None:
+            nbytes = sum(blank.nbytes for blank in self._blanks.values())
+            self._next_check = self.check_size(nbytes, len(self.rows))
         return values
 
     def _check_shape(self, name: str, value: Any) -> None:
