@@ -3,6 +3,7 @@
 import json
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from importlib.machinery import SourceFileLoader
 
 import numpy as np
 import pytest
@@ -182,7 +183,7 @@ def test_a_draw_from_a_generator_is_no_edit_but_a_new_generator_is():
 @pytest.mark.costly
 def test_runs_that_have_drawn_different_results_get_advice():
     study(start(RANDOM))
-    with pytest.warns(AdviceWarning, match="different results of draw") as caught:
+    with pytest.warns(AdviceWarning, match="same result of draw") as caught:
         study(start(RANDOM), seeds=4)
     assert len(caught) == 1
 
@@ -217,3 +218,66 @@ def draw(dim): return types.SimpleNamespace(lock=threading.Lock(), copy=np.ones(
     scope["draw"](1)
     with warnings.catch_warnings(action="error"):
         assert (study(scope, processes=2) == 1).all()
+
+
+@pytest.mark.costly
+def test_all_runs_follow_a_cache_that_only_the_first_has_called():
+    nested = """
+inner = functools.cache(lambda dim: np.ones((2, dim)))
+draw = functools.cache(lambda dim: 2 * inner(dim))
+"""
+    assert (study(start(nested), seeds=3) == 2).all()
+    scope = start(nested)
+    scope["inner"](1)[:] = 5
+    assert (study(scope, seeds=3) == 10).all()
+
+
+@pytest.mark.slow
+def test_workers_without_a_directory_get_changed_data_of_a_file():
+    np.save("a.npy", np.ones((2, 1)))
+    scope = start("@functools.cache\ndef draw(dim): return np.load('a.npy')")
+    scope["draw"](1)[:] = 5
+    assert (study(scope, processes=2, directory=None) == 5).all()
+
+
+@pytest.mark.costly
+def test_a_cached_method_does_not_read_its_class():
+    scope = start(
+        """
+class Data:
+    @functools.cache
+    def get(self, dim): return normal(size=(2, dim))
+draw = Data().get
+"""
+    )
+    data = scope["draw"](1)
+    assert (study(scope) == data).all()
+
+
+@pytest.mark.costly(fast=["nothing"])
+@pytest.mark.parametrize(
+    ("edit", "is_kept"),
+    [
+        pytest.param("", True, id="nothing"),
+        pytest.param("def other(): SIZE = 3", True, id="local"),
+        pytest.param("SIZE = 2", False, id="again"),
+        pytest.param("for SIZE in [2]: pass", False, id="loop"),
+        pytest.param("def other():\n    global SIZE", False, id="global"),
+        pytest.param("def create(dim): return rng.normal(size=(SIZE, dim))", False, id="helper"),
+    ],
+)
+def test_the_constants_of_a_script_have_not_changed(edit, is_kept, tmp_path):
+    definition = f"""
+def create(dim): return rng.normal(size=(SIZE, dim))
+@functools.cache
+def draw(dim): return create(dim)
+{edit}
+"""
+    (file := tmp_path / "script.py").write_text(SCRIPT.format(definition=definition))
+    loader = SourceFileLoader("__main__", str(file))
+    scope = {"__name__": "__main__", "__file__": str(file), "__loader__": loader}
+    exec(loader.get_code("__main__"), scope)
+    data = scope["draw"](1)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        assert (study(scope, directory=None) == data).all() == is_kept
+    assert len(caught) == (not is_kept)

@@ -503,5 +503,9 @@ def test_the_default_ring_follows_the_number_of_ranks():
     assert [run.records["messages"][-1] for run in result] == [6, 10]
     with pytest.raises(ArgumentTypeError, match="needs steps= or duration="):
         dectool.compare([ALGORITHMS["DGD"]], create, topologies=[topology.ring], **options)
+    with pytest.raises(ArgumentTypeError, match="problem takes n, but nothing gives it"):
+        dectool.compare([ALGORITHMS["DGD"]], create, steps=1)
+    with pytest.raises(ArgumentTypeError, match=r"algorithms\['DGD'\] is .*pass an instance"):
+        dectool.compare([algorithms.DGD], problem(), steps=1)
     (run,) = dectool.compare([algorithms.Gossip()], x0=np.eye(4), steps=1, processes=1)
     assert run.records["messages"][-1] == 8

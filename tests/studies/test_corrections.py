@@ -137,6 +137,20 @@ def test_compare_knows_its_faults(name, tmp_path):
 
 
 @pytest.mark.costly
+def test_a_stored_deadlock_after_a_late_join_is_repeated(tmp_path):
+    def compare():
+        options = {**OPTIONS, "faults": FAULTS["late"], "directory": tmp_path, "processes": 1}
+        return dectool.compare([algorithms.RandomizedGossip()], PROBLEM, **options).runs[0]
+
+    compare()
+    (file,) = tmp_path.rglob("result.json")
+    refusal = {"outcome": {"status": "refused", "error": "deadlock"}}
+    file.write_text(json.dumps(json.loads(file.read_text()) | refusal))
+    with pytest.warns(AdviceWarning, match="late join"):
+        assert compare().status == "completed"
+
+
+@pytest.mark.costly
 def test_a_run_that_may_be_affected_is_kept_with_advice(tmp_path):
     grid = {"has_faults": [False, True], "interval": [1.0, 8.0]}
     study(tmp_path, names_a_restart, algorithms.ADPSGD, **grid)

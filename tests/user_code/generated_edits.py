@@ -318,7 +318,7 @@ def check_cached_runs(runs, caught, held, offset, kind, *, is_uncertain):
     assert all(warning.category is dectool.errors.AdviceWarning for warning in caught)
     texts = [str(warning.message) for warning in caught]
     emptied = sum("empties the cache of draw" in text for text in texts)
-    mixed = sum("different results of draw" in text for text in texts)
+    mixed = sum("same result of draw" in text for text in texts)
     assert emptied + mixed == len(texts)
     assert emptied <= is_uncertain
     assert mixed <= (kind != "fixed" and (len(held) < 2 or emptied or kind == "file"))

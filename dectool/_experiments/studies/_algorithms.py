@@ -136,6 +136,9 @@ def _solve_all(
         raise ArgumentError("tolerance is empty; specify a metric, such as {'gap': 1e-6}")
     if problem is None:
         problem = _describe_absent(places["topologies"], options)
+    algorithms = named(
+        "algorithms", algorithms, lambda a: a.__name__ if isinstance(a, type) else a.name
+    )
     sizes = _sizes(sweep, problem, places["topologies"], algorithms)
     problems = {(n, seed): _problem(problem, n, seed) for n in sizes for seed in seeds}
     first = problems[sizes[0], seeds[0]]
@@ -145,7 +148,6 @@ def _solve_all(
     check_device(
         options.get("device"), first, backend, offload=offload, has_channel="channel" in options
     )
-    algorithms = named("algorithms", algorithms, lambda a: a.name)
     if not has_backend and all(getattr(a, "asynchronous", False) for a in algorithms.values()):
         backend = "sim"
     options["faults"] = checked_faults(options["faults"], backend)
@@ -305,14 +307,13 @@ def _describe_absent(topologies: Mapping[str, Any], options: Mapping[str, Any]) 
 
 
 def _sizes(
-    sweep: Sweep, problem: Any, topologies: Mapping[str, Any], algorithms: Any
+    sweep: Sweep, problem: Any, topologies: Mapping[str, Any], algorithms: Mapping[str, Any]
 ) -> list[int | None]:
     """Return the swept numbers of ranks, or ``[None]``; "n" may also be a hyperparameter."""
     if "n" not in sweep:
         return [None]
     given = {name: graph for name, graph in topologies.items() if graph is not None}
-    methods = named("algorithms", algorithms, lambda method: method.name).values()
-    is_field = any(hasattr(method, "n") for method in methods)
+    is_field = any(hasattr(method, "n") for method in algorithms.values())
     if not any(map(callable, given.values())) and (given or is_field):
         return [None]
     fixed = [f"topologies[{name!r}]" for name, graph in given.items() if not callable(graph)]
@@ -453,7 +454,15 @@ def _resumed_sampler(
 def _problem(problem: Any, n: int | None, seed: int) -> Problem:
     """Return the problem of a seed, and of a number of ranks if that is swept."""
     if callable(problem) and not isinstance(problem, Problem):
-        problem = problem(seed) if n is None else _create("problem", problem, "n", n, seed)
+        try:
+            problem = problem(seed) if n is None else _create("problem", problem, "n", n, seed)
+        except (ArgumentError, TypeError) as error:
+            if n is None and [*read_signature(problem).parameters][:1] == ["n"]:
+                raise ArgumentTypeError(
+                    "problem takes n, but nothing gives it; pass sweep={'n': [4, 8]}, or a "
+                    "function of the seed alone"
+                ) from error
+            raise
     if not isinstance(problem, Problem):
         raise ArgumentTypeError(
             f"problem is a {type(problem).__name__}; expected a problem from dectool.problems, or "

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 import os
 import re
 import secrets
@@ -17,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from numbers import Number
 from pathlib import PurePath
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, final
@@ -24,10 +26,11 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from dectool._experiments.solving._inputs import InputFiles, reads_files
+from dectool._experiments.solving._inputs import CACHED_FUNCTION, InputFiles, reads_files
 from dectool._experiments.studies import _cached_files
-from dectool._user_code._code import names_in
-from dectool._user_code._inputs import ABSENT, Inputs
+from dectool._user_code._code import globals_in, names_in
+from dectool._user_code._constants import list_assigned_once
+from dectool._user_code._inputs import ABSENT
 from dectool._user_code._lru_cache import Entry, add_entries, list_entries
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._user_code.hashing._fingerprint import Fingerprint
@@ -40,6 +43,19 @@ _MOST_ENTRIES = 1000
 _LARGE = 1 << 24
 """Number of elements above which an array is hashed by a sample."""
 _SAMPLE = 10_007
+_MOST_SENT = 1 << 28
+"""Size up to which the results of a function that may read files are sent to workers [byte]."""
+_CONSTANTS = (
+    type(None),
+    Number,
+    np.bool_,
+    str,
+    bytes,
+    range,
+    PurePath,
+    FunctionType,
+    CACHED_FUNCTION,
+)
 _READER = re.compile(r"(im)?read|load|open|fetch_|memmap")
 """How the names of functions that read files begin."""
 
@@ -57,6 +73,7 @@ class _Cache:
         hashes: The hash of each result when it was first seen, by the hash of its arguments.
         checksums: The hashes after the latest study, whose runs may have updated a counter.
         given: The entries among those that no stored run has computed.
+        nbytes: The size of the arrays in the results that were hashed last.
         seen: The hashes of the arguments, by the ids of the objects of an entry.
     """
 
@@ -68,6 +85,7 @@ class _Cache:
     hashes: dict[str, str] = field(default_factory=dict)
     checksums: dict[str, str] = field(default_factory=dict)
     given: set[str] = field(default_factory=set)
+    nbytes: int = 0
     seen: dict[tuple[int, ...], str] = field(default_factory=dict)
 
 
@@ -99,7 +117,7 @@ def follow_caches(
         functions = [function for function in functions if id(function) in identities]
     for function in functions:
         _check(function, is_stored=is_stored, is_loop=is_loop)
-    results = {} if is_loop else {function: _Results(function) for function in functions}
+    results = {} if is_loop else {one: _Results(one, is_stored=is_stored) for one in functions}
     counts = {function: function.cache_info() for function in functions}
     known = {*_caches}
     try:
@@ -145,7 +163,7 @@ def _explain_edit(function: Any, used: Fingerprint) -> str:
     """Return why the results of a function may be those of other code or variables, or nothing."""
     cache = _caches[function]
     if not cache.key:
-        if names := [*_list_variables(function.__wrapped__, used)]:
+        if names := [*_list_variables(used)]:
             return f"it reads {names[0]}, which may have changed since the cache was filled"
         return ""
     if cache.key != used.key or [*map(id, cache.generators)] != [*map(id, used.generators)]:
@@ -153,29 +171,39 @@ def _explain_edit(function: Any, used: Fingerprint) -> str:
     return ""
 
 
-def _list_variables(function: Any, used: Fingerprint) -> Iterator[str]:
-    """Yield the names of the variables that a function reads, other than imports of libraries."""
-    variables = [(name, value) for (_, name), value in used.variables.items()]
-    for inner in used.functions:
-        variables += list_closure(inner)
-        defaults = [*(inner.__defaults__ or ()), *(inner.__kwdefaults__ or {}).values()]
-        variables += [("a default value", one) for one in defaults if _is_mutable(one)]
-    for name, value in variables:
-        if not (_is_import(value) or getattr(value, "__wrapped__", None) is function):
-            yield name
+def _list_variables(used: Fingerprint) -> Iterator[str]:
+    """Yield the names of the variables that some functions read, and that may have changed."""
+    yield from used.imports
+    for function in used.functions:
+        scope = function.__globals__
+        variables = {name: scope[name] for name in globals_in(function.__code__) if name in scope}
+        for name in variables.keys() & list_assigned_once(function):
+            if _is_constant(variables[name], used):
+                del variables[name]
+        variables.update(list_closure(function))
+        for name, value in variables.items():
+            if not (_is_import(value) or getattr(value, "__wrapped__", None) is function):
+                yield name
+        defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+        if not all(_is_constant(value, used) or _is_import(value) for value in defaults):
+            yield "a default value"
+
+
+def _is_constant(value: Any, used: Fingerprint) -> bool:
+    """Return whether a value cannot be edited in place; a function's variables count separately."""
+    if type(value) is tuple:
+        return all(_is_constant(item, used) for item in value)
+    is_generator = any(value is generator for generator in used.generators)
+    return is_generator or isinstance(value, _CONSTANTS)
 
 
 def _is_import(value: Any) -> bool:
-    """Return whether a value is a library's definition, or a module, whose members count."""
+    """Return whether a value is a library, or one of its definitions."""
     if isinstance(value, ModuleType | np.ufunc):
-        return True
+        return not is_users(value)
     module = sys.modules.get(str(getattr(value, "__module__", "")))
     is_member = getattr(module, str(getattr(value, "__name__", "")), ABSENT) is value
     return is_member and not is_users(module)
-
-
-def _is_mutable(value: Any) -> bool:
-    return len(Inputs(None, {"value": value}, lambda _: None, most=2).objects) > 1
 
 
 def _may_read_files(function: Any) -> bool:
@@ -274,18 +302,23 @@ def _hash_entries(function: Any, *, only_new: bool = False) -> dict[str, str]:
             call = seen[ids] = hasher.digest((entry.args, entry.kwargs)).hex()[:8]
             hashes[call] = hasher.digest(entry.result).hex()[:16]
     cache.seen = seen
+    cache.nbytes = sum(value.nbytes for value, _ in hasher.known.values() if _is_dense(value))
     return hashes
 
 
 def _list_sampled_parts(value: Any) -> Iterator[Any]:
     """Yield the parts of a value, but only a sample of a large array, which may be on disk."""
-    if isinstance(value, np.ndarray) and value.size > _LARGE:
-        yield from (value.shape, value.flat[:: value.size // _SAMPLE])
-    elif "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor):
-        is_large = value.numel() > _LARGE and not value.is_sparse
-        yield from list_parts(value.reshape(-1)[:: value.numel() // _SAMPLE] if is_large else value)
+    if _is_dense(value) and (size := math.prod(value.shape)) > _LARGE:
+        flat = value.flat if isinstance(value, np.ndarray) else value.reshape(-1)
+        yield from (tuple(value.shape), flat[:: size // _SAMPLE])
     else:
         yield from list_parts(value)
+
+
+def _is_dense(value: Any) -> bool:
+    if (torch := sys.modules.get("torch")) and isinstance(value, torch.Tensor):
+        return bool(value.layout == torch.strided)
+    return isinstance(value, np.ndarray)
 
 
 def _name_functions(call: Any) -> dict[str, Any]:
@@ -317,13 +350,14 @@ class _SentResults(NamedTuple):
 class _Results:
     """What a cache holds at the start of a study; it is pickled as :class:`_SentResults`."""
 
-    def __init__(self, function: Any) -> None:
+    def __init__(self, function: Any, *, is_stored: bool) -> None:
         cache = _caches[function]
         self.hashes = dict(cache.hashes)
         self.given = cache.given & cache.hashes.keys()
         self._entries = [*list_entries(function)]
-        if self._entries and _may_read_files(function):
-            self._entries = []  # a worker reads the files itself, and so knows them
+        # A stored run must open the files itself, and large data are faster to read than to send.
+        if self._entries and (is_stored or cache.nbytes > _MOST_SENT) and _may_read_files(function):
+            self._entries = []
         self._files = _cached_files.get_files(function)
 
     @functools.cached_property
@@ -371,17 +405,15 @@ def use_kept_results(call: Any, kept: Kept, *, is_stored: bool) -> Iterator[dict
             _clear(function)
         if isinstance(sent := kept.results.get(name), _SentResults) and sent.entries:
             _receive(function, sent)
-    counts = {name: function.cache_info() for name, function in functions.items()}
     before = {name: dict(_caches[function].hashes) for name, function in functions.items()}
     hashes: dict[str, str] = {}
     yield hashes
+    # A function that the run has not called may have filled another cache, which it has used.
     for name, function in functions.items():
-        if function.cache_info() != counts[name]:
-            cache = _caches[function]
-            cache.hashes = _hash_entries(function, only_new=True)
-            # A bounded cache may have dropped a result that the run has used.
-            used = before[name] | cache.hashes
-            hashes |= {f"{name} {call}": result for call, result in used.items()}
+        cache = _caches[function]
+        cache.hashes = _hash_entries(function, only_new=True)
+        used = before[name] | cache.hashes  # a bounded cache may have dropped a result
+        hashes |= {f"{name} {call}": result for call, result in used.items()}
 
 
 def _receive(function: Any, sent: _SentResults) -> None:
@@ -405,7 +437,8 @@ def find_conflict(first: dict[str, str], second: dict[str, str]) -> str:
 def describe_conflict(function: str) -> Advice:
     """Return the advice for runs that have used different results of one call."""
     return Advice(
-        f"the runs have used different results of {function} for the same arguments, since each "
-        "process fills its own cache. If it draws random numbers, let it create a generator with a "
-        "fixed seed; and do not change its results in place"
+        f"the runs have not all had the same result of {function} for the same arguments, or not "
+        "the one that this process holds, since another process has computed it again. If it draws "
+        "random numbers, let it create a generator with a fixed seed; if you change its result in "
+        "place, do so inside the function"
     )

@@ -7,6 +7,7 @@ add a correction, see tests/released/README.md.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -40,6 +41,8 @@ FAULTS = "faults"
 UNCORRECTED = "uncorrected"
 """The entry of a loaded outcome that a correction may affect, with what that has corrected."""
 
+_MOST_NAMED = 30
+
 
 @final
 class StoredRun:
@@ -52,6 +55,7 @@ class StoredRun:
 
     def __init__(self, outcome: Outcome, trial: Trial | None) -> None:
         self.outcome = outcome
+        self.records = outcome.get("records") or {}
         self.is_training = trial is not None and trial.run.training
         self._job = trial and trial.job
 
@@ -104,7 +108,7 @@ class StoredRun:
 
     def _is_restart(self, value: Any) -> bool:
         if _is_ours("Crash", value) and isinstance(value.at, int | float):
-            end = self.outcome["records"]["time"][-1]
+            end = self.records["time"][-1] if self.records else math.inf
             return value.restart_after is not None and value.at + value.restart_after <= end
         if type(value) is FaultReport:
             return any(event.kind == "restart" for event in value.events)
@@ -112,7 +116,7 @@ class StoredRun:
         return is_crash and value.restart_after is not None
 
     def _has_gained_ranks(self) -> bool:
-        return bool((np.diff(self.outcome["records"].get("alive", [0])) > 0).any())
+        return bool((np.diff(self.records.get("alive", [0])) > 0).any())
 
 
 def _is_ours(name: str, value: Any) -> bool:
@@ -150,16 +154,12 @@ class Correction(NamedTuple):
     affects: Callable[[StoredRun], bool | None]
 
 
-def _is_solved(run: StoredRun) -> bool:
-    return not run.is_training and bool(run.outcome.get("records"))
-
-
 def _has_restarted_rank(run: StoredRun) -> bool | None:
-    return _is_solved(run) and run.has_restart()
+    return not run.is_training and run.has_restart()
 
 
 def _has_late_clock(run: StoredRun) -> bool | None:
-    if not _is_solved(run) or (is_late := run.has_late_join()) is False:
+    if run.is_training or (is_late := run.has_late_join()) is False:
         return False
     names = [kind.__name__ for kind in _list_subclasses(Algorithm) if kind._draws_by_step]
     return run.uses(_has_poisson_clock, *names) and is_late
@@ -176,7 +176,7 @@ def _list_subclasses(kind: type[Any]) -> Iterator[Any]:
 
 
 def _has_ignored_label(run: StoredRun) -> bool | None:
-    if not _is_solved(run) or "accuracy" not in run.outcome["records"]:
+    if run.is_training or "accuracy" not in run.records:
         return False
     return run.uses(_ignores_a_label, "ignore_index")
 
@@ -257,7 +257,7 @@ def report_corrections(found: Sequence[Stored], directories: Sequence[str]) -> N
     texts = [f"{_count(count)} repeated, because {reason}" for reason, count in repeated.items()]
     texts += [
         f"{_count(len(places))} kept although {reason}, since it is unknown whether that applies. "
-        f"If it does, delete {listing(places, most=3)} in the study's directory"
+        f"To repeat them, use a new directory, or delete {listing(places, most=_MOST_NAMED)}"
         for reason, places in kept.items()
     ]
     if texts:
