@@ -100,6 +100,7 @@ def use_cupy_arrays(comm, where):
     return programs.bits(found, where)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("program", [use_tensors, use_cupy_arrays])
 def test_all_transports_together(cupy_gpus, program):
     assert check_bits(cupy_gpus, "mixed", program) == WAYS["mixed"]

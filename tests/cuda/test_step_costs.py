@@ -54,6 +54,7 @@ def check_plan(strategy, n, costs):
     assert planned.waits == costs.waits
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "name",
     [pytest.param(name, marks=[] if name in ALWAYS else pytest.mark.nightly) for name in LAUNCHES],

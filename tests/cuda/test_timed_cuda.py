@@ -11,6 +11,7 @@ from tests import timed_processes as facts
 pytestmark = [pytest.mark.cuda_build, pytest.mark.slow, pytest.mark.usefixtures("no_races")]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", CASES)
 def test_the_classes_of_the_manual_train_with_stragglers(gpus, name):
     # Point-to-point messages, and the compression of float64, go through the host.

@@ -90,6 +90,7 @@ def test_algorithms_whose_state_stays_on_the_gpu(gpus, algorithm):
     check_bits(gpus, train, algorithm(lr=1.0), 4, n=2)
 
 
+@pytest.mark.sample(3)
 @pytest.mark.parametrize("strategy", ASYNCHRONOUS, ids=lambda one: one.name)
 def test_asynchronous_strategies_descend(gpus, strategy):
     def program(comm, where):

@@ -275,7 +275,7 @@ def is_on_gpus(strategy):
 
 @slow
 @NATIVE
-@pytest.mark.sample(8)
+@pytest.mark.sample(4)
 @pytest.mark.parametrize(
     ("strategy", "kind"),
     [

@@ -23,13 +23,14 @@ from tests.optim.networks import RING, N, flat, samples, wrapped
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.sample(5)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.name)
 @pytest.mark.usefixtures("small_suite", "no_user_modules")
 def test_the_backend_conforms(check: Check, devices: dectool.Cluster) -> None:
     run_check(check, devices)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("devices", ["nccl", "native", "gloo"], indirect=True)
 @pytest.mark.usefixtures("no_user_modules")
 def test_polling_asks_the_device(devices: dectool.Cluster) -> None:

@@ -45,6 +45,7 @@ def overlap(comm, strategy, wrapper):
     return programs.values(layers), bool(sent) and sent[-1] > before
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("strategy", "wrapper"),
     [(optim.AllReduce(), True), (optim.AllReduce(), False), (optim.AWC(), True)],

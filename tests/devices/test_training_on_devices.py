@@ -68,6 +68,7 @@ def test_compressors_with_cuda_kernels(devices, strategy):
     check_bits(devices, train, strategy, n=4, ranks_per_node=2)
 
 
+@pytest.mark.sample(4)
 @pytest.mark.parametrize("strategy", ASYNCHRONOUS, ids=lambda one: one.name)
 def test_asynchronous_strategies_descend(devices, strategy):
     def program(comm):

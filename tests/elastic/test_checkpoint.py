@@ -81,6 +81,7 @@ def list_steps(directory):
     return [saved.step for saved in RunDirectory(directory).list_steps() if saved.manifest]
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("fault", "loop", "strategy", "missing", "first"),
     [

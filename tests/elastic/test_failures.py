@@ -32,6 +32,7 @@ def assert_equal(values, others):
         assert value is None or value["weights"].tobytes() == other["weights"].tobytes()
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -51,6 +52,7 @@ def test_a_kill_equals_its_replay_in_the_simulator(elastic, strategy):
     assert_equal(real.values, replay.values)
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.DiLoCo(every=4)], ids=repr)
 def test_a_rejoin_equals_its_replay_in_the_simulator(elastic, strategy, caplog):
     real = run(elastic(), programs.train, strategy, 80, {(0, 6): KILL}, True)

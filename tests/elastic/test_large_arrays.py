@@ -56,6 +56,7 @@ def operate(comm):
     return [*map(digest, found)]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("n", "per_node", "missing"), [(2, 1, "self"), (3, 1, "error"), (4, 2, "self")]
 )

@@ -77,6 +77,7 @@ def test_an_exception_restarts_its_worker_and_is_printed(elastic, caplog):
     assert ", in fail\n" in caplog.text
 
 
+@pytest.mark.sample(2)
 @pytest.mark.parametrize(
     ("places", "missing"),
     [

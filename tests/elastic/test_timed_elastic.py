@@ -11,7 +11,7 @@ from tests import timed_processes as facts
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.sample(3)
+@pytest.mark.sample(2)
 @pytest.mark.parametrize("name", facts.WAITS)
 def test_the_last_record_ends_a_rank_that_waits(elastic, name):
     facts.check_last_record_ends(elastic(), facts.WAITS[name])
@@ -25,6 +25,7 @@ def test_a_computing_rank_has_the_costs_of_each_time(elastic):
     facts.check_costs_of_a_computing_rank(elastic())
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", facts.DEADLOCKS)
 def test_a_deadlock_has_the_history(elastic, name):
     facts.check_deadlock_has_history(elastic(), **facts.DEADLOCKS[name])

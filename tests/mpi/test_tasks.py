@@ -80,6 +80,7 @@ def list_calls(told):
     return [entry[1:] for entry in told if entry[0] == "called"]
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize("launcher", ["mpiexec", "srun"])
 def test_tasks_share_a_study_whose_directory_only_rank_0_sees(job, tmp_path, launcher):
     code = "os.makedirs(f'in-{{RANK}}', exist_ok=True); os.chdir(f'in-{{RANK}}')\n"

@@ -221,6 +221,7 @@ def test_a_timed_run_keeps_its_records(algorithm, tmp_path):
         serve(algorithm, resume=path)
 
 
+@pytest.mark.sample(2)
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.parametrize(

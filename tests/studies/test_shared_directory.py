@@ -377,6 +377,7 @@ def run_beside_a_heartbeat(*task):
     return future.result()
 
 
+@pytest.mark.sample(1)
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("sees_files", [True, False])

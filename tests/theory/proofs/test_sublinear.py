@@ -307,6 +307,7 @@ def find_worst_case(algorithm, eigenvalue, mu, steps):
     return pep.solve(verbose=0, solver="CLARABEL")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("mu", [-1.0, 0.0])
 @pytest.mark.parametrize("algorithm", [HeavyBall(0.3), Tracking(0.3)], ids=["DSGD", "tracking"])
 @pytest.mark.filterwarnings("ignore:Solution may be inaccurate")
