@@ -1,7 +1,9 @@
 """A study keeps the results in a user's ``functools.cache``, or says that it does not."""
 
 import json
+import linecache
 import warnings
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from importlib.machinery import SourceFileLoader
 
@@ -34,9 +36,12 @@ def _folder(tmp_path, monkeypatch):
 
 
 def start(definition):
-    """Return the variables of a new process."""
+    """Return the variables of a new kernel, which has the only copy of its cell's source."""
     scope = {"__name__": "__main__"}
-    exec(SCRIPT.format(definition=definition), scope)
+    source = SCRIPT.format(definition=definition)
+    cell = f"/no/such/cell-{zlib.crc32(source.encode())}.py"
+    linecache.cache[cell] = len(source), None, source.splitlines(keepends=True), cell
+    exec(compile(source, cell, "exec"), scope)
     return scope
 
 
@@ -281,3 +286,19 @@ def draw(dim): return create(dim)
     with warnings.catch_warnings(record=True, action="always") as caught:
         assert (study(scope, directory=None) == data).all() == is_kept
     assert len(caught) == (not is_kept)
+
+
+@pytest.mark.slow
+def test_a_result_with_a_function_has_one_hash_in_all_processes(tmp_path):
+    scope = start(
+        """
+import types
+@functools.cache
+def draw(dim): return types.SimpleNamespace(copy=lambda: np.ones((2, dim)))
+"""
+    )
+    study(scope, processes=2)
+    stored = list_stored(tmp_path)
+    scope["draw"](1)
+    study(scope, processes=2)
+    assert list_stored(tmp_path) == stored

@@ -11,30 +11,23 @@ import functools
 import itertools
 import math
 import os
-import re
 import secrets
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from numbers import Number
-from pathlib import PurePath
-from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, final
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from dectool._experiments.solving._inputs import CACHED_FUNCTION, InputFiles, reads_files
+from dectool._experiments.solving._inputs import InputFiles
 from dectool._experiments.studies import _cached_files
-from dectool._user_code._code import globals_in, names_in
-from dectool._user_code._constants import list_assigned_once
-from dectool._user_code._inputs import ABSENT
+from dectool._experiments.studies._cache_reads import list_changeable, may_read_files
 from dectool._user_code._lru_cache import Entry, add_entries, list_entries
-from dectool._user_code._walk import find_reachable, list_names
-from dectool._user_code.hashing._fingerprint import Fingerprint
-from dectool._user_code.hashing._hashing import Hasher, is_users, list_closure, list_parts
+from dectool._user_code.hashing._fingerprint import Fingerprint, list_own_parts
+from dectool._user_code.hashing._hashing import Hasher
 from dectool._utils._warnings import Advice, warn
 from dectool.backends._jobs._pack import dumps
 
@@ -45,19 +38,6 @@ _LARGE = 1 << 24
 _SAMPLE = 10_007
 _MOST_SENT = 1 << 28
 """Size up to which the results of a function that may read files are sent to workers [byte]."""
-_CONSTANTS = (
-    type(None),
-    Number,
-    np.bool_,
-    str,
-    bytes,
-    range,
-    PurePath,
-    FunctionType,
-    CACHED_FUNCTION,
-)
-_READER = re.compile(r"(im)?read|load|open|fetch_|memmap")
-"""How the names of functions that read files begin."""
 
 
 @dataclass
@@ -67,7 +47,6 @@ class _Cache:
     Attributes:
         key: The fingerprint of its code and variables in the latest study.
         generators: The random generators among those variables, whose states do not count.
-        name: Tells it from other functions, in any process.
         misses: Its calls that computed a result, up to the end of the latest study.
         has_outside_results: Whether it holds results that were made or changed outside a study.
         hashes: The hash of each result when it was first seen, by the hash of its arguments.
@@ -79,7 +58,6 @@ class _Cache:
 
     key: str = ""
     generators: list[Any] = field(default_factory=list)
-    name: str = ""
     misses: int = 0
     has_outside_results: bool = False
     hashes: dict[str, str] = field(default_factory=dict)
@@ -112,7 +90,7 @@ def follow_caches(
         variables: Returns the values of the global and enclosing variables that the calls use.
     """
     functions = _cached_files.find_cached_functions(calls)
-    if functions and is_loop:  # released versions leave the cache of a method to such a study
+    if functions and is_loop:  # there, the cache of a method is left to its object
         identities = {*map(id, variables())}
         functions = [function for function in functions if id(function) in identities]
     for function in functions:
@@ -163,7 +141,7 @@ def _explain_edit(function: Any, used: Fingerprint) -> str:
     """Return why the results of a function may be those of other code or variables, or nothing."""
     cache = _caches[function]
     if not cache.key:
-        if names := [*_list_variables(used)]:
+        if names := [*list_changeable(used)]:
             return f"it reads {names[0]}, which may have changed since the cache was filled"
         return ""
     if cache.key != used.key or [*map(id, cache.generators)] != [*map(id, used.generators)]:
@@ -171,65 +149,12 @@ def _explain_edit(function: Any, used: Fingerprint) -> str:
     return ""
 
 
-def _list_variables(used: Fingerprint) -> Iterator[str]:
-    """Yield the names of the variables that some functions read, and that may have changed."""
-    yield from used.imports
-    for function in used.functions:
-        scope = function.__globals__
-        variables = {name: scope[name] for name in globals_in(function.__code__) if name in scope}
-        for name in variables.keys() & list_assigned_once(function):
-            if _is_constant(variables[name], used):
-                del variables[name]
-        variables.update(list_closure(function))
-        for name, value in variables.items():
-            if not (_is_import(value) or getattr(value, "__wrapped__", None) is function):
-                yield name
-        defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-        if not all(_is_constant(value, used) or _is_import(value) for value in defaults):
-            yield "a default value"
-
-
-def _is_constant(value: Any, used: Fingerprint) -> bool:
-    """Return whether a value cannot be edited in place; a function's variables count separately."""
-    if type(value) is tuple:
-        return all(_is_constant(item, used) for item in value)
-    is_generator = any(value is generator for generator in used.generators)
-    return is_generator or isinstance(value, _CONSTANTS)
-
-
-def _is_import(value: Any) -> bool:
-    """Return whether a value is a library, or one of its definitions."""
-    if isinstance(value, ModuleType | np.ufunc):
-        return not is_users(value)
-    module = sys.modules.get(str(getattr(value, "__module__", "")))
-    is_member = getattr(module, str(getattr(value, "__name__", "")), ABSENT) is value
-    return is_member and not is_users(module)
-
-
-def _may_read_files(function: Any) -> bool:
-    """Return whether a function is a library's, names a reader, or has the path of a file."""
-    if not is_users(function.__wrapped__) or reads_files(function):
-        return True
-    for part in find_reachable(function):
-        is_users_function = type(part) is FunctionType and is_users(part)
-        if is_users_function and any(map(_READER.match, names_in(part.__code__))):
-            return True
-        if any(map(_is_path, [part, *list_names(part)])):
-            return True
-    entries = itertools.islice(list_entries(function), _MOST_ENTRIES)
-    return any(map(_is_path, (one for e in entries for one in (*e.args, *e.kwargs.values()))))
-
-
-def _is_path(value: Any) -> bool:
-    return issubclass(type(value), PurePath) or (type(value) is str and os.path.isfile(value))
-
-
 def _explain_files(function: Any) -> str:
     """Return why a stored run would not know the files behind a cache, or nothing."""
     if path := _cached_files.find_edited(_cached_files.get_files(function)):
         return f"{path} has changed"
     is_outside = _caches[function].has_outside_results
-    if (is_outside or _cached_files.has_unwatched_results(function)) and _may_read_files(function):
+    if (is_outside or _cached_files.has_unwatched_results(function)) and may_read_files(function):
         return "it may read files, which a stored study must check"
     return ""
 
@@ -238,14 +163,13 @@ def _clear(function: Any) -> None:
     function.cache_clear()
     _cached_files.forget_files(function)
     old = _caches[function]
-    _caches[function] = _Cache(old.key, old.generators, old.name)
+    _caches[function] = _Cache(old.key, old.generators)
 
 
 def _note_variables(function: Any, used: Fingerprint) -> None:
     cache = _caches[function]
     cache.key = used.key
     cache.generators = used.generators
-    cache.name = f"{getattr(function, '__name__', 'a function')} {used.key[:8]}"
     cache.misses = function.cache_info().misses
 
 
@@ -311,8 +235,8 @@ def _list_sampled_parts(value: Any) -> Iterator[Any]:
     if _is_dense(value) and (size := math.prod(value.shape)) > _LARGE:
         flat = value.flat if isinstance(value, np.ndarray) else value.reshape(-1)
         yield from (tuple(value.shape), flat[:: size // _SAMPLE])
-    else:
-        yield from list_parts(value)
+    else:  # a function counts by its bytecode, since a worker lacks the source of a notebook
+        yield from list_own_parts(value)
 
 
 def _is_dense(value: Any) -> bool:
@@ -321,26 +245,32 @@ def _is_dense(value: Any) -> bool:
     return isinstance(value, np.ndarray)
 
 
-def _name_functions(call: Any) -> dict[str, Any]:
-    """Return the cached functions of a call, by names that are the same in every process."""
+def _name_functions(call: Any) -> dict[tuple[str, int], Any]:
+    """Return the cached functions of a call, by their names and their order among namesakes."""
     named = {}
     counts = Counter[str]()
     for function in _cached_files.find_cached_functions([call]):
         if function not in _caches:  # this is a worker, or a run has imported its module
             _caches[function] = _Cache()
             _note_variables(function, _read_variables(function))
-        name = _caches[function].name
+        name = str(getattr(function, "__name__", "a function"))
         counts[name] += 1
-        named[f"{name}.{counts[name]}"] = function
+        named[name, counts[name]] = function
     return named
+
+
+def _label(name: tuple[str, int], key: str, call: str) -> str:
+    """Return the stored name of a result: the function, its fingerprint, and the arguments."""
+    return f"{name[0]} {key[:8]}.{name[1]} {call}"
 
 
 # -- from the caller to a run ----------------------------------------------------------------------
 
 
 class _SentResults(NamedTuple):
-    """The results of a function in the caller; see :class:`_Cache` for their hashes."""
+    """The results of a function in the caller; see :class:`_Cache` for the key and hashes."""
 
+    key: str
     hashes: dict[str, str]
     entries: list[Entry]
     files: InputFiles
@@ -352,11 +282,12 @@ class _Results:
 
     def __init__(self, function: Any, *, is_stored: bool) -> None:
         cache = _caches[function]
+        self.key = cache.key
         self.hashes = dict(cache.hashes)
         self.given = cache.given & cache.hashes.keys()
         self._entries = [*list_entries(function)]
         # A stored run must open the files itself, and large data are faster to read than to send.
-        if self._entries and (is_stored or cache.nbytes > _MOST_SENT) and _may_read_files(function):
+        if self._entries and (is_stored or cache.nbytes > _MOST_SENT) and may_read_files(function):
             self._entries = []
         self._files = _cached_files.get_files(function)
 
@@ -368,13 +299,13 @@ class _Results:
         return []
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _SentResults, (self.hashes, self._sendable, self._files)
+        return _SentResults, (self.key, self.hashes, self._sendable, self._files)
 
 
 class Kept(NamedTuple):
     """The results that a study keeps for one call, by the names of their functions."""
 
-    results: dict[str, Any]
+    results: dict[tuple[str, int], Any]
 
     @classmethod
     def of(cls, call: Any, results: dict[Any, _Results]) -> Kept:
@@ -385,7 +316,7 @@ class Kept(NamedTuple):
     def list_hashes(self) -> dict[str, str]:
         """Return the hash of each result, by the name of its function and its arguments."""
         return {
-            f"{name} {call}": result
+            _label(name, results.key, call): result
             for name, results in self.results.items()
             for call, result in results.hashes.items()
         }
@@ -393,7 +324,7 @@ class Kept(NamedTuple):
     def list_given(self) -> list[str]:
         """Return the names of the results that no stored run has computed; only in the caller."""
         pairs = self.results.items()
-        return sorted(f"{name} {call}" for name, results in pairs for call in results.given)
+        return sorted(_label(name, one.key, call) for name, one in pairs for call in one.given)
 
 
 @contextmanager
@@ -413,7 +344,8 @@ def use_kept_results(call: Any, kept: Kept, *, is_stored: bool) -> Iterator[dict
         cache = _caches[function]
         cache.hashes = _hash_entries(function, only_new=True)
         used = before[name] | cache.hashes  # a bounded cache may have dropped a result
-        hashes |= {f"{name} {call}": result for call, result in used.items()}
+        key = kept.results.get(name, cache).key  # a fingerprint depends on the source, too
+        hashes |= {_label(name, key, call): result for call, result in used.items()}
 
 
 def _receive(function: Any, sent: _SentResults) -> None:
