@@ -35,7 +35,8 @@ def _find_assigned_once(source: str) -> frozenset[str]:
     shared = {name for node in nodes if type(node) is ast.Global for name in node.names}
     counts = Counter(name for statement in module.body for name in _list_bound(statement))
     simple = (ast.Assign, ast.AnnAssign, ast.FunctionDef)
-    once = {name for one in module.body if isinstance(one, simple) for name in _list_bound(one)}
+    definitions = [statement for statement in module.body if isinstance(statement, simple)]
+    once = {name for statement in definitions for name in _list_bound(statement)}
     return frozenset(name for name in once - shared if counts[name] == 1 and "*" not in counts)
 
 

@@ -26,7 +26,7 @@ def list_entries(function: Any) -> Iterator[Entry]:
 
 def _list_items(function: Any) -> list[tuple[Any, Any]]:
     referents = gc.get_referents(function)
-    table = [one for one in referents if type(one) is dict and one is not vars(function)][-1]
+    table = [part for part in referents if type(part) is dict and part is not vars(function)][-1]
     if function.cache_parameters()["maxsize"] is None or not table:
         return [*table.items()]
     # A bounded table holds links. The garbage collector sees the key, result and type of each.
@@ -63,7 +63,8 @@ def add_entries(function: Any, entries: list[Entry]) -> None:
     inner = function.__wrapped__
     if type(inner) is not FunctionType:
         return
-    code, defaults = inner.__code__, inner.__kwdefaults__
+    code = inner.__code__
+    defaults = inner.__kwdefaults__
     # Only a call fills a cache, so for that call the function has code that returns the result.
     inner.__code__ = _return_result.__code__.replace(co_freevars=code.co_freevars)
     try:

@@ -86,7 +86,8 @@ def may_read_files(function: Any) -> bool:
         if any(map(_is_path, [part, *list_names(part)])):
             return True
     entries = itertools.islice(list_entries(function), _MOST_CALLS)
-    return any(map(_is_path, (one for e in entries for one in (*e.args, *e.kwargs.values()))))
+    arguments = (value for entry in entries for value in (*entry.args, *entry.kwargs.values()))
+    return any(map(_is_path, arguments))
 
 
 def _is_path(value: Any) -> bool:

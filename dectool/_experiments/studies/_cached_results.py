@@ -95,7 +95,8 @@ def follow_caches(
         functions = [function for function in functions if id(function) in identities]
     for function in functions:
         _check(function, is_stored=is_stored, is_loop=is_loop)
-    results = {} if is_loop else {one: _Results(one, is_stored=is_stored) for one in functions}
+    hashed = [] if is_loop else functions
+    results = {function: _Results(function, is_stored=is_stored) for function in hashed}
     counts = {function: function.cache_info() for function in functions}
     known = {*_caches}
     try:

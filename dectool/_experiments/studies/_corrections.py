@@ -76,9 +76,9 @@ class StoredRun:
     @cached_property
     def names(self) -> set[str]:
         """The names and the keywords in the user's functions among those objects."""
-        functions = [one for one in self.objects if type(one) is FunctionType]
-        codes = [one.__code__ for one in functions if is_users_module(one.__module__)]
-        return {word for code in codes for word in _list_words(code)}
+        functions = [value for value in self.objects if type(value) is FunctionType]
+        own = [function for function in functions if is_users_module(function.__module__)]
+        return {word for function in own for word in _list_words(function.__code__)}
 
     def uses(self, is_meant: Callable[[Any], bool], *names: str) -> bool | None:
         """Return whether the run was given an object of some kind, which code creates by a name."""
