@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,10 +23,10 @@ import numpy as np
 from scipy import optimize
 
 import dectool
+from benchmarks._commits import ROOT, check_out
 from benchmarks._table import Row, compare, main
 from dectool import algorithms, problems, topology
 
-ROOT = Path(__file__).resolve().parents[1]
 SIZES = {"8 ranks": (8, 100, 10), "a9a's size": (16, 2035, 123), "500 ranks": (500, 10, 5)}
 
 
@@ -103,11 +102,7 @@ def _time_version(root: str | Path) -> dict[str, float]:
 
 
 def _measure(commit: str, report: Callable[[str], None]) -> tuple[list[Row], list[str]]:
-    with tempfile.TemporaryDirectory() as other:
-        archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
-        subprocess.run(["tar", "-x", "-C", other], input=archive, check=True)
-        for extension in ROOT.glob("dectool/kernels/*.so"):
-            shutil.copy(extension, Path(other, "dectool/kernels"))
+    with check_out(commit) as other:
         report("three rounds")
         ours, theirs = zip(
             *[(_time_version(ROOT), _time_version(other)) for _ in range(3)], strict=True

@@ -11,35 +11,34 @@ from types import CodeType
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import is_dectool
 
-_HARMLESS = {
-    "rank", "size", "local_rank", "local_size", "now", "elapse", "barrier", "allreduce",
-    "allgather", "broadcast", "reduce_scatter", "neighbor_allreduce", "neighbor_allgather",
-    "pair_gossip", "send", "recv", "recv_any",
+_HARMLESS = frozenset({
     "range", "len", "enumerate", "zip", "reversed", "abs", "min", "max", "sum", "int", "float",
     "bool", "round",
-}  # fmt: skip
-"""Functions and methods that never change their arguments."""
+})  # fmt: skip
+"""Functions that never change their arguments."""
 
 _LOADS = ("LOAD_FAST", "LOAD_GLOBAL", "LOAD_DEREF", "LOAD_CONST", "LOAD_SMALL_INT")
 _EXPRESSIONS = ("LOAD_", "BINARY_", "UNARY_", "BUILD_", "FORMAT_", "PUSH_NULL", "PRECALL", "CALL")
 """Prefixes of the instructions that only push values, and of those that can compute a key."""
 
 
-def may_change(codes: Iterable[CodeType]) -> bool:
+def may_change(codes: Iterable[CodeType], harmless: frozenset[str]) -> bool:
     """Return whether code assigns anything but local names, or calls a function that might.
 
+    The attributes with ``harmless`` names are known to change nothing.
+
     Example:
-        >>> may_change([(lambda comm, x: comm.allreduce(x[comm.rank])).__code__])
+        >>> may_change([(lambda comm, x: abs(x[comm.rank])).__code__], frozenset({"rank"}))
         False
-        >>> may_change([(lambda comm, x: x.sort()).__code__])
+        >>> may_change([(lambda comm, x: x.sort()).__code__], frozenset({"rank"}))
         True
     """
-    return not all(map(_is_harmless, codes))
+    return not all(_is_harmless(code, harmless) for code in codes)
 
 
 @lru_cache(4096)
-def _is_harmless(code: CodeType) -> bool:
-    if not _HARMLESS.issuperset(code.co_names):
+def _is_harmless(code: CodeType, harmless: frozenset[str]) -> bool:
+    if not (_HARMLESS | harmless).issuperset(code.co_names):
         return False
     for one in dis.get_instructions(code):
         name = one.opname
@@ -47,7 +46,7 @@ def _is_harmless(code: CodeType) -> bool:
             return False
         if name == "BINARY_OP" and one.argrepr.endswith("="):
             return False
-    return all(_is_harmless(part) for part in code.co_consts if isinstance(part, CodeType))
+    return not may_change((part for part in code.co_consts if type(part) is CodeType), harmless)
 
 
 @lru_cache(4096)

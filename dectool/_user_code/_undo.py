@@ -67,7 +67,7 @@ def _is_opaque(value: Any) -> bool:
 def _save(value: Any, stack: ExitStack, largest: int) -> None:
     """Make ``stack`` restore one object when it closes."""
     if isinstance(value, _CONTAINERS):
-        stack.callback(_restore_items, value, copy.copy(value))
+        stack.callback(restore_items, value, copy.copy(value))
     elif isinstance(value, np.ndarray):
         if value.flags.writeable and value.nbytes <= largest:
             stack.callback(np.copyto, value, value.copy())
@@ -92,7 +92,8 @@ def _save(value: Any, stack: ExitStack, largest: int) -> None:
             stack.callback(object.__setattr__, value, name, before)
 
 
-def _restore_items(value: Any, before: Any) -> None:
+def restore_items(value: Any, before: Any) -> None:
+    """Give a container the items of its shallow copy again."""
     pair = (value.values(), before.values()) if isinstance(value, dict) else (value, before)
     if len(value) != len(before) or any(map(operator.is_not, *pair)):
         value.clear()

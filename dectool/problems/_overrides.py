@@ -93,17 +93,29 @@ def hessians_of(problem: Problem, X: FloatArray, rows: Rows) -> FloatArray:
 
 def objective_of(problem: Problem, X: FloatArray) -> FloatArray:
     """Return f at the common points X (1, batch, dim), of shape (1, batch)."""
+    if _is_plain_call(problem, X):
+        return problem._objective(X)
     return _at_points(problem, problem.objective, X).reshape(1, -1)
 
 
 def gradient_of(problem: Problem, X: FloatArray) -> FloatArray:
     """Return the gradient of f at the common points X (1, batch, dim), of the same shape."""
+    if _is_plain_call(problem, X):
+        return problem._gradient(X)
     return _at_points(problem, problem.gradient, X).reshape(X.shape)
 
 
 def gap_of(problem: Problem, X: FloatArray) -> FloatArray:
     """Return f - f* at the common points X (1, batch, dim), of shape (1, batch)."""
+    if _is_plain_call(problem, X) and (exact := problem._gap(X)) is not None:
+        return exact
     return _at_points(problem, problem.gap, X).reshape(1, -1)
+
+
+def _is_plain_call(problem: Problem, X: FloatArray) -> bool:
+    """Return whether a public method would only pass on X, at twice the cost of a small problem."""
+    is_usual = type(X) is np.ndarray and X.dtype == np.float64 and X.flags.c_contiguous
+    return is_usual and X.shape[1] == 1 and not (problem._is_editable or problem._is_costly)
 
 
 def _at_points(problem: Problem, method: Callable[[Any], Any], X: FloatArray) -> FloatArray:

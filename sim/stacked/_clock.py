@@ -71,16 +71,31 @@ class RowsClock(Clock):
         number = self._computations
         self._computations = number + 1
         if not self.ahead:
-            return self._computes.all_ranks(number, flops)
-        draw = self._computes.one_rank
+            return self._draw_all(number, flops)
+        draw = self._draw_row
         return np.array([draw(r, number + self.ahead[r], flops) for r in range(self._size)])
 
     def draw_one(self, rank: int, flops: float | None) -> float:
         """Return the duration [s] of a computation that only one rank makes."""
-        if self._computes.model is None:
+        if not self.has_compute_model:
             return 0.0
         self.ahead[rank] += 1
-        return self._computes.one_rank(rank, self._computations + self.ahead[rank] - 1, flops)
+        return self._draw_row(rank, self._computations + self.ahead[rank] - 1, flops)
+
+    def _draw_all(self, number: int, flops: float | None) -> Any:
+        return self._computes.all_ranks(number, flops)
+
+    def _draw_row(self, row: int, number: int, flops: float | None) -> float:
+        return self._computes.one_rank(row, number, flops)
+
+    @property
+    def has_compute_model(self) -> bool:
+        """Whether a computation takes time."""
+        return self._computes.model is not None
+
+    def list_shared(self, purpose: str, number: int | None) -> list[np.random.Generator]:
+        """Return the shared generator of each run that has rows here."""
+        return [self.shared_rng(purpose, number)]
 
     def spend(self, what: str, nbytes: Any) -> None:
         """Advance the clocks by the time that the network model's codec takes for ``nbytes``."""

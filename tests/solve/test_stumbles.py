@@ -59,7 +59,7 @@ def test_data_may_have_its_ranks_on_any_axis(read):
     np.testing.assert_array_equal(history.x, solve(create(read), backend="sim").x)
 
 
-@pytest.mark.costly(fast=["<lambda>-to Topology.in_neighbors-"])
+@pytest.mark.costly(fast=["<lambda>-to Graph.__getitem__-"])
 @pytest.mark.parametrize(
     ("read", "operation", "advice"),
     [
@@ -67,7 +67,7 @@ def test_data_may_have_its_ranks_on_any_axis(read):
         (lambda comm, k: 1 if comm.rank else 2, "branches", "keep a branch that calls grad"),
         (lambda comm, k: float(comm.rank / 2), "to a Python number", "in place of float"),
         (lambda comm, k: len(range(comm.rank + 1)), "as an index, a key or a size", ""),
-        (lambda comm, k: comm.topology.in_neighbors(comm.rank)[0], "to Topology.in_neighbors", ""),
+        (lambda comm, k: len(comm.topology.graph[comm.rank]), "to Graph.__getitem__", ""),
     ],
 )
 def test_a_short_run_notes_quietly_why_it_ran_rank_by_rank(read, operation, advice):

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import operator
 from collections.abc import Callable, Sequence
 from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._values import Batched, NotVectorized, combine
+from dectool._batched._stops import NotVectorized
+from dectool._batched._values import ROUNDED_ALIKE, Batched, combine
 from dectool.algorithms import Algorithm
 
 _PYTHON = (bool, int, float)
-_ROUNDED_ALIKE = (
-    operator.add, operator.sub, operator.mul, operator.truediv,
-    operator.iadd, operator.isub, operator.imul, operator.itruediv,
-    operator.lt, operator.le, operator.gt, operator.ge,
-    np.add, np.subtract, np.multiply, np.divide, np.minimum, np.maximum, np.clip,
-)  # fmt: skip
-"""Functions for which a Python float equals an array of it in the other operand's dtype."""
 
 
 @final
@@ -42,6 +35,10 @@ class _SweptRows:
     def __getitem__(self, row: int) -> float:
         return self._values[int(self._variants[row])]
 
+    def take(self, rows: np.ndarray[Any, Any], axis: int) -> _SweptRows:
+        """Return some of the rows, as ``ndarray.take`` does."""
+        return _SweptRows(self._values, self._variants.take(rows, axis))
+
     def apply(self, function: Callable[..., Any], args: Sequence[Any]) -> Any:
         """Return a function of these rows without a call per row, or ``None`` if it needs them."""
         others = [value for value in args if not (_is_swept(value) or type(value) in _PYTHON)]
@@ -51,7 +48,7 @@ class _SweptRows:
             return _batch([*map(function, *columns)], self._variants)
         array = others[0]._rows if type(others[0]) is Batched else others[0]
         is_float = type(array) is np.ndarray and array.dtype.kind == "f"
-        if len(others) > 1 or not is_float or function not in _ROUNDED_ALIKE:
+        if len(others) > 1 or not is_float or function not in ROUNDED_ALIKE:
             return None
         return function(*(a._rows._cast(array.dtype) if _is_swept(a) else a for a in args))
 
@@ -82,7 +79,7 @@ def list_by_member(value: Any, members: int) -> list[Any]:
     if type(value) is not Batched:
         return [value] * members
     if not _is_swept(value):
-        raise NotVectorized("passes a step size per rank", "")
+        raise NotVectorized("passes a step size per rank", cure="groups")
     rows = value._rows
     return [rows[row] for row in range(0, len(rows), len(rows) // members)]
 

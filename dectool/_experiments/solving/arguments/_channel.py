@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 import numpy as np
 
-from dectool._batched._values import NotVectorized
+from dectool._batched._stops import NotVectorized
 from dectool._user_code._annotations import read_signature
 from dectool.communicator.altered._access import alter
 from dectool.communicator.altered._alteration import Alteration

@@ -85,7 +85,7 @@ class Monitor:
         self._curve = curve
         self._count = 0
         self._main = ""
-        self._status = ""
+        self._shown: Record = {}
         self.error: BaseException | None = None
 
     def receive(self, records: Numbered) -> bool:
@@ -111,11 +111,10 @@ class Monitor:
 
     def get_status(self) -> str:
         """Return the latest main metric and accuracy as text."""
-        return self._status
+        return ", ".join(f"{name} {value:.4g}" for name, value in self._shown.items())
 
     def _show(self, record: Record) -> None:
         self._main = self._main or main_column(record, self._replaced)
-        names = [name for name in (self._main, "accuracy") if name in record]
-        self._status = ", ".join(f"{name} {record[name]:.4g}" for name in names)
+        self._shown = {name: record[name] for name in (self._main, "accuracy") if name in record}
         if self._curve is not None:
             self._curve.add(record, self._main)

@@ -1,0 +1,82 @@
+"""Decides whether a run gains from groups, by counts, so that it always takes the same path.
+
+The unit is the time that lockstep spends on one call of one rank. The constants come from
+``benchmarks.natural_steps``.
+"""
+
+from __future__ import annotations
+
+from typing import final
+
+from dectool._batched._stops import Tally
+
+FEWEST_ROWS = 8
+"""Rows below which one call for a group costs more than a call for each rank."""
+
+_CALL = 14.0
+"""A call of the step for a group, with the copy and the join of its state."""
+_ANSWER = 4.0
+"""A call of the communicator or the oracle by a group."""
+_OPERATION = 2.5
+"""An operation in a group's tally."""
+_PLAIN_OPERATION = 0.2
+"""The same on one rank's plain values."""
+_ELEMENTS = 4000
+"""Elements that are copied or multiplied in one unit."""
+_MOST_LOST = 10
+"""Steps in lockstep that a long run may lose before it gives up."""
+
+
+@final
+class Budget:
+    """Compares the cost of groups with that of lockstep, apart from the work that both do.
+
+    Args:
+        rows: Number of rows.
+        steps: Number of steps, at most.
+    """
+
+    def __init__(self, rows: int, steps: int) -> None:
+        self._rows = rows
+        self._left = steps + 1
+        self._done = 0
+        self._allowed = min(max(1.0, 0.02 * steps), _MOST_LOST)
+        self._balance = 0.0
+        self._spent = 0.0
+        self._saved = 0.0
+        self._usual = 4.0 * rows  # what lockstep has cost in the last step
+
+    def begin_step(self, elements: int) -> None:
+        """Start a step, whose state has a number of elements."""
+        self._copy = elements / _ELEMENTS
+        self._spent = self._copy
+        self._saved = 0.0
+
+    def add_call(self, rows: int, answers: int, tally: Tally) -> None:
+        """Count a call that has returned."""
+        self._spent += _count_overhead(answers, tally)
+        self._saved += rows * (2 + answers + _PLAIN_OPERATION * tally.rules)
+
+    def add_division(self, parts: int, answers: int, tally: Tally) -> bool:
+        """Count a dropped call; return whether its parts should go on."""
+        repeated = tally.elements / _ELEMENTS + _PLAIN_OPERATION * tally.loops * self._rows
+        self._spent += _count_overhead(answers, tally) + repeated + 2 * self._copy
+        return self._goes_on(self._spent + parts * (_CALL + answers * _ANSWER) - self._usual)
+
+    def end_step(self) -> bool:
+        """Return whether the run should go on."""
+        self._usual = self._saved
+        goes_on = self._goes_on(self._spent - self._saved)
+        self._balance += self._saved - self._spent
+        self._left -= 1
+        self._done += 1
+        return goes_on
+
+    def _goes_on(self, loss: float) -> bool:
+        """Return whether a step's loss is bearable, or smaller than that of starting over."""
+        is_bearable = loss - self._balance <= self._allowed * self._usual
+        return is_bearable or (self._left - 1) * loss <= (self._done + 1) * self._usual
+
+
+def _count_overhead(answers: int, tally: Tally) -> float:
+    return _CALL + answers * _ANSWER + (tally.rules + tally.loops) * _OPERATION
