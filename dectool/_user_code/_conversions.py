@@ -14,8 +14,9 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._functions import call_function
 from dectool._batched._rules import LARGEST_COPY, share
-from dectool._batched._values import RANKS, Batched, call_function, for_each_rank
+from dectool._batched._values import RANKS, Batched, for_each_rank
 from dectool._user_code._walk import list_referents
 
 _CREATING = (

@@ -17,7 +17,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._values import Batched, call_function
+from dectool._batched._functions import call_function
+from dectool._batched._values import Batched
 
 CONSTANTS = (type(None), int, float, complex, str, np.number, np.bool_)
 """Types of values that cannot be modified."""

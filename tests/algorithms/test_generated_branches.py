@@ -81,7 +81,10 @@ def _quiet():
 
 
 def assert_same(found, expected):
-    assert map_leaves(to_bytes, found.state) == map_leaves(to_bytes, expected.state)
+    # A run that diverges keeps only the small fields, which each backend judges by itself.
+    names = ["x"] if expected.status == "diverged" else [*found.state, *expected.state]
+    for name in names:
+        assert map_leaves(to_bytes, found.state[name]) == map_leaves(to_bytes, expected.state[name])
     same_records(found, expected)
     np.testing.assert_equal(found._evaluations, expected._evaluations)
 

@@ -9,8 +9,9 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._elementwise import ROUNDED_ALIKE
 from dectool._batched._stops import NotVectorized
-from dectool._batched._values import ROUNDED_ALIKE, Batched, combine
+from dectool._batched._values import Batched, combine
 from dectool.algorithms import Algorithm
 
 _PYTHON = (bool, int, float)
