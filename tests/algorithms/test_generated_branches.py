@@ -9,6 +9,7 @@ import pytest
 import dectool
 from dectool import problems, topology
 from dectool._experiments.solving.execution import _groups
+from dectool._experiments.studies._groups import _Group
 from dectool._experiments.studies._joint_run import JointRun
 from dectool.algorithms._states import map_leaves
 from dectool.sim import compute, network
@@ -21,6 +22,7 @@ pytestmark = pytest.mark.usefixtures("_always_groups")
 GROUP = 10
 STEPS = 5
 SEED_WITH_A_DRAW_BEFORE_A_BRANCH = 3
+SEED_WITH_NOISE_IN_A_BRANCH = 87
 
 
 def loss(x, A, b):
@@ -135,7 +137,16 @@ def joined(monkeypatch):
     runs = []
     run = JointRun.run
     monkeypatch.setattr(JointRun, "run", lambda self: run(self) or runs.append(self))
-    return runs
+    verdicts = []
+    check = _Group._check
+
+    def note_verdict(group, records):
+        check(group, records)
+        verdicts.append(group._is_checked)
+
+    monkeypatch.setattr(_Group, "_check", note_verdict)
+    yield runs
+    assert all(verdicts)  # a joint run that differs from its reference is dropped in silence
 
 
 def count_passes(check, first, write):
@@ -165,6 +176,11 @@ def test_a_solve_equals_sim_also_after_a_resume(first):
 @pytest.mark.parametrize("first", range(0, 200, GROUP))
 def test_the_members_of_a_comparison_equal_sim(first, joined):
     assert count_passes(lambda seed: check_comparison(seed, joined), first, write_branches) >= 3
+
+
+@pytest.mark.costly
+def test_members_with_one_seed_draw_the_same_noise_in_a_branch(joined):
+    assert check_comparison(SEED_WITH_NOISE_IN_A_BRANCH, joined)
 
 
 @pytest.mark.slow

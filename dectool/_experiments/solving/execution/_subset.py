@@ -187,12 +187,11 @@ class SubsetOracle(Oracle):
         n = len(self._of_ranks)
         for seed, own, places in self._list_draws(number):
             # The streams of all ranks together cost an eighth as much each.
-            streams = [*create_streams(seed, n, purpose, own)] if 8 * len(places) >= n else None
-            for place in places.tolist():
+            is_many = 8 * len(places) >= n
+            unused = dict(enumerate(create_streams(seed, n, purpose, own) if is_many else ()))
+            for place in places.tolist():  # runs with one seed repeat a rank, and its draws
                 rank = self._ranks[place]
-                generators[place] = (
-                    streams[rank] if streams else generator(seed, rank, purpose, own)
-                )
+                generators[place] = unused.pop(rank, None) or generator(seed, rank, purpose, own)
         return generators
 
     def lend_counts(self, row: int) -> Any:
