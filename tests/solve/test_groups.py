@@ -289,3 +289,52 @@ def test_shards_of_any_sizes_and_subsets_have_the_bits_of_each_rank(kind, dtype)
                 for method in (problem.grad, problem.value):
                     each = [method(x, int(rank)) for x, rank in zip(X, ranks, strict=True)]
                     assert method(X, ranks).tobytes() == np.array(each).tobytes()
+
+
+ATTACKS = [rank % 7 == 0 for rank in range(N)]
+SETTINGS = [{"attacks": attacks} for attacks in ATTACKS]
+
+
+def match_flag(comm, x, y, grad):
+    match ATTACKS[comm.rank]:
+        case True:
+            return -x, y
+    return x, y
+
+
+def keep_flag(comm, x, y, grad):
+    return (0.5 * x if y is True else x), bool(x[0] > 0)
+
+
+def compare_rank(comm, x, y, grad):
+    return clip(comm, -x if (comm.rank < 3) is True else x, y, grad) if x[1] > 0 else (x, y)
+
+
+@pytest.mark.usefixtures("_always_groups")
+@pytest.mark.parametrize(
+    "update",
+    [
+        lambda comm, x, y, grad: (-x if ATTACKS[comm.rank] is True else x, y),
+        lambda comm, x, y, grad: (x if SETTINGS[comm.rank]["attacks"] is False else -x, y),
+        match_flag,
+        keep_flag,
+        compare_rank,
+    ],
+)
+def test_a_bool_is_true_or_false_itself(update):
+    assert check(update) != "lockstep"
+
+
+@pytest.mark.usefixtures("_always_groups")
+def test_fields_are_one_array_only_on_the_ranks_that_made_them_so():
+    class Aliases(Algorithm):
+        def init(self, comm, x, grad):
+            return State(x=x, y=x)
+
+        def step(self, comm, s, grad):
+            x = s.x + (1.0 if s.x is s.y else 0.0)
+            return State(x=x, y=x if x[0] > 0 else s.y)
+
+    history = dectool.solve(Aliases(), x0=[[1.0], [-9.0]] * 6, topology=topology.ring(12), steps=4)
+    assert history.about["execution"] == "batched"
+    assert history.x[:2, 0].tolist() == [5.0, -8.0]
