@@ -108,7 +108,7 @@ def measure_in_child(ranks: int, variables: int = 20, root: Any = ROOT) -> dict[
 
 def print_steps() -> None:
     warnings.simplefilter("ignore", RuntimeWarning)  # the table names the path
-    names = os.environ.get("STEPS", "").split() or STEPS
+    names = [name for name in os.environ.get("STEPS", "").split() or STEPS if name in STEPS]
     for name in names:
         check(name)
     print(json.dumps({name: measure_step(name) for name in names}))

@@ -17,6 +17,8 @@ _CALL = 14.0
 """A call of the step for a group, with the copy and the join of its state."""
 _ANSWER = 4.0
 """A call of the communicator or the oracle by a group."""
+_MEETING = 8.0
+"""The further cost of such a call if it waits for other groups."""
 _OPERATION = 2.5
 """An operation in a group's tally."""
 _PLAIN_OPERATION = 0.2
@@ -46,16 +48,21 @@ class Budget:
         self._saved = 0.0
         self._usual = 4.0 * rows  # what lockstep has cost in the last step
 
-    def begin_step(self, elements: int) -> None:
-        """Start a step, whose state has a number of elements."""
+    def begin_step(self, elements: int) -> bool:
+        """Start a step, whose state has a number of elements; return whether to copy these."""
         self._copy = elements / _ELEMENTS
         self._spent = self._copy
         self._saved = 0.0
+        return self._goes_on(self._allowed * (self._copy - self._usual))  # each step loses that
 
     def add_call(self, rows: int, answers: int, tally: Tally) -> None:
         """Count a call that has returned."""
         self._spent += _count_overhead(answers, tally)
         self._saved += rows * (2 + answers + _PLAIN_OPERATION * tally.rules)
+
+    def add_meeting(self, groups: int) -> None:
+        """Count a call whose arguments are joined from some groups."""
+        self._spent += groups * _MEETING
 
     def add_division(self, parts: int, answers: int, tally: Tally) -> bool:
         """Count a dropped call; return whether its parts should go on."""
