@@ -23,8 +23,9 @@ class TorchAlgorithm(Algorithm):
     - ``epoch()``: a loader of the rank's shard, like ``DataLoader(shard, batch_size, True)``;
     - ``batch()``: the next minibatch of the run's ``sampler``.
 
-    Each batch is counted and timed as one gradient. Between rounds, all of this is in the `State`,
-    whose ``x`` has the trainable parameters, and whose ``buffers`` and ``memory`` are dicts.
+    Each batch is counted and timed as one gradient. A history has all of this in its state, whose
+    ``x`` has the trainable parameters, and whose ``buffers`` and ``memory`` are dicts. Other
+    attributes that you assign to ``local`` last between rounds too, but rule out checkpoints.
 
     Example:
         >>> import torch, dectool

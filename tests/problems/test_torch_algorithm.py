@@ -1,6 +1,5 @@
 """A round of PyTorch does what a loop over replicas does, or is refused by name."""
 
-import copy
 from argparse import Namespace
 from dataclasses import dataclass
 
@@ -193,19 +192,18 @@ def test_the_attributes_of_layers_are_resumed():
     fast=[
         "<lambda>-'0\\\\.weight' a torch\\\\.float32",
         "<lambda>-'1\\\\.bias', which is frozen1",
-        "<lambda>-'net'.*state_dict",
         "<lambda>-'old'.* shares",
         "<lambda>-_modules",
         "<lambda>-buffer 'mask'",
-        "<lambda>-local\\\\.count .*local\\\\.memory",
         "<lambda>-unfrozen '1\\\\.weight'",
     ]
 )
 @pytest.mark.parametrize(
     ("action", "message"),
     [
-        (lambda local: setattr(local, "count", 1), r"local\.count .*local\.memory"),
-        (lambda local: local.memory.update(net=copy.deepcopy(local.model)), "'net'.*state_dict"),
+        (lambda local: setattr(local, "model", nn.Tanh()), r"local\.model cannot be replaced"),
+        (lambda local: setattr(local, "optimizer", None), r"local\.optimizer cannot be replaced"),
+        (lambda local: setattr(local.model, "helper", object()), "attribute of local"),
         (lambda local: local.memory.update(old=local.model.state_dict()), "'old'.* shares"),
         (lambda local: local.model.append(nn.Tanh()), "_modules"),
         (lambda local: local.model.register_buffer("mask", torch.ones(1)), "buffer 'mask'"),
