@@ -85,6 +85,10 @@ class AlteredOperations(Altered):
 
     pack_collective = pack_resident
 
+    def pack_message(self, x: Any) -> tuple[tuple[Buffer, ...], Layout]:
+        """Return buffers on the host, where they are altered."""
+        return self.honest.pack(x)
+
     # -- groups and background work ----------------------------------------------------------------
 
     def subgroup(self, members: Sequence[int], context: Channel) -> AlteredOperations:

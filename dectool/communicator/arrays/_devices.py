@@ -10,6 +10,7 @@ import abc
 import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
 from typing import Any, NamedTuple, Protocol, TypeGuard, final
 
 import numpy as np
@@ -177,6 +178,9 @@ class DeviceArrays(abc.ABC):
 
 
 _installed: DeviceArrays | None = None
+
+shares_device: ContextVar[bool] = ContextVar("shares_device", default=False)
+"""Whether simulated ranks keep their messages on the installed device."""
 
 
 def install(arrays: DeviceArrays | None) -> DeviceArrays | None:
