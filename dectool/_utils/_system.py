@@ -14,6 +14,7 @@ import select
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from dectool.errors import BackendError
@@ -72,6 +73,13 @@ def try_lock(descriptor: int, byte: int | None = None, *, is_shared: bool = Fals
             return byte is None and not IS_WINDOWS
         return error.errno != errno.EAGAIN
     return True
+
+
+def unlock_byte(descriptor: int, byte: int) -> None:
+    """End a lock of one byte, except on Windows."""
+    if sys.platform != "win32":
+        with suppress(OSError):
+            fcntl.lockf(descriptor, fcntl.LOCK_UN, 1, byte)
 
 
 def avoid_device_name(name: str) -> str:

@@ -82,6 +82,7 @@ def check_cluster(n: int | None, hosts: str | None, launcher: str | None, as_jso
 
 def _program(comm: Communicator) -> dict[str, Any]:
     from dectool.backends import devices
+    from dectool.backends.mpi.messages._progress_thread import NO_THREADS, threads_may_call
 
     engine = comm._operations.engine  # type: ignore[attr-defined]
     with tempfile.NamedTemporaryFile("r", errors="replace") as log:
@@ -104,6 +105,8 @@ def _program(comm: Communicator) -> dict[str, Any]:
     near, others = engine.shared_buffers.near, set(range(comm.size)) - {comm.rank}
     if libraries:
         fixes += _diagnose_network(network, between_nodes=not others <= set(near))
+    if not (threads_may_call() or others <= set(near) or comm.rank):
+        fixes.append(NO_THREADS)
     by_host = ("shared memory" if rank in near else "MPI network" for rank in others)
     identity = engine.devices.arrays.device.identity() if libraries else None
     return {

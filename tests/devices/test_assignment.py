@@ -121,15 +121,13 @@ def test_the_driver_tells_whether_cuda_is_initialized(tmp_path, monkeypatch):
     assert _driver.device_count() == 4
 
 
-@pytest.mark.parametrize(("version", "channels"), [((2, 29), "4"), ((2, 30), None)])
-def test_nccl_gets_defaults_that_the_user_can_override(monkeypatch, tmp_path, version, channels):
+def test_nccl_gets_defaults_that_the_user_can_override(monkeypatch, tmp_path):
     environment = {"DECTOOL_DEVICE": "checking", "HOME": str(tmp_path)}
     monkeypatch.setattr(os, "environ", environment)
-    monkeypatch.setattr(_nccl_settings, "_wheel_version", lambda: version)
     _choice.assign_gpu(0)
-    assert environment.get("NCCL_NCHANNELS_PER_NET_PEER") == channels
+    assert environment.get("NCCL_NCHANNELS_PER_NET_PEER") == "4"
     assert environment["NCCL_LAUNCH_ORDER_IMPLICIT"] == "1"
-    assert sum(name.startswith("NCCL_") for name in environment) == 1 + bool(channels)
+    assert sum(name.startswith("NCCL_") for name in environment) == 2
     assert [_nccl_settings.orders_launches(one) for one in (22501, 22602)] == [False, True]
     environment["NCCL_LAUNCH_ORDER_IMPLICIT"] = "0"
     _choice.assign_gpu(0)

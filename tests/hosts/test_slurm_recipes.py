@@ -47,7 +47,7 @@ def check_against_simulation(slurm, steps, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["experiment.py", str(steps)])
     script = (slurm.home / "experiment.py").read_text()
     with chdir(slurm.home):
-        exec(script.replace('"mpi"', '"stacked"'), names := {})
+        exec(script.replace('"mpi"', '"stacked"').replace("gather=False,", ""), names := {})
     simulated = names["history"]
     for name, value in simulated.state.items():
         assert real.state[name].tobytes() == value.tobytes()

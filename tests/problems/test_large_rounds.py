@@ -1,5 +1,6 @@
 """Ranks keep their own objects, and a run holds no copy of a model that nobody reads."""
 
+import copy
 import gc
 import pickle
 import tracemalloc
@@ -311,3 +312,31 @@ def test_the_mask_of_any_measured_rank_gives_advice(metrics, options, unmeasured
     else:
         with pytest.warns(AdviceWarning, match=f"mask on rank 2.*{unmeasured}"):
             models.solve(problem, MasksLast(), **options)
+
+
+def test_a_mask_that_a_hook_applies_gives_advice(problem):
+    class Hooked(AdaptThenCombine):
+        def configure_optimizer(self, model):
+            model[0].mask = torch.ones(models.WIDTH)
+            model[0].register_forward_hook(lambda layer, _, output: output * layer.mask)
+            return super().configure_optimizer(model)
+
+        def train_round(self, comm, local):
+            super().train_round(comm, local)
+            local.model[0].mask[0] = 0.0
+
+    with pytest.warns(AdviceWarning, match="mask on rank 0, which affects the loss"):
+        models.solve(problem, Hooked())
+
+
+def test_a_client_that_trains_a_copy_gives_advice(problem):
+    class Copies(algorithms.TorchAlgorithm):
+        def setup(self, comm, local):
+            local.own = copy.deepcopy(local.model)
+
+        def train_round(self, comm, local):
+            local.own(local.batch()[0]).sum().backward()
+            torch.optim.SGD(local.own.parameters(), 0.1).step()
+
+    with pytest.warns(AdviceWarning, match=r"local\.model has not changed"):
+        models.solve(problem, Copies(), check=False)

@@ -3,6 +3,7 @@
 import errno
 import os
 import signal
+import struct
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ import dectool
 from dectool import algorithms, problems, sim
 from dectool._display._job_log import _JOB_IDS
 from dectool._experiments.solving.arguments._checkpoint_lock import CheckpointLock
+from dectool._io._locks import FileLock
 from dectool.errors import ArgumentError
 
 PROBLEM = problems.Quadratic.random(2, 3, seed=0)
@@ -198,3 +200,46 @@ def test_a_resume_is_logged_in_a_batch_job_or_on_request(file, capsys, monkeypat
         f"dectool: resuming from step 8 of {file}",
         f"dectool: the run in {file} has already finished at step 10",
     ]
+
+
+TRY_LOCK = """
+import fcntl, sys
+{patch}
+from pathlib import Path
+from dectool._io._locks import FileLock
+print(FileLock(Path(sys.argv[1])).acquire())
+"""
+WITHOUT_FLOCK = "fcntl.flock = lambda *args: None"
+ONLY_FLOCK = "fcntl.lockf = lambda *args: None"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.name == "nt", reason="Windows has one kind of lock")
+@pytest.mark.parametrize("patch", [WITHOUT_FLOCK, ONLY_FLOCK], ids=["GPFS", "version 0.9"])
+def test_a_lock_excludes_a_process_that_sees_only_one_kind(tmp_path, patch):
+    def try_elsewhere():
+        command = [sys.executable, "-c", TRY_LOCK.format(patch=patch), tmp_path / "lock"]
+        return subprocess.check_output(command, text=True).strip()
+
+    lock = FileLock(tmp_path / "lock")
+    assert lock.acquire()
+    assert not FileLock(tmp_path / "lock").acquire()  # it closes a descriptor of the same file
+    assert try_elsewhere() == "False"
+    lock.release()
+    assert try_elsewhere() == "True"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the locks of open file descriptions")
+def test_a_job_does_not_refuse_itself_where_both_kinds_of_lock_conflict(tmp_path, monkeypatch):
+    import fcntl
+
+    def lock_as_on_nfs(descriptor, operation):
+        fcntl.fcntl(
+            descriptor, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0)
+        )
+
+    monkeypatch.setattr(fcntl, "flock", lock_as_on_nfs)
+    first, second = (FileLock(tmp_path / "lock") for _ in range(2))
+    assert first.acquire()
+    assert not second.acquire()
+    first.release()

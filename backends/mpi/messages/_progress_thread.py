@@ -34,6 +34,13 @@ _POLLS = 12
 """MPI calls between sleeps. Each moves only about one packet, and 1 Gbit/s is two per ms."""
 
 
+NO_THREADS = (
+    "MPI does not grant MPI_THREAD_MULTIPLE, so a window waits until its rank on another node "
+    "communicates, and no transfer overlaps with computation; check MPI4PY_RC_THREAD_LEVEL, and "
+    "set MPICH_MAX_THREAD_SAFETY=multiple for Cray's MPICH, or MV2_ENABLE_AFFINITY=0 for MVAPICH"
+)
+
+
 def threads_may_call() -> bool:
     """Return whether MPI allows calls from several threads at once."""
     from mpi4py import MPI

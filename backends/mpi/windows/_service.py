@@ -30,9 +30,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
+from dectool._utils._warnings import advise
 from dectool.backends._jobs._endings import GRACE, GraceExpired
 from dectool.backends.mpi.messages._engine import MPIEngine
-from dectool.backends.mpi.messages._progress_thread import threads_may_call
+from dectool.backends.mpi.messages._progress_thread import NO_THREADS, threads_may_call
 from dectool.backends.mpi.messages._receipts import MPIReceipt
 from dectool.backends.mpi.windows._cells import PATIENCE, Line, Region
 from dectool.backends.mpi.windows._messages import (
@@ -146,7 +147,10 @@ class WindowService:
         it.
         """
         if self._transport is None:
-            self._transport = WindowTransport(self._comm, self._engine.shared_buffers.near)
+            near = self._engine.shared_buffers.near
+            self._transport = WindowTransport(self._comm, near)
+            if not (self._threads or self._comm.rank or len(near) == self._comm.size):
+                advise(NO_THREADS)
         self._open[number] = OpenWindow(store, part, deque(), {})
 
     def serve_remote(self, number: int) -> None:

@@ -101,6 +101,9 @@ def collect_sources(sources: Sources) -> Iterator[None]:
         current_sources.reset(token)
         for path in sources.checkpoints:
             files.digests.pop(str(path), None)
+            for name in [*files.digests]:
+                if Path(name).parent.name == f"{path.name}.parts":
+                    del files.digests[name]
         sources.inputs.add(merge_files([files]))
 
 

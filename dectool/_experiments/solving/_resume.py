@@ -90,7 +90,7 @@ class Resumption:
         if keys:
             self._metrics = list_edited_metrics(history, keys)
             self.history = blank_columns(history, self._metrics)
-        is_unchecked = checks_objective and request.is_spread
+        is_unchecked = checks_objective and (request.is_spread or request.keeps_states)
         if "problem" in parts and request.place.tasks is None:  # tasks must all decide alike
             is_unchecked = False
         self.expected = history.last["objective"] if is_unchecked else None
@@ -98,7 +98,7 @@ class Resumption:
     def _compare_objective(self) -> str | None:
         """Return a warning of other data, which keys may be missing for or may not cover."""
         request = self._request
-        if request.is_spread or not request.place.records_here:
+        if request.is_spread or request.keeps_states or not request.place.records_here:
             return None
         judged = request.judged
         X = judged.models(np.asarray(self.history.state["x"], np.float64))

@@ -25,7 +25,7 @@ from typing import Any, final
 import numpy as np
 import torch
 
-from dectool._io._atomic import move_file, suppress_refusal, written_whole
+from dectool._io._atomic import move_file, sync_directory, written_whole
 from dectool.errors import DectoolError, MessageLostError
 from dectool.optim._checkpoint import _storage
 from dectool.optim._checkpoint._manifest import (
@@ -216,13 +216,3 @@ class _CommitFiles:
         for path in self._directory.iterdir():
             if STAGING.fullmatch(path.name) and path != self.staging and path.name not in keep:
                 shutil.rmtree(path, ignore_errors=True)
-
-
-def sync_directory(directory: Path) -> None:
-    """Flush a directory's entries to disk, where the file system and permissions allow it."""
-    with suppress_refusal():
-        descriptor = os.open(directory, os.O_RDONLY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)

@@ -11,7 +11,7 @@ from dectool._utils._memory import memory_limit
 from dectool.problems import Problem
 
 
-class _OutOfMemoryError(DeviceError, MemoryError):
+class OutOfMemoryError(DeviceError, MemoryError):
     """Like a full GPU, it is a fact of the machine, which a study does not store."""
 
 
@@ -21,14 +21,14 @@ def explain_memory_errors(problem: Any, batch_size: Any) -> Iterator[None]:
     try:
         yield
     except MemoryError as error:
-        if isinstance(error, _OutOfMemoryError) or not isinstance(problem, Problem):
+        if isinstance(error, OutOfMemoryError) or not isinstance(problem, Problem):
             raise
         sizes = f"n={problem.size:,} ranks with {problem.dim:,} variables each"
         fixes = "fewer ranks or a smaller model, or spread the ranks over hosts with backend='mpi'"
         if batch_size is not None:
             sizes += f" and batch_size={batch_size}"
             fixes = f"a smaller batch_size, {fixes}"
-        raise _OutOfMemoryError(
+        raise OutOfMemoryError(
             f"a run of {sizes} is out of memory, of which this process has "
             f"{memory_limit() / 1e9:,.1f} GB; use {fixes}. {error}".strip()
         ) from error

@@ -37,7 +37,10 @@ class RecordFile:
     def write(self, history: History) -> None:
         """Write a history without the rest of its state, which may hold any object."""
         brief = copy.copy(history)
-        brief.state = {"x": history.state["x"]}
+        if history._has_state:
+            brief.state = {"x": history.state["x"]}
+        else:
+            brief._drop_state(history.mean, None)
         brief.about = history.about | {"partial_state": True}
         brief.status = UNFINISHED if history.status == "interrupted" else history.status
         self._save(brief, self._checkpoint.path)

@@ -1,0 +1,284 @@
+"""With ``gather=False``, states stay on their ranks, which write the parts of a checkpoint."""
+
+# ruff: noqa: F811
+
+import errno
+import os
+import shutil
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+import dectool
+from dectool import algorithms, metrics, problems
+from dectool.errors import DataError
+from tests.mpi.test_tasks import job  # noqa: F401 (a fixture)
+from tests.on_processes import Signaled, assert_as_simulated, load_own
+from tests.problems import models, rounds
+from tests.problems.test_on_demand import N, create
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+TRACKING = algorithms.DIGing(lr=0.02)
+OPTIONS = {"steps": 12, "record_every": 2, "batch_size": 2}
+OPTIONS |= {"metrics": {"mean": metrics.of_mean(lambda x: x[None])}}
+
+
+def assert_as_gathered(found, expected):
+    assert found.status == expected.status
+    np.testing.assert_equal(found.local_state, expected.local_state)
+    np.testing.assert_allclose(found.mean, expected.mean, rtol=1e-12, atol=1e-14)
+    for name in expected.records.keys() - {"time", "worst_rank"}:
+        np.testing.assert_allclose(found[name], expected[name], 1e-9, 1e-14, err_msg=name)
+
+
+@pytest.mark.filterwarnings("ignore:.*diverged")
+@pytest.mark.parametrize(
+    ("lr", "options"),
+    [
+        (0.02, {}),
+        (0.02, {"among": [0, 2], "metrics": {"all": lambda X: X}}),
+        (0.02, {"stop": lambda record: record["step"] >= 6}),
+        (1e200, {}),
+    ],
+)
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_a_run_equals_one_that_gathers(cluster, lr, options, is_loaded):
+    def create_problem(**given):
+        return create(**given) if is_loaded else problems.Quadratic.random(N, 3, seed=1)
+
+    options = OPTIONS | {"batch_size": None} | options
+    method = algorithms.DIGing(lr=lr)
+    expected = dectool.solve(method, create_problem(), **options)
+    found = dectool.solve(method, create_problem(), backend=cluster, gather=False, **options)
+    if expected.status == "diverged":
+        assert (found.status, found.step) == ("diverged", expected.step)
+        np.testing.assert_equal(found.local_state["x"], expected.x[0])
+    else:
+        assert_as_gathered(found, expected)
+        assert_as_simulated(
+            dectool.solve(method, create_problem(), backend=cluster, **options), expected
+        )
+
+
+@pytest.mark.parametrize("method", [algorithms.DGD(0.02), algorithms.ADPSGD(0.02)])
+def test_a_timed_run_ends_with_the_state_of_its_last_record(cluster, method, tmp_path):
+    options = {"duration": 0.3, "record_interval": 0.1, "compute": dectool.sim.Constant(0.01)}
+    options |= {"metrics": {"all": lambda X: X}, "checkpoint": tmp_path / "run.npz"}
+    history = dectool.solve(method, create(), backend=cluster, gather=False, **options)
+    np.testing.assert_array_equal(history.local_state["x"], history["all"][-1, 0])
+    np.testing.assert_allclose(history.mean, history["all"][-1].mean(axis=0), atol=1e-14)
+    np.testing.assert_array_equal(dectool.History.load(tmp_path / "run.npz").mean, history.mean)
+
+
+def saving(file, **options):
+    return OPTIONS | {"checkpoint": file, "resume": file, "checkpoint_every": 4} | options
+
+
+def list_parts(file):
+    return sorted(os.listdir(f"{file}.parts")) if os.path.exists(f"{file}.parts") else []
+
+
+@pytest.mark.parametrize("gathers", [(False, False), (False, True), (True, False)])
+def test_a_run_resumes_with_either_value(cluster, gathers, tmp_path):
+    file = tmp_path / "run.npz"
+    expected = dectool.solve(TRACKING, create(), **OPTIONS)
+    first, second = ({"backend": cluster, "gather": gather} for gather in gathers)
+    stop = {"stop": lambda record: record["step"] >= 6, "check": False}
+    dectool.solve(TRACKING, create(load_own), **saving(file, **first, **stop))
+    assert dectool.History.load(file).step == 6
+    for _ in range(2):  # the second has no step left
+        found = dectool.solve(TRACKING, create(load_own), **saving(file, **second, check=False))
+        assert_as_gathered(found, expected)
+        assert_as_simulated(dectool.History.load(file), expected)
+        assert len(list_parts(file)) == (0 if second["gather"] else N)
+
+
+def test_a_signal_saves_between_two_records(cluster, tmp_path):
+    options = {"steps": 60, "record_every": 50, "batch_size": 2, "x0": np.arange(3.0)}
+    file = tmp_path / "run.npz"
+    own = {"checkpoint": file, "resume": file, "backend": cluster, "gather": False, **options}
+    with pytest.raises(dectool.errors.BackendError, match="got a signal"):
+        dectool.solve(Signaled((7,), 1), create(), **own)
+    assert 7 < dectool.History.load(file).step < 50
+    expected = dectool.solve(Signaled(), create(), backend="sim", **options)
+    assert_as_simulated(
+        dectool.solve(Signaled(), create(), **options | {"x0": None}, resume=file), expected
+    )
+    assert_as_gathered(dectool.solve(Signaled(), create(), **own), expected)
+
+
+def test_backups_and_saved_files_outlive_later_checkpoints(cluster, tmp_path):
+    file = tmp_path / "run.npz"
+    own = saving(file, backend=cluster, gather=False)
+
+    def interrupt(record):
+        if record["step"] == 10:
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError) as caught:
+        dectool.solve(TRACKING, create(), on_record=interrupt, **own | {"steps": 10_000})
+    np.testing.assert_array_equal(caught.value.history.mean, caught.value.history["mean"][-1, 0])
+    before = dectool.History.load(file)
+    before.save(tmp_path / "saved.npz")
+    shutil.copy(file, tmp_path / "alone.npz")
+    with pytest.warns(RuntimeWarning, match="moves that file to"):
+        dectool.solve(TRACKING, create(), **own | {"resume": None, "steps": 4})
+    for name in ("saved.npz", f"run.step-{before.step}.npz"):
+        np.testing.assert_equal(dectool.History.load(tmp_path / name).state, before.state)
+    with pytest.raises(DataError, match=r"needs the folder alone\.npz\.parts"):
+        dectool.History.load(tmp_path / "alone.npz")
+
+
+@dataclass(frozen=True)
+class FillsTheDisk(algorithms.DIGing):
+    """From step 6 on, the last rank cannot write while a file exists."""
+
+    flag: str = ""
+
+    def step(self, comm, s, grad):
+        if grad.step == 6 and comm.rank == N - 1 and os.path.exists(self.flag):
+            savez = np.savez
+
+            def fail(*args, **options):
+                np.savez = savez
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+            np.savez = fail
+        return super().step(comm, s, grad)
+
+
+def test_a_full_disk_of_one_rank_leaves_the_last_checkpoint(cluster, tmp_path):
+    file = tmp_path / "run.npz"
+    flag = tmp_path / "full"
+    method = FillsTheDisk(0.02, flag=str(flag))
+    expected = dectool.solve(method, create(), backend="sim", **OPTIONS)
+    own = saving(file, backend=cluster, gather=False, check=False)
+    flag.touch()
+    with pytest.raises(OSError, match=rf"No space left.*step-8\.rank-{N - 1}"):
+        dectool.solve(method, create(), **own)
+    assert dectool.History.load(file).step == 4
+    flag.unlink()
+    dectool.solve(method, create(), **own)
+    assert_as_simulated(dectool.History.load(file), expected)
+    assert len(list_parts(file)) == N
+
+
+def test_a_torch_algorithm_keeps_its_own_model(cluster, tmp_path):
+    algorithm, model = rounds.generate(1)
+    problem = models.create_problem(model)
+    expected = models.solve(problem, algorithm)
+    own = {"backend": cluster, "gather": False, "checkpoint": tmp_path, "resume": tmp_path}
+    models.solve(problem, algorithm, steps=2, **own)
+    found = models.solve(problem, algorithm, **own)
+    np.testing.assert_equal(dectool.History.load(tmp_path / "checkpoint.npz").state, expected.state)
+    for name in ("objective", "accuracy", "consensus_error"):
+        np.testing.assert_allclose(found[name], expected[name], rtol=1e-9, atol=1e-14)
+    states = [
+        problem.local_model(state, 0).state_dict() for state in (found.local_state, expected.state)
+    ]
+    np.testing.assert_equal(*({k: v.numpy() for k, v in state.items()} for state in states))
+
+
+TASK = """
+        import numpy as np
+
+        def run(**options):
+            problem = problems.Quadratic.random(2, 3, seed=0).with_noise(0.1)
+            return dectool.solve(algorithms.DIGing(lr=0.02), problem, steps=6, **options)
+
+        expected = run()
+        saving = {"checkpoint": "run.npz", "resume": "run.npz", "checkpoint_every": 2}
+"""
+
+
+def test_each_task_gets_its_own_state(job):
+    code = """
+        for options in ({}, {"gather": False, **saving}, {"gather": False, **saving}):
+            history = run(backend="mpi", **options)
+            rank = int(os.environ["PMI_RANK"])
+            own = {name: rows[rank] for name, rows in expected.state.items()}
+            np.testing.assert_equal(history.local_state, own)
+            np.testing.assert_allclose(history.mean, expected.mean)
+            tell(history.step)
+    """
+    status, errors, told = job(TASK + code)
+    assert status == 0, errors
+    assert told == [[6] * 3] * 2
+
+
+KILL = """
+        left = [{count}]
+
+        def kill(event, args):
+            is_file = event in ("open", "os.rename", "os.remove", "os.mkdir", "os.rmdir")
+            if is_file and "run" in str(args[0]) and os.environ["PMI_RANK"] == "{rank}":
+                left[0] -= os.path.exists("run.npz")
+                if left[0] < 0:
+                    os.kill(os.getpid(), 9)
+
+        import sys
+        sys.addaudithook(kill)
+        run(backend="mpi", gather=False, **saving)
+"""
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize(("rank", "count"), [(k, c) for k in (0, 1) for c in range((22, 8)[k])])
+def test_a_kill_at_any_file_operation_leaves_a_whole_checkpoint(job, rank, count, tmp_path):
+    status, _, _ = job(TASK + KILL.format(rank=rank, count=count))
+    assert status != 0
+    assert dectool.History.load(tmp_path / "run.npz").step in (2, 4)
+    code = """
+        run(backend="mpi", gather=False, **saving)
+        np.testing.assert_equal(dectool.History.load("run.npz").state, expected.state)
+    """
+    status, errors, _ = job(TASK + code)
+    assert status == 0, errors
+    assert len(list_parts(tmp_path / "run.npz")) == 2
+
+
+HEAVY = """
+        import numpy as np, warnings
+        from dectool._experiments.solving.execution import _history_size
+        _history_size.find_node_limit = lambda: {limit}
+
+        class Grows(algorithms.Algorithm):
+            def init(self, comm, x, grad):
+                return algorithms.State(x=x, m=np.zeros(1))
+
+            def step(self, comm, s, grad):
+                tell(grad.step)
+                return s.replace(m=np.zeros(1 << 22))
+
+        def run(**options):
+            start = np.zeros(1 << 21)
+            ring = dectool.topology.ring(2)
+            dectool.solve(Grows(), x0=start, topology=ring, steps=2, backend="mpi", **options)
+
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            try:
+                run()
+            except MemoryError as error:
+                tell(str(error))
+        tell(" ".join(str(one.message) for one in caught if "memory" in str(one.message)))
+        run(gather=False)
+"""
+
+
+@pytest.mark.parametrize(("limit", "steps"), [(60 << 20, []), (150 << 20, [0])])
+def test_a_history_that_cannot_fit_is_refused_before_the_second_step(job, limit, steps):
+    status, errors, told = job(HEAVY.format(limit=limit))
+    assert status == 0, errors
+    *taken, error, _, first, second = told[0]
+    assert (taken, first, second) == (steps, 0, 1)
+    assert all(text in error for text in ("gather=False", "--mem=1G", "states of all 2 ranks"))
+
+
+def test_a_history_that_barely_fits_gets_advice(job):
+    status, errors, told = job(HEAVY.format(limit=210 << 20))
+    assert status == 0, errors
+    assert told[0][:2] == [0, 1]
+    assert "may be out of memory" in told[0][2]
