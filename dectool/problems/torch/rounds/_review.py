@@ -5,36 +5,32 @@ from __future__ import annotations
 import hashlib
 import pickle
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 
 from dectool._utils._warnings import Advice
-from dectool.algorithms._states import gather, select
+from dectool.algorithms._states import select
 from dectool.communicator._generators import seed_globals
 from dectool.problems.torch._model import copy_trained
 from dectool.problems.torch._network import Network
-from dectool.problems.torch.rounds._runner import KEPT, load_model
-
-if TYPE_CHECKING:
-    from dectool.algorithms import TorchAlgorithm
-    from dectool.history import History
+from dectool.problems.torch.rounds._runner import KEPT, add_rank_axis, load_model
 
 _OF_MEAN_MODEL = ("objective", "accuracy")
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 
 def review_rounds(
-    algorithm: TorchAlgorithm,
+    algorithm: Any,
     network: Network,
-    history: History,
+    history: Any,
     ranks: Sequence[int],
     replaced: Collection[str],
 ) -> Iterator[str]:
     """Yield the warnings for a history's last state, given the judged ranks and own metrics."""
     name = algorithm.name
-    state = history.state if history._has_state else gather([history.local_state])
+    state = history.state if history._has_state else add_rank_axis(history.local_state)
     first = 0 if history._has_state else history._rank
     if state.get("has_idle_scheduler") is True and history.step > 1:  # Lightning would step it
         yield Advice(
@@ -65,7 +61,7 @@ def review_rounds(
         break
 
 
-def _has_trained_a_copy(history: History, state: Mapping[str, Any]) -> bool:
+def _has_trained_a_copy(history: Any, state: Mapping[str, Any]) -> bool:
     """Return whether ranks with objects of their own have trained, and no judged model moved."""
     keeps_objects = KEPT in str(state.get("kinds"))
     has_rested = not history["change"][1:].any()
@@ -87,7 +83,7 @@ def _list_changed(state: Mapping[str, Any], rows: Sequence[int]) -> Iterator[tup
 
 
 def _has_other_loss(
-    algorithm: TorchAlgorithm | None,
+    algorithm: Any,
     network: Network,
     state: Mapping[str, Any],
     row: int,
