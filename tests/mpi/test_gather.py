@@ -95,6 +95,14 @@ def test_a_run_resumes_with_either_value(cluster, gathers, tmp_path):
         assert len(list_parts(file)) == (0 if second["gather"] else N)
 
 
+def test_a_run_that_stops_at_its_start_has_a_checkpoint(cluster, tmp_path):
+    own = saving(tmp_path / "run.npz", backend=cluster, gather=False, stop=lambda record: True)
+    found = dectool.solve(TRACKING, create(), **own)
+    stored = dectool.History.load(tmp_path / "run.npz")
+    assert (stored.status, stored.step) == ("stopped", 0)
+    np.testing.assert_equal(stored.local_state, found.local_state)
+
+
 def test_a_signal_saves_between_two_records(cluster, tmp_path):
     options = {"steps": 60, "record_every": 50, "batch_size": 2, "x0": np.arange(3.0)}
     file = tmp_path / "run.npz"

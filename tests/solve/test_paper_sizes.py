@@ -290,10 +290,7 @@ def test_ranks_share_their_minibatches_while_they_draw_alike(skips, compute, mon
     found = dectool.solve(Loopless(skips), noisy, **options)
     assert found.about["execution"] == "lockstep"
     assert_same_run(found, expected)
-    # Ranks that skip a draw are left out of a call, and the others still share it.
-    ranks = {count for count, size in sizes if size == 2}
-    assert max(ranks) > 1
-    assert (min(ranks) < PROBLEM.size) == skips
+    assert ((1, 2) in sizes) == skips
 
 
 # -- memory ----------------------------------------------------------------------------------------

@@ -5,10 +5,8 @@ from __future__ import annotations
 import copy
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import final
 
-from dectool._experiments.solving.arguments._checkpoint import Checkpoint
 from dectool.history import UNFINISHED, History
 
 _INTERVAL = 1.0
@@ -19,16 +17,16 @@ _SHARE = 0.02
 
 @final
 class RecordFile:
-    """Decides when to write the records and x; ``save`` writes a history to a path."""
+    """Decides when to write the records and x; ``every`` is 0 if the time decides."""
 
-    def __init__(self, checkpoint: Checkpoint, save: Callable[[History, Path], None]) -> None:
-        self._checkpoint = checkpoint
+    def __init__(self, every: int, save: Callable[[History], None]) -> None:
+        self._every = every
         self._save = save
         self._due_at = 0.0
 
     def write_if_due(self, record: int, create: Callable[[], History]) -> None:
         """Write the history up to the record with this index, unless a write was recent."""
-        every = self._checkpoint.every
+        every = self._every
         began = time.monotonic()
         if record and (record % every == 0 if every else began >= self._due_at):
             self.write(create())
@@ -43,4 +41,4 @@ class RecordFile:
             brief._drop_state(history.mean, None)
         brief.about = history.about | {"partial_state": True}
         brief.status = UNFINISHED if history.status == "interrupted" else history.status
-        self._save(brief, self._checkpoint.path)
+        self._save(brief)
