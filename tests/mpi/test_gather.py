@@ -72,6 +72,18 @@ def test_a_timed_run_ends_with_the_state_of_its_last_record(cluster, method, tmp
     np.testing.assert_array_equal(dectool.History.load(tmp_path / "run.npz").mean, history.mean)
 
 
+@pytest.mark.parametrize("gather", [False, True])
+@pytest.mark.parametrize("interval", [0.012, 0.05])
+def test_the_change_of_a_timed_run_refers_to_its_previous_record(cluster, gather, interval):
+    options = {"duration": 8 * interval, "record_interval": interval, "gather": gather}
+    options |= {"compute": dectool.sim.Constant(0.01), "metrics": {"all": lambda X: X}}
+    history = dectool.solve(algorithms.DGD(0.02), create(), backend=cluster, **options)
+    expected = np.linalg.norm(np.diff(history["all"], axis=0), axis=(1, 2))
+    has_moved = np.diff(history["step"]) > 0
+    assert has_moved.any()
+    np.testing.assert_allclose(history["change"][1:][has_moved], expected[has_moved], rtol=1e-12)
+
+
 def saving(file, **options):
     return OPTIONS | {"checkpoint": file, "resume": file, "checkpoint_every": 4} | options
 
