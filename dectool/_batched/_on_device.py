@@ -52,7 +52,7 @@ def call_on_device(function: Any, first: Any, /, *args: Any, **options: Any) -> 
         rule = device_rules.OF_SEQUENCE.get(function)
         if rule is None or not all(map(_can_join, first)):
             return None
-        arrays = [one._rows.whole if type(one._rows) is Views else one._rows for one in first]
+        arrays = [item._rows.whole if type(item._rows) is Views else item._rows for item in first]
         return apply_device_rule(rule, function, arrays, *args, **options)
     rule = device_rules.OF_ARRAY.get(function)
     if rule is None or not is_dense_on_device(first):

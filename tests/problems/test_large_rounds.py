@@ -258,6 +258,7 @@ class Counts(algorithms.TorchAlgorithm):
 
     def train_round(self, comm, local):
         local.batch()
+        local.model[0].bias.data += 0.01
         memory, rounds = local.client
         memory["last"] = rounds.add_(1).item()
 

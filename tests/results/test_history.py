@@ -280,8 +280,8 @@ def test_later_format(history, tmp_path):
     path = history.save(tmp_path / "out.npz")
     with np.load(path) as archive:
         arrays = dict(archive)
-    head = json.loads(arrays["head"].tobytes()) | {"format": 4}
+    head = json.loads(arrays["head"].tobytes()) | {"format": 5}
     arrays["head"] = np.frombuffer(json.dumps(head).encode(), np.uint8)
     np.savez(path, **arrays)
-    with pytest.raises(DataError, match="has format 4, but this version reads up to 3; upgrade"):
+    with pytest.raises(DataError, match="has format 5, but this version reads up to 4; upgrade"):
         History.load(path)

@@ -1,6 +1,7 @@
 """Processes that call a study on one directory divide its runs, and lose none of them."""
 
 import errno
+import itertools
 import os
 import pickle
 import random
@@ -403,3 +404,10 @@ def test_a_threaded_worker_gives_the_local_numbers(tmp_path, sees_files):
     assert len({run.records["pid"][0] for run in runs}) == 1
     assert sum(size > len(data) for size in sizes) == (0 if sees_files else 3)
     assert not [*tmp_path.glob("runs/*.pickle")]
+
+
+def test_a_process_that_waits_for_an_hour_looks_twice_a_minute():
+    pauses = list(itertools.islice(_claims.list_pauses(), 300))
+    assert pauses[:20] == [0.5] * 20
+    assert sum(pauses) > 3600
+    assert pauses[-1] == 30.0
