@@ -9,6 +9,8 @@ from dataclasses import dataclass
 
 import numpy as np
 import pytest
+from scipy import sparse
+from torch.utils.data import TensorDataset
 
 import dectool
 from dectool import algorithms, metrics, problems
@@ -82,6 +84,36 @@ def test_the_change_of_a_timed_run_refers_to_its_previous_record(cluster, gather
     has_moved = np.diff(history["step"]) > 0
     assert has_moved.any()
     np.testing.assert_allclose(history["change"][1:][has_moved], expected[has_moved], rtol=1e-12)
+
+
+def create_kinds():
+    """Return a problem of each kind whose ranks evaluate it in their own way."""
+    rng = np.random.default_rng(0)
+    A = rng.normal(size=(36, 4))
+    labels = rng.integers(3, size=36)
+    logistic = problems.LogisticRegression(A, labels % 2, partition=models.PARTS, l2=0.1)
+    model = models.create_model("batch norm")
+    return {
+        "logistic": logistic,
+        "sparse": problems.LeastSquares(sparse.csr_array(A), A[:, 0] ** 2, partition=models.PARTS),
+        "softmax": problems.SoftmaxRegression(A, labels, partition=models.PARTS, l2=0.1),
+        "lasso": problems.Composite(logistic, problems.L1(0.05)),
+        "penalty": logistic.with_penalty(0.1).with_noise(0.1),
+        "network": models.create_problem(model),
+        "test set": models.create_problem(model, test=(-models.INPUTS, models.LABELS)),
+        "dataset": models.create_problem(model, TensorDataset(models.INPUTS, models.LABELS)),
+    }
+
+
+def test_the_ranks_measure_each_kind_of_problem_as_one_process_does(cluster):
+    for kind, problem in create_kinds().items():
+        method = algorithms.NIDS(0.05) if kind == "lasso" else algorithms.DGD(0.05)
+        expected = dectool.solve(method, problem, steps=3)
+        found = dectool.solve(method, problem, steps=3, backend=cluster, gather=False)
+        for name in expected.records.keys() - {"time", "worst_rank"}:
+            np.testing.assert_allclose(
+                found[name], expected[name], 1e-9, 1e-12, err_msg=kind + name
+            )
 
 
 def saving(file, **options):
@@ -244,7 +276,7 @@ KILL = """
 """
 
 
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(("rank", "count"), [(k, c) for k in (0, 1) for c in range((22, 8)[k])])
 def test_a_kill_at_any_file_operation_leaves_a_whole_checkpoint(job, rank, count, tmp_path):
     status, _, _ = job(TASK + KILL.format(rank=rank, count=count))

@@ -35,7 +35,7 @@ class HistorySize:
     def __init__(self, comm: Communicator, *, on_all_ranks: bool, is_synchronous: bool) -> None:
         self._comm = create_side_communicator(comm, "sizes")
         self._is_synchronous = is_synchronous
-        operations: Any = comm._operations
+        operations: Any = self._comm._operations
         self._tasks = len(operations.engine.shared_buffers.near)
         self._copies = self._tasks if on_all_ranks else 1
         self._gets_history = on_all_ranks or not comm.rank
