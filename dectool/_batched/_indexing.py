@@ -18,7 +18,8 @@ from dectool._batched._values import KEEPS_LAYOUT, RANKS, Batched, for_each_rank
 
 def get_item(self: Batched, index: Any) -> Any:
     """Return ``self[index]`` of each rank."""
-    rows, parts = self._rows, index if type(index) is tuple else (index,)
+    rows = self._rows
+    parts = index if type(index) is tuple else (index,)
     if isinstance(rows, np.ndarray) and RANKS.get() and all(map(is_basic, parts)):
         # The result is a view, as on a rank, unless it is a scalar.
         first = rows[0][index]
@@ -62,8 +63,8 @@ def set_item(self: Batched, index: Any, value: Any) -> None:
 
 def contains(self: Batched, item: Any) -> bool:
     """Return ``item in self``, if all ranks agree on it."""
-    found = apply_rule(rules.contains, (self, as_index(item)))
-    return bool(for_each_rank(operator.contains, self, item) if found is None else found)
+    is_member = apply_rule(rules.contains, (self, as_index(item)))
+    return bool(for_each_rank(operator.contains, self, item) if is_member is None else is_member)
 
 
 def _is_minibatch(index: Any) -> bool:
