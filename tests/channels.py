@@ -117,6 +117,10 @@ def neighbors(R, i):
     return R[others(i)]
 
 
+def differences(R, i):
+    return (R[i] - R).sum(axis=0)
+
+
 def everyone(R, i):
     return R
 
@@ -160,6 +164,8 @@ OPERATIONS = {
     "iallreduce, compressed": by_name("iallreduce", compressor=HALF, algorithm="flat"),
     "allreduce, max": (lambda c, x: c.allreduce(x, "max"), lambda R, i: R.max(axis=0)),
     "compress": (lambda c, x: c.neighbor_allreduce(c.compress(x, HALF)), mean),
+    "laplacian": (lambda c, x: c.laplacian(x), differences),
+    "laplacian, compressed": (lambda c, x: c.laplacian(x, compressor=HALF), differences),
     "buckets": (in_buckets, mean),
     "send, recv, isend, irecv": (send_and_receive, partner),
     "recv_any": (receive_from_any, partner),

@@ -41,7 +41,12 @@ _BLOCKING = {
     "reduce_scatter": Operation(options=("op",), joins_runs=False),
 }
 NON_BLOCKING = {f"i{name}": operation for name, operation in _BLOCKING.items()}
-OPERATIONS = _BLOCKING | NON_BLOCKING | {"mix": Operation("in", options=("topology", "own"))}
+OPERATIONS = {
+    **_BLOCKING,
+    **NON_BLOCKING,
+    "laplacian": Operation(options=_OF_NEIGHBORS),
+    "mix": Operation("in", options=("topology", "own")),
+}
 
 SAME_ON_ALL_RANKS = frozenset({
     "size", "local_size", "num_nodes", "topology", "schedule", "missing", "members", "gone",
@@ -79,6 +84,6 @@ BY_RANK = frozenset({
 
 HARMLESS = frozenset({
     *_BLOCKING, *RANKS, "size", "local_size", "now", "elapse", "barrier", "pair_gossip", "send",
-    "recv", "recv_any",
+    "recv", "recv_any", "laplacian",
 })  # fmt: skip
 """Members that change no argument and call no function of the user."""

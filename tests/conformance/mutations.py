@@ -300,6 +300,7 @@ MUTATIONS: dict[str, list[Mutation]] = {
         replace(ByMessages, "mix", without_own),
         replace(_message, "weighted_sum", backwards),
     ],
+    "laplacian_sums_the_rounded_differences": [replace(_message, "weighted_sum", backwards)],
     "pair_gossip_averages_two_ranks": [
         replace(ByMessages, "pair_plan", swap_weights),
         replace(_message, "weighted_sum", from_the_first_term),

@@ -94,6 +94,7 @@ class Communicates(algorithms.TorchAlgorithm):
                 comm.ineighbor_allreduce(x).wait(),
                 comm.neighbor_allgather(x),
                 comm.mix(comm.neighbor_allgather(x), own=x),
+                comm.laplacian([x, -x]),
                 comm.pair_gossip(x, comm.rank ^ 1 if comm.rank < 2 else comm.rank),
                 comm.allreduce(x),
                 comm.iallreduce({"a": x, "b": -x}, "sum").wait(),

@@ -76,6 +76,7 @@ def operations(comm, where):
         how = {"compressor": name and compression.get(name)}
         found["pair", name] = comm.pair_gossip(x, peer, **how)
         found["nodes", name] = comm.hierarchical_neighbor_allreduce(x, nodes, **how)
+        found["laplacian", name] = comm.laplacian(x, **how)
         found["buckets", name] = comm.allreduce(comm.buckets({"x": x, "y": draw(5)}), **how).views
     found["max"] = comm.iallreduce(x, "max").wait()
     found["message"] = comm.sendrecv(x, peer, peer)

@@ -68,6 +68,7 @@ CALLS = {
     "allgather": lambda comm, x: comm.allgather(x)[1],
     "alltoall": lambda comm, x: comm.alltoall(x),
     "reduce_scatter": lambda comm, x: comm.reduce_scatter(x) * comm.reduce_scatter(np.outer(x, x)),
+    "laplacian": lambda comm, x: comm.laplacian(x, GRAPH, missing="self"),
     "mix": lambda comm, x: comm.mix(edges(comm, x), GRAPH, x) + comm.mix(edges(comm, x)),
     "ineighbor_allreduce": lambda comm, x: comm.ineighbor_allreduce(x).wait(),
     "ineighbor_allgather": lambda comm, x: comm.ineighbor_allgather(x).wait()[0],

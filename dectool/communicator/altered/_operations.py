@@ -34,7 +34,7 @@ UNCHANGED = frozenset(
         "gone", "has_windows", "lead", "local_size", "missing", "mix", "network",
         "note_solo_collective", "one_by_one", "pack", "pair_plan", "per_rank", "plan", "post",
         "rank", "rejoining", "restarts", "size", "snapshot", "survives", "tolerating",
-        "earlier_steps",
+        "earlier_steps", "sum_differences",
     }
 )  # fmt: skip
 """The attributes of :class:`Operations` that return no value of another rank."""
