@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Any, final
 
 import numpy as np
+from scipy import sparse
 
 from dectool.errors import TopologyError
 from dectool.theory._arguments import Floats
@@ -46,6 +47,7 @@ class Mixing:
         is_enclosed: Whether the interval holds the ``graphs``. Random graphs and those that are not
             doubly stochastic have no class, and stand only for themselves.
         keeps_constants: Whether the rows of every W sum to 1.
+        laplacian_scale: If set, W is I minus the Laplacian of the drawn graph over this number.
     """
 
     low: float
@@ -56,6 +58,7 @@ class Mixing:
     polynomial: Any = None
     is_enclosed: bool = True
     keeps_constants: bool = True
+    laplacian_scale: float | None = None
 
     @property
     def is_scalar(self) -> bool:
@@ -66,6 +69,14 @@ class Mixing:
     def changes(self) -> bool:
         """Whether W changes from step to step."""
         return self.graphs is not None and self.graphs.period != 1
+
+    def weigh(self, W: Any) -> Any:
+        """Return the matrix of an average in a step whose graph has the weights W."""
+        if self.laplacian_scale is None:
+            return W
+        adjacency = sparse.csr_array(W).toarray() != 0
+        laplacian = np.diag(adjacency.sum(axis=1)) - adjacency
+        return np.eye(len(laplacian)) - laplacian / self.laplacian_scale
 
     def split(self) -> tuple[Mixing, ...]:
         """Return adjacent bands of the eigenvalues, which are narrower toward 1."""

@@ -114,7 +114,8 @@ def _multiply(mixings: tuple[Mixing, ...], W: Floats) -> Floats:
         if mixing.graphs is None:
             matrix = np.full_like(W, 1.0 / len(W)) @ matrix
         else:
-            matrix = (W if mixing.changes else mixing.graphs.at(0).to_dense()) @ matrix
+            weights = mixing.weigh(W) if mixing.changes else mixing.graphs.at(0).to_dense()
+            matrix = weights @ matrix
     return matrix
 
 

@@ -82,7 +82,7 @@ class Replay:
         return self._generators[key]
 
     def _get_matrix(self, mixing: Mixing) -> Any:
-        return (mixing.graphs or self._schedule).at(max(self._k, 0)).W
+        return mixing.weigh((mixing.graphs or self._schedule).at(max(self._k, 0)).W)
 
     def _average(self, mixings: tuple[Mixing, ...], values: Any) -> Any:
         for mixing in mixings:

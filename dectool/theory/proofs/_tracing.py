@@ -45,11 +45,11 @@ from dectool.theory.proofs._tracer import (
     Features,
     Recording,
     TracingCommunicator,
-    TracingOracle,
     Vector,
     map_vectors,
     refuse_batch_size,
 )
+from dectool.theory.proofs._tracing_oracle import TracingOracle
 from dectool.theory.proofs._weights import Weight
 from dectool.topology import Schedule, as_schedule, from_matrix
 

@@ -26,6 +26,14 @@ _DIGITS = 9
 _MOST_EIGENVALUES = 2048
 
 
+def choose_mixing(system: LinearSystem, given: Mixing) -> Mixing:
+    """Return the class of W: that of the run, unless the step averages only with one other."""
+    calls = (call for step in system.warm_up + system.period for call in step.mixings)
+    used = {call for call in calls if isinstance(call, Mixing) and not call.low == call.high == 0}
+    only = used.pop() if len(used) == 1 else given
+    return only if only.is_enclosed else given
+
+
 def write_recursion(
     system: LinearSystem, mixing: Mixing, hints: list[float]
 ) -> tuple[Transcript, Data]:
@@ -44,7 +52,10 @@ def write_recursion(
             raise _refuse("grad.prox or grad.conjugate")
         if isinstance(kind, Mixing):
             if kind not in (mixing, EXACT_MEAN) and not kind.low == kind.high == 0:
-                raise _refuse("a second topology")
+                raise _refuse(
+                    "a second topology; comm.laplacian counts as one unless each graph is "
+                    "undirected and has weights='max_degree'"
+                )
             return Action("mean" if kind.low == kind.high == 0 else "W", call)
         match kind.kind:
             case "branch":

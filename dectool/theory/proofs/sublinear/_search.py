@@ -35,7 +35,7 @@ from dectool.theory.proofs._system import LinearSystem
 from dectool.theory.proofs._tracer import UnknownSize, refuse_batch_size
 from dectool.theory.proofs._tracing import extract_system
 from dectool.theory.proofs._transcript import Transcript
-from dectool.theory.proofs.sublinear._describe import list_classes, write_recursion
+from dectool.theory.proofs.sublinear._describe import choose_mixing, list_classes, write_recursion
 from dectool.theory.proofs.sublinear._exact_inequalities import IN_EVERY_STEP, Inequalities
 from dectool.theory.proofs.sublinear._exact_setting import Setting
 from dectool.theory.proofs.sublinear._exact_theorem import compute_constants
@@ -108,16 +108,17 @@ def search(algorithm: Algorithm, given: ProblemClass, *, noisy: bool, quick: boo
             "a bound for mu <= 0 needs doubly stochastic matrices, and covers no random graphs",
         )
     system, text, compressors = _transcribe(algorithm, given, noisy=noisy)
-    graphs = given.mixing.graphs
+    mixing = choose_mixing(system, given.mixing)
+    graphs = mixing.graphs
     assumed: Data = {"mu": spell(to_fraction(given.mu)), "L": spell(to_fraction(given.L))}
     assumed |= {} if graphs is None else {"ranks": graphs.size}
     unverified = [] if graphs is None else [f"That {graphs.name} is in the class of W"]
     if compressors:
         unverified.append("That the algorithm's compressors satisfy the assumptions")
-    where = f"every {given.mixing.describe()}, for any n" if graphs is None else graphs.name
+    where = f"every {mixing.describe()}, for any n" if graphs is None else graphs.name
     failure = Refusal("no proof found", "a mixing matrix has rho = 1, so it may not contract")
     uses_graph = any(" = W(" in step for step in text.start + text.period)
-    for W in list_classes(given.mixing, uses_graph):
+    for W in list_classes(mixing, uses_graph):
         refresh_progress()
         data: Data = {
             "claim": {"error": "value" if given.mu >= 0 else "gradient", "bound": {}},
@@ -157,7 +158,8 @@ def _transcribe(
         system = extract_system(algorithm, given.mixing, given.L / 10, given.L, sized)
         if not system.uses_gradient:
             raise Refusal("no proof found", "the step has no gradient; pass mu > 0 for its rate")
-        return system, *write_recursion(system, given.mixing, list_hints(algorithm))
+        mixing = choose_mixing(system, given.mixing)
+        return system, *write_recursion(system, mixing, list_hints(algorithm))
 
     system, text, compressors = trace(UnknownSize() if noisy else None)
     if noisy and system.reads_batch_size:
