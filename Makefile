@@ -229,6 +229,8 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.planning
 	$(BIN)/python -m benchmarks.reproductions
 	$(BIN)/python -m benchmarks.verdicts
+	$(BIN)/python -m benchmarks.predictions
+	$(BIN)/python -m benchmarks.predictions --oracle
 	$(BIN)/python -m benchmarks.switching
 	$(BIN)/python -m benchmarks.study_hosts
 	$(BIN)/python -m benchmarks.job_array

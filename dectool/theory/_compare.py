@@ -13,7 +13,6 @@ from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_real
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.history import History
-from dectool.metrics import measure
 from dectool.theory._bound import check_run
 from dectool.theory._evidence import Check, Verdict, mark
 from dectool.theory._floor import check_floor
@@ -91,7 +90,8 @@ class Agreement:
             rows.append((mark(check, conclusive), check.quantity, *values))
         names = ("", "quantity", "measured", "predicted", "error", "tolerance")
         table = table_of(names, len(rows), rows.__getitem__)
-        y = "consensus_error" if np.isnan(self.history["distance"]).all() else "distance"
+        has_distance = not np.isnan(self.history["distance"]).all()
+        y = "distance" if has_distance else "consensus_error"
         picture = picture_of(lambda ax: self.plot(y, ax), title) if len(self.history) > 1 else ""
         notes = [repr(self.prediction), repr(self.history)]
         return panel(title, table, notes=notes, picture=picture)
@@ -144,8 +144,9 @@ def compare(
 
     for measured a and predicted b; for the optimality gap, D is replaced by :math:`L D^2 / 2n`, the
     largest gap at distance D. If the run did not record the distance and the gap, "grad_norm" takes
-    their place. On quadratics (``prediction.exact``), b comes from the affine map, and a match
-    settles the comparison.
+    their place. Columns that your own metrics replace are not compared; then, and without a
+    problem, the last iterates are. On quadratics (``prediction.exact``), b comes from the affine
+    map, and a match settles the comparison.
 
     Otherwise b comes from the recursion of the predicted algorithm, problem and topology, which
     costs about as much as the run on the "stacked" backend. A mismatch beyond rounding error
@@ -299,7 +300,7 @@ def _too_short(
 def _perturb(prediction: Prediction, dtype: np.dtype[Any]) -> np.ndarray[Any, Any]:
     """Return the starting points in a dtype, changed by a few units of its rounding error."""
     x0 = prediction.x0
-    size = np.abs(x0).mean() + np.abs(prediction.problem.optimum).mean()
+    size = np.abs(x0).mean() + np.abs(prediction._origin).mean()
     noise = np.random.default_rng(0).normal(size=x0.shape)
     return np.asarray(x0 + 8.0 * float(np.finfo(dtype).eps) * size * noise, dtype)
 
@@ -310,7 +311,7 @@ def _predict_column(history: History, prediction: Prediction, name: str) -> tupl
     if prediction.exact:
         return steps, prediction.trajectory(list(steps))[name]
     X = prediction.limit.x.reshape(prediction.x0.shape)
-    limit = measure(prediction.problem, X, optimum=True)[name]
+    limit = prediction._measure(X)[name]
     above = history[name].astype(np.float64) - limit
     # The line passes through the middle one of the records that are not yet rounding error.
     usable = np.flatnonzero(np.abs(above) > 1e-10 * np.nanmax(np.abs(above)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, final
@@ -14,8 +15,12 @@ from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats
 from dectool.theory._iteration import Iteration
+from dectool.theory._newton import find_affine_limit
+from dectool.theory._operator import Operator, matrix_fits
+from dectool.theory._period_map import WARM
 from dectool.theory._probe import ProbedMap, probe_algorithm
-from dectool.theory._split import nonconserved_basis
+from dectool.theory._setting import find_optimum, resolve_setting
+from dectool.theory._split import LONG, nonconserved_basis
 from dectool.topology import Schedule, Topology
 
 
@@ -26,7 +31,7 @@ class FixedPoint:
 
     Attributes:
         x: Iterates of all ranks, shape ``(n, *shape)``.
-        bias: :math:`\|X - 1 x^{*\top}\|_F`, the column "distance" of a history.
+        bias: :math:`\|X - 1 x^{*\top}\|_F`, the column "distance" of a history; NaN without x*.
         mean_bias: :math:`\|\bar x - x^*\|`.
         consensus_error: :math:`\|X - 1 \bar x^\top\|_F`.
         attracts: Whether the iterates converge to this point, that is, the rate is below 1.
@@ -43,7 +48,7 @@ class FixedPoint:
 
 @holds_caches
 def fixed_point(
-    algorithm: Algorithm, problem: Problem, topology: Topology | Schedule, x0: Any = None
+    algorithm: Algorithm, problem: Problem | None, topology: Topology | Schedule, x0: Any = None
 ) -> FixedPoint:
     r"""Return the limit of an algorithm's iterates.
 
@@ -62,6 +67,7 @@ def fixed_point(
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables. If not quadratic, it is approximated with
             :func:`dectool.theory.linearize`, and the result is accurate to first order in the bias.
+            ``None`` if the algorithm has its own data; ``x0`` is then required.
         topology: A topology, or a periodic schedule.
         x0: Starting points, as for :func:`dectool.solve`; default: the problem's own.
 
@@ -83,7 +89,8 @@ def fixed_point(
         K. Yuan, Q. Ling & W. Yin, On the convergence of decentralized gradient descent, SIAM J.
         Optim. 26(3), 2016 (DGD converges to :math:`\alpha (I - W + \alpha H)^{-1} b`).
     """
-    found, period = probe_algorithm(algorithm, problem, topology, x0)
+    problem, x0, _ = resolve_setting(problem, topology, x0)
+    found, period = probe_algorithm(algorithm, problem, topology, x0, seconds=LONG)
     return solve_fixed_point(algorithm, problem, found, Iteration.of(found, period))
 
 
@@ -94,11 +101,12 @@ def solve_fixed_point(
     s = _solve_affine(algorithm, found, iteration) if found.rest is None else found.rest.state
     state = iteration.unpack(s * found.units)
     x = state["x"].reshape(problem.size, -1)
-    mean, optimum = x.mean(axis=0), problem.optimum.reshape(-1)
+    mean = x.mean(axis=0)
+    optimum = find_optimum(problem)
     return FixedPoint(
         x=x.reshape(problem.size, *problem.shape),
-        bias=float(np.linalg.norm(x - optimum)),
-        mean_bias=float(np.linalg.norm(mean - optimum)),
+        bias=math.nan if optimum is None else float(np.linalg.norm(x - optimum)),
+        mean_bias=math.nan if optimum is None else float(np.linalg.norm(mean - optimum)),
         consensus_error=float(np.linalg.norm(x - mean)),
         attracts=iteration.rate < 1.0,
         state=state,
@@ -106,6 +114,8 @@ def solve_fixed_point(
 
 
 def _solve_affine(algorithm: Algorithm, found: ProbedMap, iteration: Iteration) -> Floats:
+    if isinstance(found.matrix, Operator):
+        return _solve_by_products(algorithm, found, found.matrix, iteration)
     M, c, turn = found.matrix, found.constant, found.turn
     early, late, push = (turn.into(v) for v in (found.early, found.warm, c))
     s = np.empty(len(c))
@@ -123,6 +133,31 @@ def _solve_affine(algorithm: Algorithm, found: ProbedMap, iteration: Iteration) 
             "amount in each step; check the topology and the starting point"
         )
     return s
+
+
+def _solve_by_products(
+    algorithm: Algorithm, found: ProbedMap, M: Operator, iteration: Iteration
+) -> Floats:
+    c = found.constant
+    has_weights = len(found.first) > WARM * iteration.period + 1
+    is_stable = iteration.rate < 1.0
+    s, is_found = find_affine_limit(M, c, found.warm if has_weights and is_stable else found.early)
+    # See _conserved_part for the choice between the two states of the warm-up.
+    size = float(np.abs(found.warm).max())
+    if has_weights and not is_stable and size < 1e9 * float(np.abs(s).max()):
+        late, is_late_found = find_affine_limit(M, c, found.warm)
+        is_found &= is_late_found
+        s = late if np.abs(late - s).max() > 1e-9 * max(1.0, size) else s
+    if is_found:
+        return s
+    if matrix_fits(len(c)):
+        return _solve_affine(algorithm, found.dense, Iteration.of(found.dense, iteration.period))
+    raise ArgumentError(
+        f"no fixed point of {algorithm.name} was found: the best state still moves by "
+        f"{np.abs(M @ s + c - s).max():.3g} in a period, and the iteration matrix of {len(c):,} "
+        "state variables does not fit into memory. An undamped mode may drift; check that with "
+        "fewer ranks or variables, or use theory.rate, which needs no limit"
+    )
 
 
 def _conserved_part(early: Floats, late: Floats, basis: Floats) -> Floats:

@@ -19,11 +19,15 @@ import scipy.linalg
 
 from dectool._user_code._caches import holds_caches
 from dectool.algorithms import Algorithm
+from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats, Ints
+from dectool.theory._operator import Operator, matrix_fits
 from dectool.theory._probe import ProbedMap, probe_algorithm
+from dectool.theory._setting import At, resolve_setting
 from dectool.theory._split import (
     CONSERVED,
+    LONG,
     BasisChange,
     count_near_zero,
     diagonal_blocks,
@@ -37,12 +41,13 @@ from dectool.topology import Schedule, Topology
 _Complex = np.ndarray[Any, np.dtype[np.complex128]]
 
 
-@final
 @dataclass(frozen=True, eq=False)
 class Iteration:
     r"""One period of an algorithm on a quadratic problem, :math:`s^+ = M s + c`.
 
-    For a step that is not affine, this is its linearization at the limit of the run.
+    For a step that is not affine, this is its linearization at the limit of the run. In the
+    :class:`Prediction` for a large state, ``matrix``, ``blocks``, ``eigenvalues`` and ``conserved``
+    are computed when they are read.
 
     Attributes:
         matrix: M, shape (N, N).
@@ -63,6 +68,8 @@ class Iteration:
     @classmethod
     def of(cls, found: ProbedMap, period: int) -> Iteration:
         """Build an iteration from the map extracted from an algorithm."""
+        if isinstance(found.matrix, Operator):
+            return _LargeIteration(found, found.matrix, period)
         tolerance = CONSERVED if found.rest is None else found.rest.tolerance
         matrix = _change_units(found.matrix, 1.0 / found.units)
         constant = found.constant * found.units
@@ -127,6 +134,62 @@ class Iteration:
         """Split the vector s into the named arrays of a state."""
         return split_fields(self.fields, s)
 
+    def _advance(self, s: Floats) -> Floats:
+        """Return M s + c."""
+        return self.matrix @ s + self.constant
+
+
+@final
+class _LargeIteration(Iteration):
+    """An iteration that uses products with M, and builds M only if it has to."""
+
+    def __init__(self, found: ProbedMap, operator: Operator, period: int) -> None:
+        constant = found.constant * found.units
+        vars(self).update(constant=constant, fields=found.fields, period=period, _units=found.units)
+        self._found = found
+        self._operator = operator
+
+    def __repr__(self) -> str:
+        return f"<Iteration of {len(self.constant):,} state variables, period {self.period}>"
+
+    @cached_property
+    def _dense(self) -> Iteration:
+        return Iteration.of(self._found.dense, self.period)
+
+    @property
+    def matrix(self) -> Floats:
+        return self._dense.matrix
+
+    @cached_property
+    def blocks(self) -> list[tuple[Ints, Floats]]:
+        return self._dense.blocks
+
+    @cached_property
+    def conserved(self) -> int:
+        return self._dense.conserved
+
+    @cached_property
+    def eigenvalues(self) -> _Complex:
+        return self._dense.eigenvalues
+
+    @property
+    def rate(self) -> float:
+        estimate = self._operator.rate
+        if estimate.is_certain:
+            return estimate.value
+        if matrix_fits(len(self.constant)):
+            return self._dense.rate
+        raise ArgumentError(
+            f"the rate is about {estimate.value:.9g}, with an error of {estimate.error:.2g} or "
+            "more, so 1 - rate is not known to 1%; and the iteration matrix of "
+            f"{len(self.constant):,} state variables does not fit into memory. Many modes decay "
+            "almost equally slowly: use fewer ranks or variables, a larger lr or more "
+            "regularization, or measure the rate with dectool.solve and history.rate()"
+        )
+
+    def _advance(self, s: Floats) -> Floats:
+        return self._units * (self._operator @ (s / self._units)) + self.constant
+
 
 def _change_units(matrix: Floats, units: Floats | float) -> Floats:
     """Return the matrix that acts on s / units."""
@@ -165,6 +228,8 @@ def iteration(algorithm: Algorithm, problem: Problem, topology: Topology | Sched
     at that fixed point, from finite differences with the problem's own gradients. For other
     starting points, use :func:`predict`.
 
+    M takes 8 N² bytes for a state of N numbers. :func:`rate` and :func:`predict` do not need it.
+
     Args:
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables.
@@ -174,7 +239,8 @@ def iteration(algorithm: Algorithm, problem: Problem, topology: Topology | Sched
         ArgumentError: The algorithm is asynchronous, selects samples, or is time-varying (it draws
             random numbers, counts steps, or reads ``grad.step`` without having a ``period``); the
             schedule has no period; or :func:`linearize` fails. Or the step is not affine, and its
-            run diverges, cycles, is not at rest after about 30,000 steps, or ends at a kink.
+            run diverges, cycles, is not at rest after about 30,000 steps, or ends at a kink. Or M
+            does not fit into memory.
         ArgumentTypeError: An argument has the wrong type.
 
     Example:
@@ -212,14 +278,22 @@ def iteration_matrix(
 
 
 @holds_caches
-def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> float:
+def rate(
+    algorithm: Algorithm,
+    problem: Problem | None,
+    topology: Topology | Schedule,
+    x0: Any = None,
+    *,
+    at: At = None,
+) -> float:
     r"""Return the predicted asymptotic contraction factor per step near the limit.
 
     .. math:: \max |\lambda(M)|^{1/p}
 
     for a period p. The unit eigenvalues of conserved quantities are excluded, because the
     algorithm's initialization fixes these quantities. For a step that is not affine, M is the
-    Jacobian at the limit of the run; see :func:`iteration`.
+    Jacobian at the limit of the run; see :func:`iteration`. For a large state, the result is an
+    estimate whose error is at most 1% of 1 - rate; see :doc:`/reference/predictions`.
 
     On random graphs or with a shared coin, where the step has the matrix :math:`M_k` with
     probability :math:`p_k`, it is the factor of the root mean square distance:
@@ -236,12 +310,14 @@ def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) 
     Args:
         algorithm: An algorithm with constant hyperparameters.
         problem: n local functions of d variables; if not quadratic, approximated with
-            :func:`linearize`.
+            :func:`linearize`. ``None`` if the algorithm has its own data.
         topology: A topology, a periodic schedule, or a schedule of independent random graphs.
+        x0: Starting points, as for :func:`dectool.solve`; required without a problem or ``at``.
+        at: A history or a state that is at rest; the step is linearized there.
 
     Raises:
         ArgumentError: :func:`iteration` does not support the algorithm; or, on random graphs, a
-            condition above fails, or the sample or memory is too small.
+            condition above fails, or the sample or memory is too small; or ``at`` is not at rest.
         TopologyError: The graphs of a schedule without a period are evidently not independent.
 
     Example:
@@ -254,11 +330,19 @@ def rate(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) 
         >>> round(rate(algorithms.Gossip(), values, pairs) ** 2, 9)
         0.5
     """
+    task, start, end = resolve_setting(problem, topology, x0, at)
+
+    def on_period(schedule: Topology | Schedule) -> float:
+        found, period = probe_algorithm(algorithm, task, schedule, start, seconds=LONG, end=end)
+        return Iteration.of(found, period).rate
+
+    if end is not None:
+        return on_period(topology)
     return predict_on(
         "rate",
         algorithm,
-        problem,
+        task,
         topology,
-        lambda schedule: iteration(algorithm, problem, schedule).rate,
-        lambda graphs: graphs.analyze(algorithm).estimate_rate(),
+        on_period,
+        lambda graphs: graphs.analyze(algorithm, x0=start).estimate_rate(),
     )

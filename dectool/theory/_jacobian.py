@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import partial
 from typing import final
 
 import numpy as np
 
 from dectool.errors import DectoolError
 from dectool.theory._arguments import Floats
+from dectool.theory._operator import Matrix, Operator, check_matrix_fits
 from dectool.theory._period_map import PeriodMap
+from dectool.theory._split import BasisChange
 
 _SPACINGS = 10.0 ** np.arange(-10, -1)
 """Spacings of the differences, relative to the size of the state."""
+
+_WIDEST = 1e-6
+"""Largest spacing of a product, which no test of the whole matrix keeps from crossing a kink."""
 
 _EPSILON = float(np.finfo(np.float64).eps)
 _DIRECTIONS = 4
@@ -30,7 +36,7 @@ class Jacobian:
         spacing: The spacing of the differences, in the units of the state.
     """
 
-    matrix: Floats
+    matrix: Matrix
     error: float
     spacing: float
 
@@ -51,11 +57,30 @@ class Neighborhood:
         self._scale = scale
         self._value = evaluate(period, center)
 
-    def jacobian(self) -> Jacobian | None:
-        """Return the Jacobian, or ``None`` if the step is not differentiable here."""
+    def operator(self, spacing: float = math.inf) -> Operator:
+        """Return the products of the Jacobian with vectors, whether or not it exists."""
+        multiply = partial(self._multiply, min(spacing, _WIDEST * self._scale))
+        return Operator(multiply, self._period.fields, self._period.period)
+
+    def _multiply(self, spacing: float, v: Floats) -> Floats:
+        size = float(np.abs(v).max()) or 1.0
+        with self._period.skip_watching():
+            return size * self._slope(v / size, spacing)
+
+    def jacobian(self, seconds: float = math.inf) -> Jacobian | None:
+        """Return the Jacobian, or ``None`` if the step is not differentiable here.
+
+        It is a dense matrix if that and its eigenvalues take at most ``seconds``.
+        """
+        is_dense = self.operator().is_cheap_to_build(seconds, lambda: BasisChange({}))
+        if is_dense:
+            check_matrix_fits(len(self._center))
         for spacing, error in self._list_spacings():
-            columns = [self._slope(unit, spacing) for unit in np.eye(len(self._center))]
-            jacobian = Jacobian(np.stack(columns, axis=1), error, spacing)
+            matrix: Matrix = self.operator(spacing)
+            if is_dense:
+                columns = [self._slope(unit, spacing) for unit in np.eye(len(self._center))]
+                matrix = np.stack(columns, axis=1)
+            jacobian = Jacobian(matrix, error, spacing)
             if self._is_smooth(jacobian):
                 return jacobian
             # A wide difference may cross a kink that is harmless at the center.
@@ -70,7 +95,8 @@ class Neighborhood:
         stays at a kink. A kink or a jump within a millionth of the state counts too: the Jacobian
         would then describe only the last digits of a run.
         """
-        if not (jacobian.error <= 1e-4 and np.isfinite(jacobian.matrix).all()):
+        is_finite = isinstance(jacobian.matrix, Operator) or np.isfinite(jacobian.matrix).all()
+        if not (jacobian.error <= 1e-4 and is_finite):
             return False
         wide, narrow = (self._defect(jacobian.matrix, h * self._scale) for h in (1e-6, 1e-8))
         return wide <= 1e-2 and narrow <= max(1e-6, 0.2 * wide)
@@ -118,7 +144,7 @@ class Neighborhood:
                 return (4.0 * near - self._difference(2.0 * h * direction)) / (2.0 * h)
         return (ahead - behind) / (2.0 * spacing)
 
-    def _defect(self, matrix: Floats, spacing: float) -> float:
+    def _defect(self, matrix: Matrix, spacing: float) -> float:
         """Return the largest relative error of the matrix for one-sided difference quotients."""
         errors = []
         for direction in self._directions():

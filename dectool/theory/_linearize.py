@@ -12,6 +12,10 @@ from dectool.problems.objectives._modified import Noisy, Penalized
 from dectool.theory._arguments import Floats, check_problem
 
 
+class WrongHessianError(ArgumentError):
+    """The Hessian of a user's problem contradicts its gradient."""
+
+
 @holds_caches
 def linearize(problem: Problem) -> Quadratic:
     r"""Return the quadratic problem that matches a problem to second order at its optimum.
@@ -119,7 +123,7 @@ def _check_hessians(problem: Problem, x: Floats, H: Floats) -> None:
         )
         errors.append(float(np.linalg.norm(slope - H @ v)))
     if not min(errors) <= 1e-6 * float(np.linalg.norm(H @ v)):
-        raise ArgumentError(
+        raise WrongHessianError(
             f"the Hessian of {problem!r} at its optimum is not the derivative of its grad; if grad "
             "is overridden, override value to match or use with_penalty, and if hessian is, "
             "correct or remove it"

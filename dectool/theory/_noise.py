@@ -217,10 +217,10 @@ def build_noisy_map(
     scale = check_noise(problem, noise)
     iteration = Iteration.of(found, period)
     _check_converges(algorithm, iteration.rate)
-    warn_if_slow(len(found.matrix), times=4)
-    basis = nonconserved_basis(found.matrix, iteration._tolerance)
+    warn_if_slow(len(found.entries), times=4)
+    basis = nonconserved_basis(found.entries, iteration._tolerance)
     inputs = np.concatenate(
-        [np.zeros((len(found.matrix), 0)), *(G * scale for G in found.noise)], 1
+        [np.zeros((len(found.entries), 0)), *(G * scale for G in found.noise)], 1
     )
     within = basis.T @ inputs
     leak = np.abs(inputs - basis @ within).max(initial=0.0)
@@ -229,7 +229,7 @@ def build_noisy_map(
             f"{algorithm.name} accumulates noise in an undamped mode, so its variance grows "
             "without bound"
         )
-    core = basis.T @ found.matrix @ basis
+    core = basis.T @ found.entries @ basis
     # x is linear in s, so unpacking the basis vectors gives their x components.
     rows = [iteration.unpack(column)["x"].ravel() for column in basis.T]
     X = np.reshape(rows, (basis.shape[1], size)).T

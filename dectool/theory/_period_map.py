@@ -18,6 +18,7 @@ from typing import Any, NoReturn, cast, final
 
 import numpy as np
 
+from dectool._runtime._run import run
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm, State
 from dectool.communicator import Communicator
@@ -27,7 +28,7 @@ from dectool.problems._oracle import Batch, Oracle
 from dectool.theory._arguments import Floats
 from dectool.theory._coin import Coin, create_step_error
 from dectool.theory._split import split_fields
-from dectool.theory._stepper import Stepper
+from dectool.theory._stepper import Stepper, flatten_state
 from dectool.theory._units import find_units
 from dectool.topology import Schedule, Topology
 
@@ -148,6 +149,20 @@ class PeriodMap:
         self._settled: set[str] = set()
         self._stepper = Stepper(comm, algorithm, schedule, partial(_ProbingOracle, self), coin)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the communicator, so that a prediction that keeps this map can be pickled."""
+        return {**vars(self), "_stepper": self._stepper.kind}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+        def program(comm: Communicator) -> None:
+            new_oracle = partial(_ProbingOracle, self)
+            self._stepper = Stepper(comm, self.algorithm, self.schedule, new_oracle, self.coin)
+
+        run(program, self.problem.size, backend="stacked", topology=self.schedule)
+        self._stepper.kind = state["_stepper"]
+
     def warm_up(self, x0: Floats, periods: int = WARM, settle: bool = False) -> list[State]:
         """Return the states from step 0 to the end of the warm-up, whose last one defines s.
 
@@ -162,7 +177,38 @@ class PeriodMap:
         self._warm = periods
         states = self._run_from(x0)
         self._settled = self._settle(x0, states) if settle else set()
-        state = states[-1]
+        self._define(states[-1])
+        return states
+
+    def resume(self, x0: Floats, given: Mapping[str, Any], step: int) -> State:
+        """Return the state at the end of the period that follows a state; it replaces the warm-up.
+
+        Args:
+            x0: Starting points, (n, d).
+            given: The state of all ranks, as a history has it.
+            step: The number of steps that led to it.
+
+        Raises:
+            ArgumentError: The state is not one of this algorithm.
+        """
+        name = self.algorithm.name
+        initial = self._stepper.init(x0)
+        state = State(**{key: _widen(value) for key, value in flatten_state(given).items()})
+        if missing := [key for key in initial if key not in state]:
+            raise ArgumentError(
+                f"at lacks {', '.join(missing)} of the state of {name}; pass the history of a run "
+                "of this algorithm, or its whole history.state"
+            )
+        state = State(**{**state, "x": np.reshape(state["x"], x0.shape)})
+        for k in range(
+            self._warm * self.period + step % self.period, (self._warm + 1) * self.period
+        ):
+            state = self._stepper.step(state, k)
+        self._define(state)
+        return state
+
+    def _define(self, state: State) -> None:
+        """Make the arrays of floats of a state the parts of s, and check that no more changes."""
         after = self.run(state)[-1]
         self.draws = self._stepper.draws
         self.fields = {
@@ -175,7 +221,6 @@ class PeriodMap:
         self.share(state)
         # A mask, such as an active set, follows the iterates and may come to rest with them.
         self.refuse_changes([name for name in self.changes(after) if not _is_mask(state.get(name))])
-        return states
 
     def choose_units(self, x0: Floats, gradient_unit: float) -> None:
         """Measure the arrays of s that are gradients in this unit."""
@@ -297,6 +342,14 @@ class PeriodMap:
         starts = range(0, columns.shape[1], _COLUMNS)
         return np.concatenate([self._apply_chunk(columns[:, k : k + _COLUMNS]) for k in starts], 1)
 
+    def multiply(self, constant: Floats, v: Floats) -> Floats:
+        """Return M v, if the period is s⁺ = M s + ``constant``."""
+        # A large state makes the rounding error of the constant negligible.
+        wanted = 1024.0 * max(1.0, float(np.abs(constant).max()))
+        shift = math.frexp(wanted)[1] - math.frexp(float(np.abs(v).max()))[1]
+        with self.skip_watching():
+            return np.ldexp(self.apply(np.ldexp(v, shift)) - constant, -shift)
+
     def apply_noisy(self, s: Floats, noise: Mapping[int, Floats]) -> Floats:
         """Apply a period to a vector, with noise (n, d) in the gradients of some minibatches."""
         self.noise = noise
@@ -384,6 +437,11 @@ def is_close(actual: Floats, expected: Floats, source: Floats | None = None) -> 
 
 def _has(state: State, name: str, shape: tuple[int, ...]) -> bool:
     return name in state and np.shape(state[name]) == shape
+
+
+def _widen(value: Any) -> Any:
+    is_floats = isinstance(value, np.ndarray) and value.dtype.kind == "f"
+    return value.astype(np.float64) if is_floats else value
 
 
 def _is_mask(value: Any) -> bool:

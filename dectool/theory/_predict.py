@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, final
@@ -19,6 +20,8 @@ from dectool.theory._fixed_point import FixedPoint, solve_fixed_point
 from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import is_quadratic
 from dectool.theory._probe import ProbedMap, probe_algorithm
+from dectool.theory._setting import At, resolve_setting
+from dectool.theory._split import LONG
 from dectool.topology import Schedule, Topology, as_schedule
 
 COLUMNS = ("distance", "consensus_error", "gap")
@@ -32,7 +35,7 @@ class Prediction:
 
     Attributes:
         algorithm: The algorithm, with its hyperparameters.
-        problem: The n local functions.
+        problem: The n local functions, or a stand-in for a prediction without them.
         topology: Name of the topology.
         iteration: The affine map of a period.
         limit: The fixed point, to which the iterates converge if the rate is below 1.
@@ -52,10 +55,28 @@ class Prediction:
     _found: ProbedMap
 
     def __repr__(self) -> str:
+        bias = f", bias {self.bias:.9g}" if self._has_optimum else ""
         return (
-            f"<Prediction of {self.algorithm.name} on {self.topology}: rate {self.rate:.9g}, "
-            f"bias {self.bias:.9g}>"
+            f"<Prediction of {self.algorithm.name} on {self.topology}: rate {self.rate:.9g}{bias}>"
         )
+
+    @property
+    def _has_optimum(self) -> bool:
+        return not math.isnan(self.bias)
+
+    @property
+    def _origin(self) -> Floats:
+        """What distances refer to: the optimum, (d,), or the limit, (n, d), if there is none."""
+        if self._has_optimum:
+            return np.reshape(self.problem.optimum, -1)
+        return self.limit.x.reshape(self.x0.shape)
+
+    def _measure(self, X: Floats) -> dict[str, float]:
+        """Return the metrics of iterates, (n, d)."""
+        row = measure(self.problem, X, optimum=self._has_optimum)
+        if not self._has_optimum:
+            row["distance"] = float(np.linalg.norm(X - self._origin))
+        return row
 
     @property
     def rate(self) -> float:
@@ -64,7 +85,7 @@ class Prediction:
 
     @property
     def bias(self) -> float:
-        r"""Distance :math:`\|X_\infty - 1 x^{*\top}\|_F` of the limit from the optimum."""
+        r"""Distance :math:`\|X_\infty - 1 x^{*\top}\|_F` of the limit from the optimum, or NaN."""
         return self.limit.bias
 
     @property
@@ -88,7 +109,7 @@ class Prediction:
         if not self.exact:
             what = f"{self.problem.name} is not quadratic"
             if not self._found.is_global:
-                what = f"{self.algorithm.name} is not affine everywhere"
+                what = f"{self.algorithm.name} is not affine everywhere, or was linearized with at="
             raise ArgumentError(f"{what}, so only rate and limit are predicted")
         M, c = self._found.matrix, self._found.constant
         s, done, last, found = self._found.warm, len(self._found.first) - 1, 0, []
@@ -113,18 +134,24 @@ class Prediction:
             steps: Step counts, in ascending order.
 
         Returns:
-            One array (K,) each for "distance", "consensus_error" and "gap".
+            One array (K,) each for "distance", "consensus_error" and "gap". Without a problem, the
+            distance is that from the limit, and the gap is NaN.
 
         Raises:
             ArgumentError: The problem is not quadratic, or a step is negative or out of order.
         """
-        rows = [measure(self.problem, X, optimum=True) for X in self.iterates(steps)]
+        rows = [self._measure(X) for X in self.iterates(steps)]
         return {name: np.array([row[name] for row in rows]) for name in COLUMNS}
 
 
 @holds_caches
 def predict(
-    algorithm: Algorithm, problem: Problem, topology: Topology | Schedule, x0: Any = None
+    algorithm: Algorithm,
+    problem: Problem | None,
+    topology: Topology | Schedule,
+    x0: Any = None,
+    *,
+    at: At = None,
 ) -> Prediction:
     r"""Predict the trajectory, rate and limit of an algorithm.
 
@@ -135,7 +162,10 @@ def predict(
     On other problems, only the rate near the limit and, to first order, the bias are predicted.
 
     A step that is not affine, as with a projection, a clip or a regularizer, runs from ``x0`` until
-    it comes to rest. The prediction is that limit and the rate of the Jacobian there.
+    it comes to rest. The prediction is that limit and the rate of the Jacobian there. If you
+    have that run already, pass it as ``at``.
+
+    A large state needs no matrix, and its rate is an estimate; see :doc:`/reference/predictions`.
 
     Whether a step is affine is tested on random states and, for your own code, on states along the
     run. A nonlinearity that acts only between those states is missed, whereas
@@ -143,14 +173,17 @@ def predict(
 
     Args:
         algorithm: An algorithm with constant hyperparameters.
-        problem: n local functions of d variables.
+        problem: n local functions of d variables; ``None`` if the algorithm has its own data.
         topology: A topology, or a periodic schedule. For random graphs, use
             :func:`dectool.theory.rate` and :func:`dectool.theory.mean_square_error`.
-        x0: Starting points, as for :func:`dectool.solve`; default: the problem's own.
+        x0: Starting points, as for :func:`dectool.solve`; default: those of the history ``at``, or
+            the problem's own.
+        at: A history or a state that is at rest. The step is linearized there, with the problem's
+            own gradients.
 
     Raises:
         ArgumentError: :func:`dectool.theory.iteration` does not support the algorithm, the map has
-            no fixed point, or ``x0`` has the wrong shape.
+            no fixed point, ``x0`` has the wrong shape, or ``at`` is not at rest or at a kink.
 
     Example:
         >>> from dectool import algorithms, problems, topology
@@ -161,10 +194,15 @@ def predict(
         >>> found.trajectory([0, 10, 20])["distance"].round(6)
         array([1.414214, 0.470946, 0.471404])
     """
-    found, period = probe_algorithm(algorithm, problem, topology, x0, within=True)
+    problem, x0, end = resolve_setting(problem, topology, x0, at)
+    found, period = probe_algorithm(
+        algorithm, problem, topology, x0, within=True, seconds=LONG, end=end
+    )
     iteration = Iteration.of(found, period)
-    exact = found.quadratic is not None and (
-        not algorithm.uses_gradient or is_quadratic(problem, found.quadratic, found.start)
+    exact = found.is_global and (
+        found.quadratic is None
+        or not algorithm.uses_gradient
+        or is_quadratic(problem, found.quadratic, found.start)
     )
     return Prediction(
         algorithm=algorithm,

@@ -3,6 +3,8 @@
 A step that is affine everywhere runs on unit states, with the quadratic model of the problem. Any
 other step is linearized where its run comes to rest. Published block matrices only test this map;
 they are not a second implementation. Earlier iterates are taken from the warm-up itself.
+
+If the dense matrix takes too long, an :class:`Operator` stands for it, and passes the same tests.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, cached_property, partial
 from typing import Any, final
 
 import numpy as np
@@ -23,11 +25,14 @@ from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.problems import Problem, Quadratic
-from dectool.problems._memory import check_memory
+from dectool.problems.objectives._absent import NoProblem
 from dectool.theory._arguments import Floats, check_algorithm, check_problem
-from dectool.theory._linearize import as_quadratic, check_deterministic
+from dectool.theory._linearize import WrongHessianError, as_quadratic, check_deterministic
+from dectool.theory._newton import find_affine_limit
+from dectool.theory._operator import Matrix, Operator, check_matrix_fits
 from dectool.theory._period_map import WARM, ChangingError, PeriodMap, is_close
-from dectool.theory._rest import Rest, find_rest
+from dectool.theory._rest import Rest, check_rest, find_rest
+from dectool.theory._setting import RunEnd
 from dectool.theory._split import BasisChange, choose_basis, visit
 from dectool.theory._units import find_gradient_unit, spread_units
 from dectool.topology import Schedule, Topology, as_schedule
@@ -39,7 +44,7 @@ class ProbedMap:
     r"""The extracted map of one period, :math:`s^+ = M s + c + \sum_j G_j \xi_j`.
 
     Attributes:
-        matrix: M, shape (N, N).
+        matrix: M, shape (N, N), or its products.
         constant: c, shape (N,).
         fields: Names and shapes of the arrays that make up s.
         noise: One G of shape (N, n d) for each minibatch of a period; :math:`\xi_j` is
@@ -58,16 +63,17 @@ class ProbedMap:
         rest: If it is not, the end of the run, where the map is its linearization.
         shared: The values of the state outside s at that end.
         units: The unit of each entry of s, in which all the vectors and matrices here are.
+        probe_dense: Extracts the map again, as a dense matrix.
     """
 
-    matrix: Floats
+    matrix: Matrix
     constant: Floats
     fields: Mapping[str, tuple[int, ...]]
     warm: Floats
     early: Floats
     first: list[Floats]
     noise: list[Floats]
-    within: list[tuple[Floats, Floats]]
+    within: list[tuple[Matrix, Floats]]
     turn: BasisChange
     start: Floats
     quadratic: Quadratic | None
@@ -76,6 +82,20 @@ class ProbedMap:
     rest: Rest | None = None
     shared: Mapping[str, Any] | None = None
     units: Floats | float = 1.0
+    probe_dense: Callable[[], tuple[ProbedMap, int]] | None = None
+
+    @cached_property
+    def dense(self) -> ProbedMap:
+        """The same map with a dense matrix; ArgumentError if memory does not hold that."""
+        if self.probe_dense is None:
+            return self
+        check_matrix_fits(len(self.constant))
+        return self.probe_dense()[0]
+
+    @property
+    def entries(self) -> Floats:
+        """The dense matrix."""
+        return self.dense.entries if isinstance(self.matrix, Operator) else self.matrix
 
 
 def probe_algorithm(
@@ -85,6 +105,10 @@ def probe_algorithm(
     x0: Any = None,
     noise: bool = False,
     within: bool = False,
+    *,
+    seconds: float = math.inf,
+    end: RunEnd | None = None,
+    tests_run: bool = True,
 ) -> tuple[ProbedMap, int]:
     """Return the affine map of an algorithm, and the steps that the map covers.
 
@@ -95,6 +119,10 @@ def probe_algorithm(
         x0: Starting points; default: the problem's own.
         noise: Whether to also extract the noise input matrices.
         within: Whether to also extract the maps to the steps within a period of an affine step.
+        seconds: Nominal time [s] of a dense matrix and its eigenvalues, above which the map has
+            only products. Noise needs the matrix.
+        end: The state at which to linearize, instead of the limit of the run from x0.
+        tests_run: Whether products are tested along the run too, which needs the rate and limit.
 
     Raises:
         NoRateError: The step is not affine, and has no limit or no Jacobian there.
@@ -111,23 +139,22 @@ def probe_algorithm(
         )
     start = check_setting(algorithm, problem, x0, noise)
     period = math.lcm(schedule.period, algorithm.period)
-    _check_size(start.size)
-    quadratic, obstacle = _choose_model(problem)
+    if seconds == math.inf:
+        check_matrix_fits(start.size)
+    model, obstacle = (problem, None) if end is not None else _choose_model(problem)
     maps: list[ProbedMap] = []
 
     def program(comm: Communicator) -> None:
         new_map = partial(PeriodMap, comm, algorithm, problem, schedule=schedule)
-        probed = None
+        reader = _Reader(new_map, problem, start, noise, within, seconds, tests_run)
         # With too large a step size, the iterates may overflow while the weights converge.
         with np.errstate(all="ignore"):
-            if problem.regularizer is None:
-                on_model = partial(new_map, quadratic, within=within)
-                probed = _read_if_affine(on_model, quadratic, start, noise)
-            maps.append(probed or _read_at_rest(new_map(problem), start, noise))
+            maps.append(reader.read(model, obstacle) if end is None else reader.read_at_rest(end))
 
     run(program, problem.size, backend="stacked", topology=schedule)
-    if obstacle is not None and maps[0].is_global:
-        raise obstacle
+    if isinstance(maps[0].matrix, Operator):
+        setting = algorithm, problem, schedule, start, noise, within
+        maps[0].probe_dense = partial(probe_algorithm, *setting, end=end)
     return maps[0], period
 
 
@@ -175,21 +202,13 @@ def check_setting(algorithm: Algorithm, problem: Problem, x0: Any, noise: bool) 
     return np.broadcast_to(start.reshape(-1, problem.dim), shape).copy()
 
 
-def _check_size(unknowns: int) -> None:
-    """Check that memory holds the iteration matrix, and the three more that computing it takes."""
-    check_memory(
-        4 * 8 * unknowns**2,
-        f"the iteration matrix of at least {unknowns:,} state variables",
-        "use fewer ranks or variables, bound the rate with theory.certify or theory.bounds, or "
-        "measure it with dectool.solve",
-    )
-
-
-def _choose_model(problem: Problem) -> tuple[Quadratic, ArgumentError | None]:
+def _choose_model(problem: Problem) -> tuple[Problem, ArgumentError | None]:
     """Return the quadratic model of a problem, or a stand-in and the reason that it has none.
 
     A step that is not affine needs no model: with a projection, f need not have a minimizer.
     """
+    if isinstance(problem, NoProblem):
+        return problem, None
     try:
         return as_quadratic(problem), None
     except ArgumentError as error:
@@ -197,80 +216,152 @@ def _choose_model(problem: Problem) -> tuple[Quadratic, ArgumentError | None]:
         return Quadratic(h=h, b=b), error
 
 
-def _read_if_affine(
-    new_map: Callable[[], PeriodMap], quadratic: Quadratic, x0: Floats, noise: bool
-) -> ProbedMap | None:
-    """Return the map of a step that is affine everywhere, and ``None`` for any other step."""
-    try:
-        with suppress(ChangingError):
-            if probed := _read_units(new_map(), quadratic, x0, noise, settle=False):
-                return probed
-        # Retry with converging weights and counts (push-sum, RelaySum) held constant.
-        return _read_units(new_map(), quadratic, x0, noise, settle=True)
-    except _OutsideDomainError:
-        return None
-
-
 class _OutsideDomainError(ArgumentError):
     """A step works on the states of its run, and fails on another state."""
 
 
-def _read_units(
-    period: PeriodMap, quadratic: Quadratic, x0: Floats, noise: bool, *, settle: bool
-) -> ProbedMap | None:
-    """Return the map that unit states give, or ``None`` if it fails on another state."""
-    unit = find_gradient_unit(quadratic)
-    period.choose_units(x0, unit)
-    first = period.warm_up(x0, max(WARM, quadratic.size) if settle else WARM, settle)
-    warm = period.pack(first[-1])
-    # A queue of past iterates may not be full yet after the first periods.
-    soon = first[WARM * period.period]
-    early = period.pack(soon) if period.fits(soon) else warm
-    _check_size(total := len(warm))
-    turn = choose_basis(period.fields, quadratic, period.schedule)
-    try:
+@final
+@dataclass(frozen=True, eq=False)
+class _Reader:
+    """Extracts a map; ``new_map`` takes a model, and the rest is as in :func:`probe_algorithm`."""
+
+    new_map: Callable[..., PeriodMap]
+    problem: Problem
+    x0: Floats
+    noise: bool
+    within: bool
+    seconds: float
+    tests_run: bool
+
+    def read(self, model: Problem, obstacle: ArgumentError | None) -> ProbedMap:
+        """Return the map, given the results of :func:`_choose_model`."""
+        probed = self._read_if_affine(model) if self.problem.regularizer is None else None
+        if probed is None:
+            return self.read_at_rest()
+        if obstacle is None:
+            return probed
+        # The gradients of a saddle point problem can be affine, although it has no minimum.
+        check_deterministic(self.problem, self.x0)
+        is_usable = not (self.noise or isinstance(obstacle, WrongHessianError))
+        if is_usable and (probed := self._read_if_affine(self.problem)):
+            return probed
+        raise obstacle
+
+    def _read_if_affine(self, model: Problem) -> ProbedMap | None:
+        """Return the map of a step that is affine everywhere, and ``None`` for any other step."""
+        try:
+            with suppress(ChangingError):
+                if probed := self._read_units(model, settle=False):
+                    return probed
+            # Retry with converging weights and counts (push-sum, RelaySum) held constant.
+            return self._read_units(model, settle=True)
+        except _OutsideDomainError:
+            return None
+
+    def _read_units(self, model: Problem, *, settle: bool) -> ProbedMap | None:
+        """Return the map that unit states give, or ``None`` if it fails on another state."""
+        period, x0 = self.new_map(model, within=self.within), self.x0
+        unit = find_gradient_unit(model)
+        period.choose_units(x0, unit)
+        first = period.warm_up(x0, max(WARM, model.size) if settle else WARM, settle)
+        warm = period.pack(first[-1])
+        # A queue of past iterates may not be full yet after the first periods.
+        soon = first[WARM * period.period]
+        early = period.pack(soon) if period.fits(soon) else warm
+        total = len(warm)
+        try:
+            matrix, constant, turn = self._extract(period, total)
+            M, c = matrix[:total], constant[:total]
+            if isinstance(matrix, Operator) and not period.changes(first[0]):
+                early = period.pack(first[0])  # GMRES loses the digits by which a state has grown
+            for s in _test_states(period.algorithm, M, c, warm, turn, self.tests_run):
+                states = period.run_vector(s)
+                if period.changes(states[-1]):
+                    return None
+                if not is_close(period.rows(states), matrix @ s + constant, s):
+                    return None
+                if isinstance(matrix, Operator) and not _is_additive(matrix, s):
+                    return None
+        except DectoolError:
+            raise
+        except Exception as error:
+            raise _OutsideDomainError(f"{period.algorithm.name} fails on a test state") from error
+        s = np.random.default_rng(0).normal(size=total)
+        period.check_period(s, matrix @ s + constant)
+        inputs = []
+        if self.noise:
+            inputs = _probe_noise(period, np.zeros(total), lambda push: (push(unit) - c) / unit)
+        # The rows after the first `total` hold the iterates of the period's intermediate steps.
+        places = range(total, len(constant), x0.size)
+        return ProbedMap(
+            matrix=M,
+            constant=c,
+            fields=period.fields,
+            warm=warm,
+            early=early,
+            first=[np.array(state["x"]) for state in first],
+            noise=inputs,
+            within=[(matrix[p : p + x0.size], constant[p : p + x0.size]) for p in places],
+            turn=turn,
+            start=x0,
+            quadratic=model if isinstance(model, Quadratic) else None,
+            schedule=period.schedule,
+            is_global=True,
+            units=spread_units(period.units, period.fields),
+        )
+
+    def _extract(self, period: PeriodMap, total: int) -> tuple[Matrix, Floats, BasisChange]:
+        """Return all rows of M and c, and the basis in which a dense M has blocks."""
         constant = period.apply_affine(np.zeros((total, 1)))[:, 0]
-        matrix = period.apply_affine(np.eye(total)) - constant[:, None]
-        M, c = matrix[:total], constant[:total]
-        for s in _test_states(period.algorithm, M, c, warm, turn):
-            states = period.run_vector(s)
-            if period.changes(states[-1]):
-                return None
-            if not is_close(period.rows(states), matrix @ s + constant, s):
-                return None
-    except DectoolError:
-        raise
-    except Exception as error:
-        raise _OutsideDomainError(f"{period.algorithm.name} fails on a test state") from error
-    s = np.random.default_rng(0).normal(size=total)
-    period.check_period(s, matrix @ s + constant)
-    inputs = []
-    if noise:
-        inputs = _probe_noise(period, np.zeros(total), lambda push: (push(unit) - c) / unit)
-    iterates = [np.array(state["x"]) for state in first]
-    # The rows after the first `total` hold the iterates of the period's intermediate steps.
-    places = range(total, len(matrix), x0.size)
-    within = [(matrix[p : p + x0.size], constant[p : p + x0.size]) for p in places]
-    return ProbedMap(
-        matrix=M,
-        constant=c,
-        fields=period.fields,
-        warm=warm,
-        early=early,
-        first=iterates,
-        noise=inputs,
-        within=within,
-        turn=turn,
-        start=x0,
-        quadratic=quadratic,
-        schedule=period.schedule,
-        is_global=True,
-        units=spread_units(period.units, period.fields),
-    )
+        choose_turn = cache(partial(choose_basis, period.fields, period.model, period.schedule))
+        operator = Operator(partial(period.multiply, constant), period.fields, period.period)
+        if not operator[:total].is_cheap_to_build(self.seconds, choose_turn):
+            return operator, constant, BasisChange(period.fields)
+        check_matrix_fits(total)
+        return period.apply_affine(np.eye(total)) - constant[:, None], constant, choose_turn()
+
+    def read_at_rest(self, end: RunEnd | None = None) -> ProbedMap:
+        """Return the linearization of a step at the limit of its run, or at the end of a run."""
+        period, x0 = self.new_map(self.problem), self.x0
+        check_deterministic(self.problem, x0)
+        if end is not None:
+            state = period.resume(x0, end.state, end.step)
+            warm, iterates = period.pack(state), [x0]
+            rest = check_rest(period, x0, state, end.step, self.seconds)
+        else:
+            try:
+                first = period.warm_up(x0)
+            except ChangingError:
+                first = period.warm_up(x0, max(WARM, self.problem.size))
+            warm, iterates = period.pack(first[-1]), [np.array(state["x"]) for state in first]
+            if self.seconds == math.inf:
+                check_matrix_fits(len(warm))
+            rest = find_rest(period, first, self.seconds)
+        M, h = rest.jacobian.matrix, rest.jacobian.spacing
+        inputs = []
+        if self.noise:
+            inputs = _probe_noise(period, rest.state, lambda push: (push(h) - push(-h)) / (2.0 * h))
+        return ProbedMap(
+            matrix=M,
+            constant=rest.state - M @ rest.state,
+            fields=period.fields,
+            warm=warm,
+            early=warm,
+            first=iterates,
+            noise=inputs,
+            within=[],
+            turn=BasisChange(period.fields),
+            start=x0,
+            quadratic=None,
+            schedule=period.schedule,
+            is_global=False,
+            rest=rest,
+            shared=period.shared,
+        )
 
 
 def _test_states(
-    algorithm: Algorithm, M: Floats, c: Floats, warm: Floats, turn: BasisChange
+    algorithm: Algorithm, M: Matrix, c: Floats, warm: Floats, turn: BasisChange, tests_run: bool
 ) -> Iterator[Floats]:
     """Yield states on which an affine step must equal M s + c."""
     s = np.random.default_rng(0).normal(size=len(warm))
@@ -286,41 +377,31 @@ def _test_states(
             yield warm
         return
     yield -far  # a bound may have one side
-    if is_finite:
-        # As long as the step is affine, these are states of the run, up to its limit.
+    # As long as the step is affine, these are states of the run, up to its limit.
+    if is_finite and not isinstance(M, Operator):
         yield from visit(M, c, warm, turn)
+    elif is_finite and isinstance(M, Operator) and tests_run:
+        yield from _visit_by_products(M, c, warm)
 
 
-def _read_at_rest(period: PeriodMap, x0: Floats, noise: bool) -> ProbedMap:
-    """Return the linearization of a step at the limit of its run."""
-    check_deterministic(period.problem, x0)
-    try:
-        first = period.warm_up(x0)
-    except ChangingError:
-        first = period.warm_up(x0, max(WARM, period.problem.size))
-    _check_size(len(warm := period.pack(first[-1])))
-    rest = find_rest(period, first)
-    M, h = rest.jacobian.matrix, rest.jacobian.spacing
-    inputs = []
-    if noise:
-        inputs = _probe_noise(period, rest.state, lambda push: (push(h) - push(-h)) / (2.0 * h))
-    return ProbedMap(
-        matrix=M,
-        constant=rest.state - M @ rest.state,
-        fields=period.fields,
-        warm=warm,
-        early=warm,
-        first=[np.array(state["x"]) for state in first],
-        noise=inputs,
-        within=[],
-        turn=BasisChange(period.fields),
-        start=x0,
-        quadratic=None,
-        schedule=period.schedule,
-        is_global=False,
-        rest=rest,
-        shared=period.shared,
-    )
+def _visit_by_products(M: Operator, c: Floats, warm: Floats) -> Iterator[Floats]:
+    """Yield states of the first periods of s⁺ = M s + c, and then of the line to its limit."""
+    s = warm
+    for count in range(128):
+        if not np.abs(s).max() < 1e100:
+            return
+        if count & (count + 1) == 0:  # 0, 1, 3, 7, ...
+            yield s
+        s = M @ s + c
+    if M.rate.value < 1.0:
+        limit, _ = find_affine_limit(M, c, s)
+        yield from (limit + (s - limit) * 4.0**-k for k in range(16))
+
+
+def _is_additive(M: Operator, s: Floats) -> bool:
+    """Return whether M s is the sum of two products, which fails for a median or top-k."""
+    part = float(np.abs(s).max()) * np.random.default_rng(1).normal(size=len(s))
+    return is_close(M @ part + M @ (s - part), M @ s, 1e3 * part)
 
 
 def _probe_noise(

@@ -7,7 +7,6 @@ import math
 import numpy as np
 
 from dectool.history import History
-from dectool.metrics import measure
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check
 from dectool.theory._linearize import curvature_at
@@ -38,21 +37,31 @@ class ExpectedRecords:
         known = ~np.isnan(history["distance"])
         self._recorded = {"distance": known, "consensus_error": known | True, "gap": known}
         self._recorded["grad_norm"] = ~known & np.isfinite(history["consensus_error"])
-        rows = [measure(problem, X, optimum=True) for X in iterates]
+        # A metric of the user's has another meaning, and an own distance ends those of the problem.
+        unknown = {*history.about.get("replaced", ())}
+        self._lacks_distance = "distance" in unknown or not prediction._has_optimum
+        if self._lacks_distance:
+            unknown |= {"distance", "gap", "grad_norm"}
+        for name in unknown & {*self._recorded}:
+            self._recorded[name] = known & False
+        rows = [prediction._measure(X) for X in iterates]
         self._columns = {name: np.array([row[name] for row in rows]) for name in self._recorded}
         # Squares overflow soon after this distance, at a step that depends on rounding.
         self._huge = float(np.finfo(history.x0.dtype).max) ** 0.4
         distance = self._columns["distance"] = np.fmin(self._columns["distance"], self._huge)
         # A column may be pure rounding error, so its own values are no scale. Later distances are
         # left out because those of a diverging run would hide every earlier error.
-        away = float(np.linalg.norm(problem.optimum)) * math.sqrt(problem.size)
+        origin = prediction._origin
+        away = float(np.linalg.norm(origin)) * math.sqrt(prediction.x0.size // origin.size)
         reach = np.maximum(np.maximum.accumulate(distance), max(1e-6 * away, 1e-150))
         model, limit = prediction._found.quadratic, prediction.limit.x.reshape(problem.size, -1)
-        L = curvature_at(problem, limit) if model is None else model.L
+        L = 0.0 if model is None else model.L
+        if model is None and not self._lacks_distance:
+            L = curvature_at(problem, limit)
         slope = L * reach / math.sqrt(problem.size)
         # Except on quadratics, the gap is a difference of two values and has their rounding error.
         is_plain = problem is model
-        least = 0.0 if is_plain else 1e-4 * abs(problem.optimal_value)
+        least = 0.0 if is_plain or self._lacks_distance else 1e-4 * abs(problem.optimal_value)
         gap = np.fmax(slope * reach / (2 * math.sqrt(problem.size)), np.abs(self._columns["gap"]))
         self._scales = {
             "distance": reach,
@@ -103,4 +112,18 @@ class ExpectedRecords:
                     float(allowed[worst]),
                 )
             )
+        if self._lacks_distance and count == len(self._iterates) and self._history._has_state:
+            checks.append(self._check_last(float(allowed[-1])))
         return tuple(checks)
+
+    def _check_last(self, allowed: float) -> Check:
+        """Return the check of the last iterates, since the consensus error misses their mean."""
+        expected = self._iterates[-1]
+        measured = np.reshape(self._history.x, expected.shape)
+        error = float(np.linalg.norm(measured - expected) / self._scales["distance"][-1])
+        if self._columns["distance"][-1] >= self._huge:
+            error = 0.0
+        norms = float(np.linalg.norm(measured)), float(np.linalg.norm(expected))
+        return Check(
+            f"norm of x (step {self._history.step}; error of x, relative)", *norms, error, allowed
+        )

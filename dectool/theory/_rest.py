@@ -2,23 +2,36 @@
 
 Which projections and clips are active at the limit, and often the limit itself, depend on the
 path. So the algorithm runs from its starting points on the problem's own gradients. Newton's method
-shortens a slow run only once the Jacobian at its result describes the rest of the path.
+shortens a slow run only once the Jacobian at its result describes the rest of the path. For a large
+state, or one that the user gives, it covers only the last thousandth of the state's size.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import NoReturn, final
 
 import numpy as np
 
+from dectool._display._progress import progress_bar, refresh_progress
 from dectool.algorithms import State
 from dectool.errors import ArgumentError
 from dectool.theory._arguments import Floats
 from dectool.theory._jacobian import Jacobian, Neighborhood, evaluate
+from dectool.theory._newton import find_fixed_point
+from dectool.theory._operator import Operator, matrix_fits
 from dectool.theory._period_map import PeriodMap
-from dectool.theory._split import CONSERVED, BasisChange, nonconserved_basis, split_fields, visit
+from dectool.theory._split import (
+    CONSERVED,
+    EIGENVALUE_SECONDS,
+    BasisChange,
+    nonconserved_basis,
+    split_fields,
+    visit,
+)
 
 _MOST = 2**15
 """Steps after which a run that is not at rest is given up."""
@@ -37,6 +50,9 @@ _ROUNDING = 1e-11
 
 _LINEAR = 1e-2
 """Error of the Jacobian's prediction, relative to the motion, up to which a run follows it."""
+
+_NEAR = 1e-3
+"""Distance from a fixed point, relative to the state, within which a run is taken to end there."""
 
 
 class NoRateError(ArgumentError):
@@ -61,30 +77,89 @@ class Rest:
     linear_from: int
 
 
-def find_rest(period: PeriodMap, first: list[State]) -> Rest:
+def find_rest(period: PeriodMap, first: list[State], seconds: float) -> Rest:
     """Continue a run from the states of its warm-up, and return its end.
+
+    The Jacobian is a dense matrix if that takes at most ``seconds``.
 
     Raises:
         NoRateError: The run diverges, cycles, drifts or keeps moving, or its limit is at a kink.
         ArgumentError: The step depends on its number.
     """
-    return _RestSearch(period, first).finish()
+    return _RestSearch(period, first[0]["x"], first[-1], len(first) - 1, seconds).finish()
+
+
+def check_rest(period: PeriodMap, x0: Floats, state: State, step: int, seconds: float) -> Rest:
+    """Return the fixed point at which a run from x0 has ended, after ``step`` steps.
+
+    Raises:
+        NoRateError: The state is not near a fixed point, or that is at a kink.
+        ArgumentError: The step depends on its number.
+    """
+    return _RestSearch(period, x0, state, step, seconds).confirm()
 
 
 @final
 class _RestSearch:
-    def __init__(self, period: PeriodMap, first: list[State]) -> None:
+    def __init__(
+        self, period: PeriodMap, x0: Floats, state: State, steps: int, seconds: float
+    ) -> None:
         self._period = period
-        self._state = first[-1]
+        self._seconds = seconds
+        self._state = state
         self._s = period.pack(self._state)
         self._motion = np.zeros_like(self._s)
-        self._warm_steps = len(first) - 1
+        self._warm_steps = steps
         self._count = 0
-        self._peak = _size(first[0]["x"])
+        self._peak = _size(x0)
         # The number of a period and the states at its two ends, at growing intervals.
         self._samples: list[tuple[int, Floats, Floats]] = []
 
+    def confirm(self) -> Rest:
+        """Return the fixed point next to the state."""
+        self._check_period(self._s)
+        motion = self._advance()
+        limit, is_found = self._polish()
+        if not is_found:
+            distance = _size(limit - self._s)
+            left = f", and is about {distance:.3g} from its limit" if distance > motion else ""
+            raise NoRateError(
+                f"at is not at rest: {self._fastest()} still moves by {motion:.3g} in "
+                f"{self._period.period} step(s) of {self._period.algorithm.name}{left}; continue "
+                "the run with solve(..., resume=history), and pass the same algorithm, problem "
+                "and topology to both"
+            )
+        self._s = limit
+        return self._rest_here()
+
+    def _polish(self) -> tuple[Floats, bool]:
+        """Return the result of Newton's method, and whether it is a fixed point near the state."""
+        size = max(_size(self._s), min(self._peak, 1.0))
+        if not _size(self._motion) <= _NEAR * size:
+            return self._s, False
+        if _size(self._motion) <= _AT_REST * self._scale(self._s):
+            return self._s, True
+
+        def linearize(s: Floats) -> Operator:
+            return Neighborhood(self._period, s, self._scale(s)).operator()
+
+        step = partial(evaluate, self._period)
+        limit, is_found = find_fixed_point(step, linearize, self._s, 1e-4, _NEAR * size)
+        # A state that tends to zero has no rounding error of its own to end at.
+        is_still = _size(step(limit) - limit) <= _AT_REST * size
+        return limit, (is_found or is_still) and _size(limit - self._s) <= _NEAR * size
+
     def finish(self) -> Rest:
+        """Run on until the state is at rest."""
+        with progress_bar(None if self._is_large else False, "run to rest", _MOST) as advance:
+            return self._finish(advance)
+
+    @property
+    def _is_large(self) -> bool:
+        """Whether Newton's method with a dense Jacobian takes too long."""
+        return EIGENVALUE_SECONDS * len(self._s) ** 3 > self._seconds
+
+    def _finish(self, advance: Callable[[int], None]) -> Rest:
         self._check_finite()
         self._check_period(self._s)
         stop, before = _FIRST_REVIEW, math.inf
@@ -93,6 +168,8 @@ class _RestSearch:
             largest = path = 0.0
             while self._count < stop:
                 motion = self._advance()
+                advance(self._step)
+                refresh_progress()
                 if motion <= _AT_REST * self._scale(self._s):
                     return self._rest_here()
                 if _size(self._s - mark) <= 1e-9 * motion and not self._is_rounding(motion):
@@ -104,6 +181,9 @@ class _RestSearch:
             if is_stuck and self._is_rounding(largest):
                 return self._rest_here()
             self._check_drift()
+            is_near = largest < before and motion <= 1e-3 * _NEAR * self._scale(self._s)
+            if self._is_large and is_near and (rest := self._finish_by_products()):
+                return rest
             # A Jacobian costs as much as 2 N periods.
             if stop >= 4 * len(mark) and largest < before and (rest := self._leap()):
                 return rest
@@ -178,7 +258,7 @@ class _RestSearch:
 
     def _rest_here(self) -> Rest:
         self._period.refuse_changes(self._period.changes(self._state))
-        jacobian = Neighborhood(self._period, self._s, self._scale(self._s)).jacobian()
+        jacobian = Neighborhood(self._period, self._s, self._scale(self._s)).jacobian(self._seconds)
         if jacobian is None:
             self._refuse(
                 "it has a kink or a jump at the limit of its run, where its one-sided Jacobians "
@@ -202,12 +282,28 @@ class _RestSearch:
         error = _size(limit + jacobian.matrix @ (before - limit) - after)
         return error <= _LINEAR * _size(after - before) + _ROUNDING * self._scale(limit)
 
-    def _leap(self) -> Rest | None:
-        """Return the end of the run by Newton's method, if the rest of the path is linear."""
+    def _finish_by_products(self) -> Rest | None:
+        """Return the fixed point next to the state, if it is smooth and attracts."""
         if self._period.changes(self._state):
             return None
+        here = Neighborhood(self._period, self._s, self._scale(self._s)).operator()
+        # A dense Jacobian with small blocks is taken where the run itself ends.
+        if here.is_cheap_to_build(self._seconds, lambda: BasisChange({})):
+            return None
+        limit, is_found = self._polish()
+        if not is_found:
+            return None
+        jacobian = Neighborhood(self._period, limit, self._scale(limit)).jacobian(0.0)
+        if jacobian is None or not isinstance(jacobian.matrix, Operator):
+            return None
+        return self._conclude(limit, jacobian) if jacobian.matrix.rate.value < 1.0 else None
+
+    def _leap(self) -> Rest | None:
+        """Return the end of the run by Newton's method, if the rest of the path is linear."""
+        if self._period.changes(self._state) or not matrix_fits(len(self._s)):
+            return None
         here = Neighborhood(self._period, self._s, self._scale(self._s)).jacobian()
-        if here is None:
+        if here is None or isinstance(here.matrix, Operator):
             return None
         basis = nonconserved_basis(here.matrix, _tolerance(here))
         limit = self._solve(here.matrix, basis)
@@ -215,7 +311,7 @@ class _RestSearch:
             return None
         scale = self._scale(limit)
         jacobian = Neighborhood(self._period, limit, scale).jacobian()
-        if jacobian is None:
+        if jacobian is None or isinstance(jacobian.matrix, Operator):
             return None
         # Newton's method keeps a conserved quantity only if that is linear on the way.
         final = nonconserved_basis(jacobian.matrix, _tolerance(jacobian))

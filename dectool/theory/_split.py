@@ -10,7 +10,6 @@ gets larger blocks.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, final
@@ -18,7 +17,8 @@ from typing import Any, final
 import numpy as np
 import scipy.linalg
 
-from dectool.problems import Quadratic
+from dectool._utils._warnings import warn
+from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats, Ints
 from dectool.topology import Schedule
 
@@ -31,10 +31,11 @@ CONSERVED = 1e-11
 _NOISE = 1e-13
 """Entries up to this fraction of the largest one are treated as rounding error."""
 
-_SECONDS = 4e-9
+EIGENVALUE_SECONDS = 4e-9
 """Eigenvalue computation time in seconds per size cubed; measured at size 1,000 on one core."""
 
-_LONG = 60.0
+LONG = 60.0
+"""Nominal time [s] above which a dense matrix is avoided, or announced."""
 
 
 def split_fields(
@@ -105,10 +106,11 @@ class BasisChange:
 
 
 def choose_basis(
-    fields: Mapping[str, tuple[int, ...]], quadratic: Quadratic, schedule: Schedule
+    fields: Mapping[str, tuple[int, ...]], quadratic: Problem, schedule: Schedule
 ) -> BasisChange:
     """Return a basis in which the map of an algorithm should have small blocks."""
-    if sum(math.prod(shape) for shape in fields.values()) <= WHOLE:
+    size = sum(math.prod(shape) for shape in fields.values())
+    if size <= WHOLE or not isinstance(quadratic, Quadratic):
         return BasisChange(fields)
     found = common_eigenvectors(quadratic)
     if found is None:
@@ -190,12 +192,10 @@ def count_near_zero(R: np.ndarray[Any, Any], tolerance: float) -> int:
 
 def warn_if_slow(size: int, times: int = 1) -> None:
     """Warn if the eigenvalues of a map of this size will take more than a minute."""
-    seconds = _SECONDS * times * float(size) ** 3
-    if seconds > _LONG:
-        warnings.warn(
+    seconds = EIGENVALUE_SECONDS * times * float(size) ** 3
+    if seconds > LONG:
+        warn(
             f"the iteration matrix has a {size} x {size} block, whose eigenvalues take about "
-            f"{seconds / 60:.0f} minutes; it is faster with fewer ranks or variables, or with "
-            "Hessians that commute (such as diagonal ones)",
-            RuntimeWarning,
-            stacklevel=2,
+            f"{max(2, round(seconds / 60))} minutes; it is faster with fewer ranks or variables, "
+            "or with Hessians that commute (such as diagonal ones)"
         )

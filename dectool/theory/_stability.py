@@ -6,7 +6,7 @@ import dataclasses
 import math
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import scipy  # it loads its slow submodules at their first use
@@ -16,13 +16,16 @@ from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem, Quadratic
+from dectool.problems.objectives._absent import NoProblem
 from dectool.theory._arguments import check_algorithm
-from dectool.theory._iteration import iteration
+from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import as_quadratic
+from dectool.theory._operator import Operator, matrix_fits
 from dectool.theory._probe import probe_algorithm
 from dectool.theory._rest import NoRateError
 from dectool.theory._search import find_edge, scale_by
-from dectool.theory._split import common_eigenvectors, warn_if_slow
+from dectool.theory._setting import resolve_setting
+from dectool.theory._split import EIGENVALUE_SECONDS, LONG, common_eigenvectors
 from dectool.theory.random_graphs._analysis import RandomGraphs
 from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
@@ -34,11 +37,15 @@ _GROWTH = 1.25
 _LARGEST = 1e6
 _FIELDS, _TRIES = 3, 65
 """Typical numbers of state arrays and of step sizes tried, for the run time estimate."""
+_SCAN = 1e-3
+"""Error of a rate that is accepted while the step size doubles."""
+_WIDTH = 1e-6
+"""Relative accuracy of the step size for a large state."""
 
 
 @holds_caches
 def largest_stable_lr(
-    algorithm: Algorithm, quadratic: Problem, topology: Topology | Schedule
+    algorithm: Algorithm, quadratic: Problem | None, topology: Topology | Schedule, x0: Any = None
 ) -> float:
     r"""Return the step size at which the iterates stop converging.
 
@@ -49,14 +56,18 @@ def largest_stable_lr(
     interval is then bisected to a relative width of 1e-10. Convergence theorems give lower bounds
     on this value. :func:`dectool.theory.tune` searches any other field in the same way.
 
+    For a large state, the step size doubles, and the relative width is 1e-6. Without a problem
+    or a minimum, L_max counts as 1.
+
     On random graphs, stability is that of the mean square, and the step size doubles in the search.
     For sampled graphs, the result has a ``standard_error``; see :func:`dectool.theory.rate`.
 
     Args:
         algorithm: An algorithm with a hyperparameter ``lr``, whose value is ignored.
         quadratic: n local functions of d variables; if not quadratic, approximated with
-            :func:`dectool.theory.linearize`.
+            :func:`dectool.theory.linearize`. ``None`` if the algorithm has its own data.
         topology: A topology, a periodic schedule, or a schedule of independent random graphs.
+        x0: Starting points, as for :func:`dectool.solve`; required without a problem.
 
     Returns:
         The step size, or infinity if 1e6 / L_max is still stable.
@@ -80,33 +91,39 @@ def largest_stable_lr(
         raise ArgumentError(
             f"{algorithm.name} has no step size lr, so there is no largest stable one"
         )
+    problem, x0, _ = resolve_setting(quadratic, topology, x0)
     return predict_on(
         "largest_stable_lr",
         algorithm,
-        quadratic,
+        problem,
         topology,
-        partial(_search_period, algorithm, quadratic),
+        partial(_search_period, algorithm, problem, x0),
         partial(_search_random_graphs, algorithm),
     )
 
 
-def _search_period(algorithm: Algorithm, quadratic: Problem, graphs: Schedule) -> float:
+def _search_period(algorithm: Algorithm, problem: Problem, x0: Any, graphs: Schedule) -> float:
     """Return the edge of stability on a periodic schedule."""
-    target = as_quadratic(quadratic)
     changed: Any = dataclasses.replace
-    unit = 1.0 / target.L_max
-    parts: list[Problem] = [*_decouple(target)]
+    target = _find_model(problem)
+    unit = 1.0 if target is None else 1.0 / target.L_max
+    slow = changed(algorithm, lr=_FIRST * unit)
+    parts = [problem]
     # A user's step may couple the coordinates, or depend on their number or on that of samples.
-    if not is_builtin(type(algorithm)) or not _is_affine(
-        changed(algorithm, lr=_FIRST * unit), parts[0], graphs
-    ):
-        parts = [quadratic]
+    if target is not None and is_builtin(type(algorithm)):
+        decoupled = _decouple(target)
+        if _is_affine(slow, decoupled[0], graphs):
+            parts = [*decoupled]
+            x0 = None  # it has the shape of the whole problem, and no effect on an affine step
     # Each trial step size needs the eigenvalues of every decoupled part.
-    warn_if_slow(_FIELDS * target.size * parts[0].dim, times=_TRIES * len(parts))
+    if not _is_quick(problem.size * parts[0].dim, len(parts)) and not (
+        len(parts) == 1 and _has_small_blocks(slow, parts[0], x0, graphs)
+    ):
+        return _search_large(algorithm, problem, x0, graphs, unit)
 
     def stable(lr: float) -> bool:
         for k, part in enumerate(parts):
-            if not _converges(changed(algorithm, lr=lr), part, graphs):
+            if not _converges(changed(algorithm, lr=lr), part, graphs, x0):
                 parts.insert(0, parts.pop(k))  # this part is likely to fail again; try it first
                 return False
         return True
@@ -116,15 +133,95 @@ def _search_period(algorithm: Algorithm, quadratic: Problem, graphs: Schedule) -
     return math.inf if edge is None else edge
 
 
+def _find_model(problem: Problem) -> Quadratic | None:
+    """Return the quadratic model of a smooth problem, or ``None`` if it has no minimum."""
+    try:
+        return None if isinstance(problem, NoProblem) else as_quadratic(problem)
+    except ArgumentError:
+        if problem.regularizer is not None:
+            raise
+        return None  # a trial raises the error again if the step needs the model
+
+
+def _is_quick(unknowns: int, parts: int) -> bool:
+    """Return whether dense matrices for all trial step sizes take at most about a minute."""
+    return EIGENVALUE_SECONDS * _TRIES * parts * (_FIELDS * unknowns) ** 3 <= LONG
+
+
+def _has_small_blocks(algorithm: Algorithm, problem: Problem, x0: Any, graphs: Schedule) -> bool:
+    """Return whether the step has few arrays, or blocks that make the dense search quick too."""
+    try:
+        found, _ = probe_algorithm(
+            algorithm, problem, graphs, x0, seconds=LONG / _TRIES, tests_run=False
+        )
+    except NoRateError:
+        return False
+    return not isinstance(found.matrix, Operator)
+
+
+def _search_large(
+    algorithm: Algorithm, problem: Problem, x0: Any, graphs: Schedule, unit: float
+) -> float:
+    """Return the edge of stability with few rates, most of which need few digits.
+
+    The rate of a small step is close to 1, and costly to tell from it. So the scan looks only for
+    clear growth, and stability is established near the edge.
+    """
+    changed: Any = dataclasses.replace
+
+    @cache
+    def excess(lr: float, margin: float) -> float:
+        """Return the rate minus 1, to 1% or to a margin."""
+        try:
+            trial = changed(algorithm, lr=lr)
+            found, period = probe_algorithm(
+                trial, problem, graphs, x0, seconds=LONG / 20, tests_run=not margin
+            )
+        except NoRateError:
+            return 1.0
+        if margin and isinstance(found.matrix, Operator):
+            estimate = found.matrix.estimate_rate(margin)
+            if estimate.is_certain:
+                return estimate.value - 1.0
+        return Iteration.of(found, period).rate - 1.0
+
+    lrs = [*scale_by(2.0, _FIRST * unit, _LARGEST * unit)]
+    large = next((lr for lr in lrs if excess(lr, _SCAN) > _SCAN), None)
+    if large is None and excess(lrs[-1], 0.0) < 0.0:
+        return math.inf
+    large = large or lrs[-1]
+    small = large / 2.0
+    while not excess(small, 0.0) < 0.0:
+        if small < _SMALLEST * unit:
+            _refuse_unstable(algorithm, unit)
+        large, small = small, small / (2.0 if small > _FIRST * unit else 10.0)
+    # The rate near the edge must be told from that of the slow modes.
+    margin = min(1e-7, -0.01 * excess(small, 0.0))
+    stable = [small]
+
+    def track(lr: float) -> float:
+        value = excess(lr, 0.0 if lr == small else margin) or margin
+        if value < 0.0:
+            stable.append(lr)
+        return value
+
+    scipy.optimize.brentq(track, small, large, xtol=_WIDTH * small)
+    return max(stable)
+
+
 def _find_stable(algorithm: Algorithm, stable: Callable[[float], bool], unit: float) -> float:
     """Return a small step size that is stable."""
     small = next(filter(stable, scale_by(0.1, _FIRST * unit, _SMALLEST * unit)), None)
     if small is None:
-        raise ArgumentError(
-            f"{algorithm.name} does not converge even with lr={_SMALLEST * unit:.3g}, so it has no "
-            "largest stable step on this topology; see Algorithm.needs"
-        )
+        _refuse_unstable(algorithm, unit)
     return small
+
+
+def _refuse_unstable(algorithm: Algorithm, unit: float) -> NoReturn:
+    raise ArgumentError(
+        f"{algorithm.name} does not converge even with lr={_SMALLEST * unit:.3g}, so it has no "
+        "largest stable step on this topology; see Algorithm.needs"
+    )
 
 
 def _search_random_graphs(algorithm: Algorithm, graphs: RandomGraphs) -> float:
@@ -151,23 +248,27 @@ def _search_random_graphs(algorithm: Algorithm, graphs: RandomGraphs) -> float:
     return Estimate(edge, 0.02 * edge * beyond.standard_error / abs(beyond - 1.0))
 
 
-def _converges(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> bool:
+def _converges(
+    algorithm: Algorithm, problem: Problem, topology: Topology | Schedule, x0: Any = None
+) -> bool:
     try:
-        return iteration(algorithm, problem, topology).rate < 1.0
+        return Iteration.of(*probe_algorithm(algorithm, problem, topology, x0)).rate < 1.0
     except NoRateError:
         return False
 
 
 def _is_affine(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> bool:
     try:
-        return probe_algorithm(algorithm, problem, topology)[0].is_global
+        return probe_algorithm(algorithm, problem, topology, seconds=LONG / _TRIES)[0].is_global
     except NoRateError:
         return False
 
 
 def _decouple(quadratic: Quadratic) -> list[Quadratic]:
     """Split a problem into decoupled parts, of one variable each if the Hessians commute."""
-    common = common_eigenvectors(quadratic)
+    # The test builds dense Hessians, as large together as a matrix of this size.
+    fits = matrix_fits(math.isqrt(quadratic.size) * quadratic.dim)
+    common = common_eigenvectors(quadratic) if fits else None
     if common is None or quadratic.dim == 1:
         return [quadratic]
     b = np.zeros((quadratic.size, 1))  # eigenvalues do not depend on it

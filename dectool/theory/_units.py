@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from dectool.problems import Problem
+from dectool.problems.objectives._absent import NoProblem
 from dectool.theory._arguments import Floats
 
 _WELL_SCALED = 8
@@ -23,6 +24,8 @@ _WELL_SCALED = 8
 
 def find_gradient_unit(model: Problem) -> float:
     """Return the curvature of a quadratic problem as a power of two, or 1 if it is near that."""
+    if isinstance(model, NoProblem):
+        return 1.0
     X = np.random.default_rng(0).normal(size=(model.size, *model.shape))
     change = model.grad(X, model.ranks) - model.grad(np.zeros_like(X), model.ranks)
     exponent = math.frexp(np.abs(change).max() / np.abs(X).max())[1]

@@ -108,7 +108,7 @@ class Windows:
             self.moving = step
         iteration = self._prediction.iteration
         if self._linear is not None:
-            after = iteration.matrix @ self._linear + iteration.constant
+            after = iteration._advance(self._linear)
             predicted = iteration.unpack(after - self._linear)["x"].ravel()
             self._linear = after
             norms = np.linalg.norm([predicted, predicted - motion], axis=1)
@@ -202,8 +202,8 @@ class Windows:
         return warm and 100.0 * self._floor() < motion < _SMALL * self._peak * self._decay
 
     def _bias(self) -> float:
-        optimum = self._prediction.problem.optimum.ravel()
-        return float(np.linalg.norm(self._x.reshape(-1, len(optimum)) - optimum))
+        prediction = self._prediction
+        return float(np.linalg.norm(self._x.reshape(prediction.x0.shape) - prediction._origin))
 
     def _has_settled(self, motion: float) -> bool:
         """Return whether the rest of the way is negligible beside the distance to the optimum."""

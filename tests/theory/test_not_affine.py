@@ -132,8 +132,9 @@ def test_a_retraction_needs_no_minimizer():
     prediction = theory.predict(define(retract), concave, RING, x0=[0.6, 0.8])
     assert prediction.rate == pytest.approx(2 / 4, abs=1e-8)
     np.testing.assert_allclose(prediction.limit.x, [[1.0, 0.0]] * 4, atol=1e-12)
+    assert theory.rate(algorithms.DGD(lr=0.1), concave, RING) == pytest.approx(1 + 0.1 * 3)
     with pytest.raises(ArgumentError, match="no smooth minimum"):
-        theory.rate(algorithms.DGD(lr=0.1), concave, RING)
+        theory.linearize(concave)
 
 
 def test_the_limit_is_that_of_the_starting_point():

@@ -10,7 +10,9 @@ import numpy as np
 
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm
+from dectool.errors import ArgumentError
 from dectool.problems import Problem
+from dectool.problems.objectives._absent import NoProblem
 from dectool.theory._arguments import check_algorithm, check_problem
 from dectool.theory._coin import NoSingleMatrixError
 from dectool.theory.random_graphs._analysis import RandomGraphs, find_coin
@@ -48,6 +50,14 @@ def predict_on(
     check_algorithm(algorithm)
     check_problem(problem)
     schedule = as_schedule(topology)
+    if isinstance(problem, NoProblem):
+        if schedule.period is None:
+            raise ArgumentError(
+                f"{who} on the random graphs of {schedule.name} needs a problem, but problem is "
+                "None; if the algorithm never calls grad, pass problems.Averaging(X) for its "
+                "starting points X"
+            )
+        return fixed(schedule)
     listed = None
     if schedule.period is None:
         check_size(problem.size * problem.dim)
