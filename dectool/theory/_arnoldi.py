@@ -168,7 +168,8 @@ class _Arnoldi:
     def _review(self) -> RateEstimate:
         m = self._m
         H = self._H[:m, :m]
-        values, left, right = scipy.linalg.eig(H, left=True, right=True)
+        spectrum: Any = scipy.linalg.eig(H, left=True)
+        values, left, right = spectrum
         overlaps = np.abs(np.sum(left.conj() * right, axis=0))
         errors = self._H[m, m - 1] * np.abs(right[-1]) / np.maximum(overlaps, 1e-16)
 

@@ -22,6 +22,9 @@ from dectool.theory._split import EIGENVALUE_SECONDS, BasisChange
 _BUILD_SECONDS = 4e-7
 """Time in seconds per entry to build a dense matrix and split it into blocks."""
 
+_SAMPLES = 8
+"""Entries of the state whose blocks are measured."""
+
 _COPIES = 4
 """Dense matrices that exist at a time."""
 
@@ -92,12 +95,16 @@ class Operator:
         if _BUILD_SECONDS * self.size**2 > seconds or not matrix_fits(self.size):
             return False
         largest_block = math.sqrt(seconds / EIGENVALUE_SECONDS / self.size)
-        return self.size <= largest_block or self._has_blocks(largest_block, choose_turn())
+        if self.size <= largest_block:
+            return True
+        # Some variables may decouple although most do not.
+        entries = np.random.default_rng(0).integers(self.size, size=_SAMPLES)
+        return all(self._has_block(int(entry), largest_block, choose_turn()) for entry in entries)
 
-    def _has_blocks(self, largest: float, turn: BasisChange) -> bool:
-        """Return whether one entry of the state affects at most ``largest`` entries, ever."""
+    def _has_block(self, entry: int, largest: float, turn: BasisChange) -> bool:
+        """Return whether an entry of the state affects at most ``largest`` entries, ever."""
         rng = np.random.default_rng(0)
-        reached = np.arange(self.size) == sum(self._sizes[: [*self._fields].index("x")])
+        reached = np.arange(self.size) == entry
         while np.count_nonzero(reached) <= largest:
             response = np.abs(turn.into(self @ turn.back(rng.uniform(1, 2, self.size) * reached)))
             grown = reached | (response > 1e-11 * response.max())
