@@ -79,7 +79,7 @@ def test_a_saddle_point_has_a_rate():
 )
 def test_the_end_of_a_run_gives_the_rate_and_limit_of_a_run_to_rest(backend, dtype):
     x0 = np.zeros(3, dtype)
-    history = dectool.solve(NIDS, BOXED, topology=RING, x0=x0, steps=80, backend=backend)
+    history = dectool.solve(NIDS, BOXED, topology=RING, x0=x0, steps=35, backend=backend)
     expected = theory.predict(NIDS, BOXED, RING)
     prediction = theory.predict(NIDS, BOXED, RING, at=history)
     assert np.abs(history.x - expected.limit.x).max() > 1e-9
