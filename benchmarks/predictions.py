@@ -67,8 +67,8 @@ def _measure_sizes(report: Callable[[str], None]) -> tuple[list[Row], list[str]]
         report(case := f"{function}, {n} ranks")
         command = [sys.executable, "-m", "benchmarks.predictions", "--call", function, str(n)]
         seconds, megabytes, result = json.loads(subprocess.check_output(command))
-        rows.append(compare(f"{case} [s]", seconds, at_most=goal))
-        rows.append(compare(f"{case} [MB]", megabytes, at_most=10 * n))
+        rows.append(compare(f"{case}, seconds", seconds, at_most=goal))
+        rows.append(compare(f"{case}, MB", megabytes, at_most=10 * n))
         notes.append(f"{case}: {result}")
     return rows, notes
 
@@ -156,4 +156,4 @@ elif __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--oracle", action="store_true", help="compare with dense matrices")
     measure = _measure_errors if "--oracle" in sys.argv else _measure_sizes
-    main("Predictions without the matrix", measure, unit="as in the case", parser=parser)
+    main("Predictions without the matrix", measure, unit="the unit of each case", parser=parser)
