@@ -130,7 +130,8 @@ def _solve_affine(algorithm: Algorithm, found: ProbedMap, iteration: Iteration) 
     if move > 1e-8 * max(float(np.linalg.norm(c)), float(np.linalg.norm(s)), 1.0):
         raise ArgumentError(
             f"{algorithm.name} has no fixed point here: an undamped mode drifts by the same "
-            "amount in each step; check the topology and the starting point"
+            "amount in each step. If the ranks agree on a moving trajectory, use theory.rate, "
+            "which needs no limit; otherwise check the topology and the starting point"
         )
     return s
 

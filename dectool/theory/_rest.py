@@ -127,7 +127,7 @@ class _RestSearch:
                 f"at is not at rest: {self._fastest()} still moves by {motion:.3g} in "
                 f"{self._period.period} step(s) of {self._period.algorithm.name}{left}; continue "
                 "the run with solve(..., resume=history), and pass the same algorithm, problem "
-                "and topology to both"
+                "and topology to both. If an affine step follows a moving trajectory, omit at"
             )
         self._s = limit
         return self._rest_here()
@@ -261,8 +261,8 @@ class _RestSearch:
         jacobian = Neighborhood(self._period, self._s, self._scale(self._s)).jacobian(self._seconds)
         if jacobian is None:
             self._refuse(
-                "it has a kink or a jump at the limit of its run, where its one-sided Jacobians "
-                "differ"
+                "it has a kink or a jump at the limit of its run, or within a millionth of the "
+                "state's size, where its one-sided Jacobians differ; rounding to float32 is one too"
             )
         return self._conclude(self._s, jacobian)
 

@@ -56,8 +56,8 @@ def largest_stable_lr(
     interval is then bisected to a relative width of 1e-10. Convergence theorems give lower bounds
     on this value. :func:`dectool.theory.tune` searches any other field in the same way.
 
-    For a large state, the step size doubles, and the relative width is 1e-6. Without a problem
-    or a minimum, L_max counts as 1.
+    Without a problem or a minimum, L_max counts as 1. For a nonlinear step there, and for any large
+    state, the step size doubles, and the relative width is 1e-6.
 
     On random graphs, stability is that of the mean square, and the step size doubles in the search.
     For sampled graphs, the result has a ``standard_error``; see :func:`dectool.theory.rate`.
@@ -115,6 +115,9 @@ def _search_period(algorithm: Algorithm, problem: Problem, x0: Any, graphs: Sche
         if _is_affine(slow, decoupled[0], graphs):
             parts = [*decoupled]
             x0 = None  # it has the shape of the whole problem, and no effect on an affine step
+    # Near the edge, each trial of a nonlinear step is a long run.
+    if target is None and not _is_affine(changed(algorithm, lr=unit), problem, graphs, x0):
+        return _search_large(algorithm, problem, x0, graphs, unit)
     # Each trial step size needs the eigenvalues of every decoupled part.
     if not _is_quick(problem.size * parts[0].dim, len(parts)) and not (
         len(parts) == 1 and _has_small_blocks(slow, parts[0], x0, graphs)
@@ -257,11 +260,14 @@ def _converges(
         return False
 
 
-def _is_affine(algorithm: Algorithm, problem: Problem, topology: Topology | Schedule) -> bool:
+def _is_affine(algorithm: Algorithm, problem: Problem, graphs: Schedule, x0: Any = None) -> bool:
     try:
-        return probe_algorithm(algorithm, problem, topology, seconds=LONG / _TRIES)[0].is_global
+        found, _ = probe_algorithm(
+            algorithm, problem, graphs, x0, seconds=LONG / _TRIES, tests_run=False
+        )
     except NoRateError:
         return False
+    return found.is_global
 
 
 def _decouple(quadratic: Quadratic) -> list[Quadratic]:

@@ -64,6 +64,14 @@ def test_a_run_without_a_problem_is_compared_by_its_iterates(metrics):
     assert theory.compare(history, prediction).outcome == "disagrees"
 
 
+@pytest.mark.parametrize("kind", [np.array, list])
+def test_data_that_is_looked_up_by_rank_needs_no_simulator(kind, monkeypatch):
+    factors = kind([np.full(2, 0.1 * rank) for rank in range(4)])
+    method = define(lambda comm, s, grad: {"x": factors[comm.rank] * s.x})
+    monkeypatch.setattr("dectool.theory._stepper.run", None)
+    assert theory.rate(method, None, RING, x0=np.ones(2)) == pytest.approx(0.3)
+
+
 def test_a_saddle_point_has_a_rate():
     # Descent and ascent on u v spiral outward, by |1 + i lr|.
     bilinear = problems.from_functions(
