@@ -82,19 +82,24 @@ def estimate_rate(product: Product, size: int, period: int, margin: float) -> Ra
     """
     rng = np.random.default_rng(0)
     u, v = rng.normal(size=(2, size))
-    noise = np.linalg.norm(product(u + v) - product(u) - product(v)) / np.linalg.norm(u + v)
-    tolerance = max(CONSERVED, 10.0 * float(noise))
+    defect = np.linalg.norm(product(u + v) - product(u) - product(v)) / np.linalg.norm(u + v)
+    noise = max(float(defect), float(np.finfo(np.float64).eps))
     power = 1
     while True:
-        arnoldi = _Arnoldi(product, rng.normal(size=size), power, period, tolerance, margin)
+        arnoldi = _Arnoldi(product, rng.normal(size=size), power, period, noise, margin)
         estimate = arnoldi.run()
         # The power of the rate must stay far above the rounding error of conserved quantities.
         decay = period * abs(math.log(max(estimate.value, _ZERO)))
-        most = math.log(1e-3 / tolerance) / max(decay, 1e-300)
+        most = math.log(1e-3 / _find_tolerance(noise)) / max(decay, 1e-300)
         higher = [other for other in POWERS if power < other <= min(8 * power, most)]
         if estimate.is_certain or not higher:
             return estimate
         power = higher[-1]
+
+
+def _find_tolerance(noise: float) -> float:
+    """Return the distance from 1 of a conserved quantity, given a product's relative error."""
+    return max(CONSERVED, 10.0 * noise)
 
 
 def count_vectors(size: int, wanted: int) -> int:
@@ -112,13 +117,14 @@ class _Arnoldi:
         start: Floats,
         power: int,
         period: int,
-        tolerance: float,
+        noise: float,
         margin: float,
     ) -> None:
         self._product = product
         self._power = power
         self._steps = power * period
-        self._tolerance = power * tolerance
+        self._noise = power * noise
+        self._tolerance = power * _find_tolerance(noise)
         self._margin = margin
         self._size = len(start)
         # On M itself, a long basis costs far more than its products.
@@ -170,13 +176,16 @@ class _Arnoldi:
         H = self._H[:m, :m]
         spectrum: Any = scipy.linalg.eig(H, left=True)
         values, left, right = spectrum
-        overlaps = np.abs(np.sum(left.conj() * right, axis=0))
-        errors = self._H[m, m - 1] * np.abs(right[-1]) / np.maximum(overlaps, 1e-16)
+        conditions = 1.0 / np.maximum(np.abs(np.sum(left.conj() * right, axis=0)), 1e-16)
+        rounding = 10.0 * self._noise * conditions
+        errors = self._H[m, m - 1] * np.abs(right[-1]) * conditions + rounding
 
         count = m - nonconserved_basis(H, self._tolerance).shape[1]
         conserved = np.argsort(np.abs(values - 1.0))[:count]
         moduli = np.abs(values)
-        moduli[conserved] = 0.0
+        # Rounding splits a Jordan block at 1, but the count may include a slow mode next to that.
+        is_one = np.abs(values - 1.0) <= self._tolerance + 10.0 * rounding
+        moduli[conserved[is_one[conserved]]] = 0.0
         top = int(np.argmax(moduli))
         radius = float(moduli[top])
         spread = float(errors[top]) if radius else 0.0
