@@ -102,7 +102,10 @@ def test_versions_sort_by_their_numbers():
 @pytest.mark.costly(fast=["clocks"])
 @pytest.mark.parametrize(
     ("method", "affected"),
-    [(algorithms.BlockingSwarmSGD, [["restart"], ["late"]]), (algorithms.DGD, [["restart"]])],
+    [
+        (algorithms.BlockingSwarmSGD, [["restart"], ["late"]]),
+        (algorithms.DGD, [["restart"], ["late"]]),
+    ],
     ids=["clocks", "DGD"],
 )
 def test_the_affected_runs_of_08_are_repeated_once(method, affected, tmp_path):
@@ -114,6 +117,14 @@ def test_the_affected_runs_of_08_are_repeated_once(method, affected, tmp_path):
     times = {path.stat().st_mtime_ns for path in tmp_path.rglob("result.json")}
     assert list_repeated(study(tmp_path, method=method)) == affected
     assert {path.stat().st_mtime_ns for path in tmp_path.rglob("result.json")} == times
+
+
+@pytest.mark.costly
+def test_synchronous_runs_of_09_with_a_joiner_are_repeated(tmp_path):
+    study(tmp_path, method=algorithms.DGD)
+    age(tmp_path, "0.9")
+    with pytest.warns(AdviceWarning, match="2 stored runs are repeated.*late rank joins"):
+        assert list_repeated(study(tmp_path, method=algorithms.DGD)) == [["restart"], ["late"]]
 
 
 @pytest.mark.costly
@@ -133,7 +144,7 @@ def test_compare_knows_its_faults(name, tmp_path):
     compare()
     age(tmp_path, "0.8")
     with warnings.catch_warnings(record=True, action="always") as caught:
-        assert len(list_repeated(compare())) == len(caught) == (name == "restart")
+        assert len(list_repeated(compare())) == len(caught) == (name in ("restart", "late"))
 
 
 @pytest.mark.costly
@@ -197,7 +208,7 @@ def test_a_run_that_resumes_an_affected_history_gets_advice(tmp_path):
     def resume(method, seed):
         return dectool.solve(method(0.02), PROBLEM, steps=10, resume=old, **options)
 
-    with pytest.warns(AdviceWarning, match="resumed a history.*restarted rank"):
+    with pytest.warns(AdviceWarning, match="resumed a history.*restarted"):
         dectool.study(resume, [algorithms.DGD], directory=tmp_path, processes=1)
 
 

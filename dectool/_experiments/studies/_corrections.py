@@ -165,6 +165,22 @@ def _has_late_clock(run: StoredRun) -> bool | None:
     return run.uses(_has_poisson_clock, *names) and is_late
 
 
+def _has_rejoined_steps(run: StoredRun) -> bool | None:
+    if run.is_training:
+        return False
+    returns = run.has_restart(), run.has_late_join()
+    if not any(returns) and None not in returns:
+        return False
+    names = [kind.__name__ for kind in _list_subclasses(Algorithm) if not kind.asynchronous]
+    is_synchronous = run.uses(_is_synchronous, *names)
+    return is_synchronous and (any(returns) or None)
+
+
+def _is_synchronous(value: Any) -> bool:
+    kind = value if isinstance(value, type) else type(value)
+    return issubclass(kind, Algorithm) and not value.asynchronous
+
+
 def _has_poisson_clock(value: Any) -> bool:
     kind = value if isinstance(value, type) else type(value)
     return issubclass(kind, Algorithm) and kind._draws_by_step
@@ -190,6 +206,7 @@ CORRECTIONS = (
     Correction("0.9.0", "the random numbers and steps of a restarted rank", _has_restarted_rank),
     Correction("0.9.0", "the Poisson clocks after a late join", _has_late_clock),
     Correction("0.10.0", "the accuracy under a loss with ignore_index", _has_ignored_label),
+    Correction("0.10.0", "the step at which a restarted or late rank joins", _has_rejoined_steps),
 )
 
 
