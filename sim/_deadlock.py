@@ -7,13 +7,14 @@ from pathlib import Path
 from types import FrameType
 from typing import NamedTuple
 
-from dectool.communicator import describe_channel, source_line
-from dectool.communicator._report import ANY_RANK, describe_wait_for_any
+from dectool.communicator import Channel, describe_channel, source_line
+from dectool.communicator._report import ANY_RANK, describe_wait_for_any, is_point_to_point
 from dectool.communicator._step_counts import count_steps, explain_deadlock
 from dectool.sim._mailbox import MISSING, Key
 from dectool.sim._task import Task
 
 _MOST = 32
+_MOST_UNMATCHED = 4
 _PACKAGE_DIR = Path(__file__).resolve().parent
 
 
@@ -25,12 +26,13 @@ class Whereabouts(NamedTuple):
     steps: int | None
 
 
-def describe(blocked: Sequence[Task], size: int) -> str:
+def describe(blocked: Sequence[Task], size: int, unread: Sequence[Key] = ()) -> str:
     """Return the report for tasks that are blocked forever.
 
     Args:
         blocked: Tasks, in the order of the report.
         size: Number of ranks of the run.
+        unread: The messages that were sent, and that no task expects.
     """
     ranks = len({task.state.rank for task in blocked})
     lines = [f"deadlock: {ranks} of {size} ranks are waiting for messages that can never arrive"]
@@ -39,8 +41,11 @@ def describe(blocked: Sequence[Task], size: int) -> str:
     awaited = {id(receipt) for task in blocked for receipt in task.waits or ()}
     blocked = [task for task in blocked if id(task.receipt) not in awaited]
     places = [whereabouts(task.greenlet.gr_frame) for task in blocked[:_MOST]]
+    unmatched: list[str] = []
     for task, place in zip(blocked, places, strict=False):
-        lines.append(_line(task, _find_missing(task, operations), place.line))
+        missing = _find_missing(task, operations)
+        lines.append(_line(task, missing, place.line))
+        unmatched += _describe_unmatched(missing, unread)
     if len(blocked) > _MOST:
         lines.append(f"  ... and {len(blocked) - _MOST} more")
     if any(place.steps is not None for place in places):  # the one behind may not be listed
@@ -54,6 +59,7 @@ def describe(blocked: Sequence[Task], size: int) -> str:
         explain_deadlock(counts)
         or "Every receive needs a matching send: the same operation, tag and order on both ranks"
     )
+    lines += unmatched[:_MOST_UNMATCHED]
     return "\n".join([*lines, *(hint for place in places[:_MOST] for hint in place.hints)])
 
 
@@ -101,6 +107,28 @@ def _find_missing(task: Task, operations: Mapping[int, Task]) -> list[Key]:
         elif receipt.content is MISSING:
             missing.append(receipt.key)
     return missing
+
+
+def _describe_unmatched(missing: Sequence[Key], unread: Sequence[Key]) -> list[str]:
+    """Return a line for the first message that an awaited rank has sent on another channel."""
+    awaited = {(source, dest): channel for source, dest, channel in missing}
+    for source, dest, channel in unread:
+        expected = awaited.get((source, dest), awaited.get((ANY_RANK, dest)))
+        if expected is None or expected == channel:
+            continue
+        operation = _name_sending(channel)
+        if operation == _name_sending(expected):
+            if not (is_point_to_point(channel) or "exchange" in channel):
+                continue  # another round of the same operation
+            operation += " on another communicator"
+        return [
+            f"Rank {source} has sent rank {dest} a message by {operation}, which does not match"
+        ]
+    return []
+
+
+def _name_sending(channel: Channel) -> str:
+    return f"send(tag={channel[-1]})" if is_point_to_point(channel) else describe_channel(channel)
 
 
 def _line(task: Task, missing: Sequence[Key], line: str) -> str:
