@@ -290,7 +290,8 @@ class Comparison:
 
     def _list_apart(self) -> list[Run]:
         """Return the runs without the swept values that have no best one."""
-        return list(self.runs) if self._is_study else _run.with_sizes_apart(self.runs)
+        runs = _run.with_aliases_filled(self.runs)
+        return runs if self._is_study else _run.with_sizes_apart(runs)
 
     def _tune(
         self,
@@ -576,7 +577,7 @@ class Comparison:
             return _panels.draw_panels(panels, width, y, x, ax, line, self._replaced, average)
         if not self._is_training:
             swept = any(run.settings for run in self)
-            shown = Comparison(best, self.about) if swept else self
+            shown = Comparison(best if swept else _run.with_aliases_filled(self.runs), self.about)
             usual = "time" if "duration" in self.about else "step"
             return draw_comparison(shown, y, x or usual, ax, line, average)
         ranking = self.ranking(y)

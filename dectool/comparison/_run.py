@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._columns import KEYS, KNOWN, read_error, select_numbers
+from dectool._utils._columns import ALIASES, KEYS, KNOWN, read_error, select_numbers
 from dectool._utils._fields import OPTIONAL
 from dectool._utils._text import listing
 from dectool.errors import DataError
@@ -215,6 +215,21 @@ def with_sizes_apart(runs: Sequence[Run]) -> list[Run]:
         else run
         for run in runs
     ]
+
+
+def with_aliases_filled(runs: Sequence[Run]) -> list[Run]:
+    """Return the runs with a column such as "rounds" in all, if some have a metric of that name.
+
+    In the others, the name stands for the built-in cost, as it does in their histories.
+    """
+    own = [name for name in ALIASES if any(name in (run.records or {}) for run in runs)]
+    filled = []
+    for run in runs:
+        records = run.records or {}
+        built_in = {name: records[ALIASES[name]] for name in own if ALIASES[name] in records}
+        lacks_some = not run.training and built_in.keys() - records.keys()
+        filled.append(amend(run, records={**built_in, **records}) if lacks_some else run)
+    return filled
 
 
 def distinguishing(runs: Sequence[Run]) -> list[str]:

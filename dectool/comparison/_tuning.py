@@ -363,8 +363,9 @@ def _score_costs(group: Sequence[Run], target: Target) -> tuple[float, float]:
 
 
 def _check_cost(cost: str, runs: Sequence[Run]) -> str:
-    column = ALIASES.get(cost, cost)
-    known = [*COSTS, *ALIASES, *_run.list_columns(runs)]
+    recorded = _run.list_columns(runs)
+    column = cost if cost in recorded else ALIASES.get(cost, cost)
+    known = [*COSTS, *ALIASES, *recorded]
     if runs and column not in known:
         raise ArgumentError(f"cost={cost!r} is unknown; {nearest(cost, {*known})}")
     totals = [_run.final(run, column) for run in runs]
@@ -382,7 +383,7 @@ def _infer_stop(runs: Sequence[Run], metric: str, cost: str) -> Target | None:
     stopped = [run for run in runs if run.status == "stopped"]
     best: tuple[int, Target | None] = (1, None)
     for name in dict.fromkeys([metric, *_run.list_columns(stopped)]):
-        if name in (*COSTS, cost) or not stopped:
+        if name in (*COSTS, *ALIASES, cost) or not stopped:
             continue
         for sign in (1,) if name in (*_ERRORS, "objective") else (1, -1):
             curves = (sign * _run.curve(run, name)[name][:-1] for run in runs)
