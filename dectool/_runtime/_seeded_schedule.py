@@ -69,6 +69,25 @@ def seed_schedule(schedule: Schedule, seed: int, *, is_copied: bool = True) -> S
     return seeded
 
 
+def name_random_schedules(schedule: Schedule) -> set[str]:
+    """Return the name and seed of each random schedule that one is, or takes its steps from."""
+    parts = [schedule]
+    names = set()
+    if isinstance(schedule._make, _SeededSteps):
+        reached = find_reachable(schedule._make._make)
+        parts += [value for value in reached if type(value) is Schedule]
+        if schedule._make.generators.unseeded:
+            names.add(schedule.name)
+    for part in parts:
+        make = part._make._make if isinstance(part._make, _SeededSteps) else part._make
+        seed = getattr(make, "seed", None)
+        if isinstance(seed, int):
+            names.add(f"{part.name}, seed={seed}")
+        elif part._law is not None and part.period is None:
+            names.add(part.name)
+    return names
+
+
 def _is_foreign(value: object) -> bool:
     """Return whether a value can be called, and is an object of a class from outside dectool."""
     kind = type(value)

@@ -99,7 +99,7 @@ def solve(
         str | None,
         make_option(
             "NAME",
-            "stacked, sim or mpi; default: stacked, or sim with a cluster file or preset.",
+            "stacked, sim or mpi; default: stacked, or sim with faults, a cluster file or preset.",
             parse=specs.plain,
         ),
     ] = None,
@@ -216,7 +216,7 @@ def solve(
     kind = _find_algorithm(algorithm)
     network_model = specs.parse_network(network, n, ranks_per_node)
     if backend is None:
-        backend = "sim" if kind.asynchronous else default_backend(network_model)
+        backend = "sim" if kind.asynchronous or fault else default_backend(network_model)
     names, ranks = options.split_hosts(hosts, specs.count_ranks(network_model, _RANKS))
     graph = specs.parse_topology(topology, n, weights=weights, default=ranks)
     form = data_options.FileOptions(label, features, delimiter, decimal, header, gaps, categories)

@@ -4,6 +4,7 @@ Invariant: a trigger fires at most once, and keeps the time that it gets then.
 
 Until its step is reached, such a time is infinite: the fault has not begun, or it lasts for ever.
 So a run whose ranks stop short of the step ends as it would without that part of the fault.
+So does a run that takes no time, for a fault that is given in seconds.
 """
 
 from __future__ import annotations
@@ -13,8 +14,10 @@ import warnings
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, final
 
+from dectool.fault_report import FaultReport
 from dectool.sim.faults._fault import Fault, Steps
-from dectool.sim.faults._ranks import Crash, SlowPeriod
+from dectool.sim.faults._messages import RandomLinkDown, SlowLink
+from dectool.sim.faults._ranks import Crash, RandomCrashes, RandomSlowPeriods, SlowPeriod
 
 
 class Trigger(NamedTuple):
@@ -68,6 +71,26 @@ class Triggers:
                     reason = "the program has neither a distributed optimizer nor comm.steps"
                 message = f"step {steps} of {fault!r} was never reached: {reason}"
                 warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+
+def needs_time(fault: Fault, report: FaultReport, end: float) -> bool:
+    """Return whether a fault has not happened because computation and messages took no time.
+
+    Args:
+        fault: A fault of such a run.
+        report: What has happened in it.
+        end: Its last time [s], which the detection of other faults may have advanced.
+    """
+    begin = getattr(fault, "at", getattr(fault, "start", 0.0))
+    if isinstance(begin, Steps) or isinstance(getattr(fault, "stop", None), Steps):
+        return False
+    if isinstance(fault, SlowPeriod | RandomSlowPeriods | SlowLink):
+        return True  # they multiply times that are zero
+    if isinstance(fault, RandomCrashes):
+        return not any(event.kind == "crash" for event in report.events)
+    if isinstance(fault, RandomLinkDown):
+        return not report.lost
+    return begin > end
 
 
 def _list_triggers(fault: Fault) -> Iterator[Trigger]:

@@ -98,7 +98,7 @@ def test_other_backends_have_no_faults(backend: str) -> None:
     with pytest.raises(UnsupportedOperation, match="backend='sim'"):
         dectool.compare(
             [algorithms.Gossip()], problems.Averaging(np.eye(4)), topologies=[RING], steps=1,
-            faults=[sim.Crash(1, 1.0)], processes=1,
+            faults=[sim.Crash(1, 1.0)], processes=1, backend=backend,
         )  # fmt: skip
 
 

@@ -74,6 +74,7 @@ class Sources:
         faults: The classes of their faults, by name.
         events: The kinds of events that their ranks have had, such as "restart".
         versions: The versions of the histories that they resume; "" for one before 0.10.
+        schedules: Their random schedules that do not follow the run's seed, each with its own.
     """
 
     is_keyed: bool
@@ -84,6 +85,7 @@ class Sources:
     faults: set[str] = field(default_factory=set)
     events: set[str] = field(default_factory=set)
     versions: set[str] = field(default_factory=set)
+    schedules: set[str] = field(default_factory=set)
 
 
 current_sources: ContextVar[Sources | None] = ContextVar("current_sources", default=None)

@@ -128,7 +128,9 @@ def _solve_all(
     """
     has_backend = options["backend"] is not None
     if not has_backend:
-        options["backend"] = default_backend(*places["networks"].values())
+        networks = places["networks"].values()
+        has_faults = bool(checked_faults(options["faults"], "sim"))
+        options["backend"] = "sim" if has_faults else default_backend(*networks)
     backend = options["backend"]
     backend = backend_of(backend.backend if isinstance(backend, BaseCluster) else backend).name
     check_system(backend)

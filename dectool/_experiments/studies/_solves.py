@@ -21,6 +21,7 @@ from dectool._experiments.studies._corrections import (
     parse_release,
 )
 from dectool._experiments.studies._execution import Execution
+from dectool._experiments.studies._review import SCHEDULES, Evidence, collect_evidence, review_runs
 from dectool._experiments.studies._storage import CACHED, FOREIGN, UNCHECKED
 from dectool._experiments.studies._trial import Outcome, Trial
 from dectool._utils._columns import select_numbers
@@ -33,7 +34,7 @@ from dectool.history import History
 from dectool.metrics import COLUMNS
 
 _FIELDS = frozenset(field.name for field in dataclasses.fields(Run))
-_NOTED = ("replaced", "untimed")
+_NOTED = ("replaced", "untimed", "channel")
 """The entries of a history's ``about`` that a comparison needs to judge the run."""
 _OF_STORAGE = {
     UNCHECKED: "the study cannot check all data files of its stored runs, because {}; use a new "
@@ -76,6 +77,8 @@ def describe_sources(sources: Sources) -> Outcome:
         entries[RESUMED] = min(resumed, key=parse_release)
     if sources.inputs.digests or sources.inputs.unchecked:
         entries |= {"inputs": sources.inputs.digests, UNCHECKED: sources.inputs.unchecked}
+    if sources.schedules:
+        entries[SCHEDULES] = json.dumps(sorted(sources.schedules))
     if sources.differences:
         entries[FOREIGN] = listing(sorted(sources.differences))
     return entries
@@ -103,6 +106,7 @@ def run_solves(
         KeyboardInterrupt: With the finished runs as its attribute ``comparison``, if any.
     """
     finished: dict[str, Run] = {}
+    evidence: dict[str, Evidence] = {}
     replaced: set[str] = set()
     untimed: set[tuple[str, str]] = set()
     is_shown: dict[str, bool] = {}
@@ -135,6 +139,11 @@ def run_solves(
             fields["records"].update(records)
         run = dataclasses.replace(run, **fields)
         finished[name] = run
+        if run.records:  # under its planned names, since those of a study may depend on the seed
+            planned = dataclasses.replace(
+                trials_by_name[name].run, status=run.status, records=run.records
+            )
+            evidence[name] = collect_evidence(planned, outcome)
         replaced.update(json.loads(outcome.get("replaced", "[]")))
         if "untimed" in outcome:
             untimed.add((run.network, run.compute))
@@ -155,6 +164,8 @@ def run_solves(
         if kept := [finished.pop(name) for name in names if name in finished]:
             attach_comparison(interrupt, compare(kept))
         raise
+    for text in review_runs([evidence[name] for name in trials_by_name if name in evidence]):
+        is_shown.setdefault(text, False)
     show_warnings()
     return compare(runs)
 

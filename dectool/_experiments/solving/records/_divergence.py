@@ -1,4 +1,4 @@
-"""Whether a solve whose iterates are finite has diverged."""
+"""Whether a solve whose iterates are finite has diverged, or is on its way to."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool._utils._columns import main_column
+from dectool._utils._warnings import Advice
 from dectool.problems import Problem
 
 _Columns = Mapping[str, np.ndarray[Any, Any]]
@@ -17,6 +18,14 @@ FAR = 1e3
 """Distance from the optimum, in lengths of the problem, beyond which a run has diverged."""
 GROWTH = 1.5
 """Factor by which diverging iterates grow in the second half of a run; linear growth has 2."""
+_RISE = 10.0
+"""Multiple of its initial size by which an error has risen if the run gets advice."""
+_FEWEST_STEPS = 20
+"""Steps from which a rise is more than the first moves of a method."""
+_LATE_SHARE = 0.1
+"""Least share of such a rise in the last quarter of the run; growth like a square root has 0.13."""
+_SOLVED = 1e-6
+"""Ratio of the first error to the last below which a run has started at a solution."""
 
 
 class Scales(NamedTuple):
@@ -105,4 +114,39 @@ def find_growth(columns: _Columns, first: float, early: float, last: float) -> s
     return (
         f"the {name} at step {columns['step'][-1]:.0f} is {columns[name][-1]:.3g}, more than "
         f"{FAR:g} times its initial size, and the iterates have grown"
+    )
+
+
+def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> str | None:
+    """Return advice if the objective, or else the user's distance, rises steadily to the end.
+
+    A right method may raise the objective too: towards a saddle point, where the gradient and the
+    distance shrink, or from a good start to its bias or to a constraint, where the rise levels off.
+
+    Args:
+        method: Name of the algorithm.
+        columns: All records of a run that has not diverged.
+        about: Its "replaced" and "channel", if it has them.
+    """
+    replaced = about.get("replaced", ())
+    name = "distance" if "distance" in replaced else "objective"
+    # An own objective may be one to maximize, and an attack is meant to do harm.
+    if (name == "objective" and name in replaced) or "channel" in about:
+        return None
+    values, steps = columns[name], columns["step"]
+    if len(values) < 3 or steps[-1] < _FEWEST_STEPS or not np.isfinite(values).all():
+        return None
+    rise = values[-1] - values[0]
+    scale = abs(values[0]) or columns["grad_norm"][0]  # as in find_growth
+    if not rise > _RISE * scale > 0.0:
+        return None
+    for errors in (columns["grad_norm"], columns["distance"]):
+        if errors[-1] < errors[0] or errors[0] < _SOLVED * errors[-1]:
+            return None
+    by_eighth = np.diff(np.interp(np.linspace(steps[0], steps[-1], 9), steps, values))
+    if by_eighth[2:].min() <= 0.0 or by_eighth[-2:].sum() < _LATE_SHARE * rise:
+        return None
+    return Advice(
+        f"the {name} of {method} has risen steadily from {values[0]:.3g} to {values[-1]:.3g} at "
+        f"step {steps[-1]:.0f}; check the sign of its step, or use a smaller lr"
     )

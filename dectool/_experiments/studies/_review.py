@@ -1,0 +1,74 @@
+"""Advice that only several runs of a study together can give."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dectool._experiments.solving.records._divergence import describe_rise
+from dectool._experiments.studies._trial import Outcome
+from dectool._utils._warnings import Advice
+from dectool.comparison import Run
+from dectool.comparison._run import get_cell
+
+SCHEDULES = "schedules"
+"""The entry of an outcome that names its random schedules, with their seeds."""
+
+
+class Evidence(NamedTuple):
+    """A run that has records, with its random schedules and the advice if its objective rises."""
+
+    run: Run
+    records: Mapping[str, Any]
+    schedules: list[str]
+    rise: str | None
+
+
+def collect_evidence(run: Run, outcome: Outcome) -> Evidence:
+    """Return what :func:`review_runs` needs of a run that has records."""
+    records = run.records or {}
+    about = {name: json.loads(outcome[name]) for name in ("replaced", "channel") if name in outcome}
+    rise = None if run.status == "diverged" else describe_rise(run.algorithm, records, about)
+    return Evidence(run, records, json.loads(outcome.get(SCHEDULES, "[]")), rise)
+
+
+def review_runs(runs: Sequence[Evidence]) -> Iterator[str]:
+    """Yield the advice for the runs of a study, which may repeat itself."""
+    settings: dict[tuple[str, ...], list[Evidence]] = {}
+    rises: dict[tuple[str, ...], list[str | None]] = {}
+    for evidence in runs:
+        settings.setdefault(evidence.run.key, []).append(evidence)
+        if evidence.run.status != "diverged":
+            rises.setdefault(get_cell(evidence.run), []).append(evidence.rise)
+    for seeds in filter(_share_schedule, settings.values()):
+        yield Advice(
+            f"all seeds give the same run, because they share the random schedule "
+            f"{seeds[0].schedules[0]!r} and nothing else is random; create it from each seed in "
+            "the experiment of a study, or pass compare a function, as in topologies=[lambda n, "
+            "seed: topology.failing_links(graph, 0.3, seed=seed)]"
+        )
+    for first, *others in rises.values():
+        if first and all(others):  # a sweep may well include some step sizes that are too large
+            yield first
+
+
+def _share_schedule(seeds: Sequence[Evidence]) -> bool:
+    """Return whether the runs of several seeds have the same random schedules and records."""
+    first, *others = seeds
+    if not (others and first.schedules and first.records["step"][-1]):
+        return False
+    return all(
+        other.schedules == first.schedules and are_equal_records(first.records, other.records)
+        for other in others
+    )
+
+
+def are_equal_records(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Return whether two runs have the same columns, with the same types and values."""
+    return first.keys() == second.keys() and all(
+        column.dtype == second[name].dtype and np.array_equal(column, second[name], equal_nan=True)
+        for name, column in first.items()
+    )
