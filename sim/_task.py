@@ -34,6 +34,7 @@ class RankState:
     bytes: int = 0
     computations: int = 0
     tasks: int = 0
+    started_at: float = 0.0
     finished_at: float = 0.0
     windows: dict[Channel, Any] = field(default_factory=dict)  # its open parts, in a sampled run
 
@@ -95,6 +96,14 @@ class Gathering:
         self.messages += task.state.messages
         self.bytes += task.state.bytes
         self.left -= 1
+
+    def expect(self, state: RankState) -> None:
+        """Wait for one more rank, whose value replaces any that it has given before a crash."""
+        self.left += 1
+        if self.values[state.rank] is not None:
+            self.values[state.rank] = None
+            self.messages -= state.messages
+            self.bytes -= state.bytes
 
     def observation(self, step: int) -> Observation:
         """Return the observation of all ranks at the step."""

@@ -15,9 +15,9 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, final
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.arrays._packing import Buffer, own
@@ -36,15 +36,19 @@ from dectool.communicator.windows._cells import (
 from dectool.errors import UnsupportedOperation
 from dectool.sim._mailbox import MISSING, Receipt
 from dectool.sim._mass import Mass
+from dectool.sim._task import RankState
 
 if TYPE_CHECKING:
     from dectool.sim._operations import SimOperations
+    from dectool.sim.faults._engine import FaultyEngine
 
 _CHECK_EVERY = 64
 """Operations per rank, on average, between two checks of a push-sum window's mass."""
 
 _PASSED = 1.0 - 2.0**-49
 """Fraction of the engine's time that every clock has passed, allowing for rounding error."""
+
+_NOT_OPEN = "which has not opened the window yet"
 
 
 class Arriving(NamedTuple):
@@ -79,6 +83,9 @@ class WindowParts:
         self.name = name
         self.mass = mass
         self.parts: dict[int, SimStore] = {}
+        self.vacancies: dict[int, _Vacancy] = {}
+        self.opened_at: dict[int, float] = {}
+        self._places: dict[int, int] = {}
         self.numbers = itertools.count()
         self.losses = 0
         self._forget = forget
@@ -86,8 +93,10 @@ class WindowParts:
         self._operations = 0
         self._rests_until = 0
 
-    def join(self, part: SimStore, rank: int) -> None:
-        """Register a rank's part, replacing the one from before a crash."""
+    def join(self, part: SimStore, rank: int, time: float) -> None:
+        """Register a rank's part at a time [s], replacing the one from before a crash."""
+        self.opened_at.setdefault(rank, time)
+        self._places.setdefault(rank, len(self._places))
         former = self.parts.get(rank)
         if former is not None and former.closed:
             self._left -= 1
@@ -141,8 +150,31 @@ class WindowParts:
             return
         self.losses += 1
         lost.go(words, told)
-        for part in self.parts.values():
-            part.do_without(lost, told)
+        neighbors = sorted(lost.neighbors & self.parts.keys(), key=self._places.__getitem__)
+        for neighbor in neighbors:
+            self.parts[neighbor].do_without(lost, told)
+
+    def find(self, state: RankState, like: Cell, words: str, told: float) -> SimStore:
+        """Return a rank's part, or a stand-in if the rank has never opened the window."""
+        if state.rank in self.parts:
+            return self.parts[state.rank]
+        if state.rank not in self.vacancies:
+            self.losses += 1
+            self.vacancies[state.rank] = _Vacancy(state, like, (words, told))
+        return cast(SimStore, self.vacancies[state.rank])
+
+
+@final
+class _Vacancy:
+    """What the neighbors use of a lost part, for a rank that was down when they opened theirs."""
+
+    _waiting = None
+
+    def __init__(self, state: RankState, like: Cell, gone: tuple[str, float]) -> None:
+        self._state = state
+        self.own = like
+        self.gone = gone
+        self.slots = defaultdict[int, Cell](lambda: Cell((), 0.0))
 
 
 @final
@@ -188,7 +220,9 @@ class SimStore(Store):
         self.layout = opening.layout
         self.decode = opening.decode
         self._former = window.parts.get(self._state.rank)
-        window.join(self, self._state.rank)
+        self._members = sorted({*opening.sources, *opening.destinations} - {ops.rank})
+        self.neighbors = {*map(ops.world, self._members), self._state.rank}
+        window.join(self, self._state.rank, ops.task.clock)
         if self._engine.sampler is not None:
             self._state.windows[channel] = self
         if window.mass is not None:
@@ -200,33 +234,49 @@ class SimStore(Store):
         return b""
 
     def connect(self, invitations: dict[int, bytes]) -> None:
-        """Look up the parts of the neighbors."""
-        self._peers = {rank: self._window.parts[self._ops.world(rank)] for rank in invitations}
-        self._peers[self._ops.rank] = self
+        """Look up the parts of the neighbors; one without an invitation may be down."""
+        ops, window = self._ops, self._window
+        for rank in self._members:
+            state = self._engine.ranks[ops.world(rank)]
+            self._peers[rank] = window.find(state, self.own, _NOT_OPEN, ops.task.clock)
+        self._peers[ops.rank] = self
         self._connected = True
+        former = self._former or window.vacancies.pop(self._state.rank, None)
+        self._former = None
+        if former is None:
+            return
+        for source, slot in self.slots.items():  # fences rely on the counts in the old cells
+            kept = self.slots[source] = former.slots[source]
+            kept.buffers = slot.buffers
+            kept.weight = 0.0
+        for peer in self._peers.values():
+            if not isinstance(peer, _Vacancy) and peer._connected:
+                peer._peers[ops.rank] = self
 
     def reconnect(self) -> bool:
-        """Replace the part that this rank had before a crash, without a handshake.
+        """Connect without a handshake, if a neighbor has had its own while this rank was down.
 
         Raises:
-            UnsupportedOperation: It is a push-sum window.
+            UnsupportedOperation: It is a push-sum window, and the rank had a part before.
         """
-        former, self._former = self._former, None
-        if former is None or not former._connected:
+        former, opened_at = self._former, self._window.opened_at
+        others = [*map(self._ops.world, self._members)]
+        has_greeted = former is not None and former._connected
+        is_late = any(opened_at.get(rank, math.inf) < self._state.started_at for rank in others)
+        if not (has_greeted or is_late):
             return False
-        if self._push_sum:
+        if self._push_sum and former is not None:
             raise UnsupportedOperation(
                 f"rank {self._ops.rank} restarted and cannot rejoin push-sum window "
                 f"{self._window.name!r}, since its mass was lost; omit restart_after, or use an "
                 "algorithm without push-sum windows"
             )
-        for source, slot in former.slots.items():  # fences rely on the counts in the old cells
-            slot.buffers = self.slots[source].buffers
-            slot.weight = 0.0
-        self.slots = former.slots
-        self.connect(dict.fromkeys(former._peers, b""))
-        for peer in self._peers.values():
-            peer._peers[self._ops.rank] = self
+        self.connect({})
+        for rank in () if has_greeted else others:
+            part = self._window.parts.get(rank)
+            if part is None or not part._connected:  # it must not wait for a handshake
+                engine = cast("FaultyEngine", self._engine)
+                engine.omit((self._state.rank, rank, self._channel), self._ops.task.clock)
         return True
 
     # -- what arrives --------------------------------------------------------------------------

@@ -7,6 +7,8 @@ All requests are fields of a worker's status, which every peer has a copy of. In
 answer a request with an offer at the end of a step. The joiner accepts that of the nearest, and
 that donor admits it at the end of its next step, so members wait only for the transfer. In a plain
 loop over ``comm.steps``, the members instead hold their step for one round trip.
+The joiner is then *early*, as in the simulator: it communicates and counts as running only once a
+running worker has begun its step, so that further workers can join at that step.
 """
 
 from __future__ import annotations
@@ -81,6 +83,7 @@ class Admission:
         self._mailbox = mailbox
         self._me = mailbox.me
         self.step = -1  # the step of the loop over `comm.steps`; -1 before any
+        self._awaited: int | None = None  # the first step, while this worker is early
         self.trained = -1  # optimizer steps; -1 without a distributed optimizer
         self.highest = -1  # the highest number of a neighbor operation begun
         self.last_unpaused_step = -2  # below every step, including -1
@@ -204,8 +207,9 @@ class Admission:
         """
         with self._mailbox.lock:
             position = self.get_position() if self._me.has_joined else None
+            step = self.step if self._awaited is None else self._awaited - 1
             progress = _ProgressReport(
-                self.highest, self.step, self.trained, position, self.last_unpaused_step
+                self.highest, step, self.trained, position, self.last_unpaused_step
             )
             self._mailbox.answer(peer, call, *progress)
 
@@ -241,16 +245,44 @@ class Admission:
             if any(position.trained >= 0 for position in positions):
                 mailbox.publish(listens=False, holds=False)
                 return step  # it rejoins when it creates its optimizer
-            step = self.step = max([step, *(1 + position.step for position in positions)])
+            latest = max((position.step for position in positions), default=-1)
+            with mailbox.lock:
+                step = self.step = max(step, latest + 1)
+                self._awaited = step if latest >= 0 else None
             # Each step has `STEP` operation numbers, and the first block precedes step 0.
             first_operation = (step + 1) * STEP
-            mailbox.publish(admitted=(first_operation, _encode_ticket(Ticket(first_operation))))
+            ticket = _encode_ticket(Ticket(first_operation))
+            mailbox.publish(admitted=(first_operation, ticket), awaits=self._awaited)
             self.resume()
         with mailbox.lock:
-            # A joiner is choosing its step from the positions that it was told, so none may change.
-            mailbox.block(lambda: not any(peer.status.get("holds") for peer in mailbox.others))
+            mailbox.block(self._may_advance)
             self.step = step
+            if self._awaited is None:
+                awaited = (peer.status.get("awaits") for peer in mailbox.others if peer.is_member)
+                if any(first is not None and first <= step for first in awaited):
+                    mailbox.publish(begun=step)
+            elif self._is_due():
+                self.wait_if_early()
         return step
+
+    def wait_if_early(self) -> None:
+        """Block until a running worker has begun this joiner's first step, or none is left."""
+        if self._awaited is not None:
+            with self._mailbox.lock:
+                self._mailbox.block(lambda: self._is_due() and self._may_advance())
+                self._awaited = None
+                self._mailbox.publish(awaits=None, begun=self.step)
+
+    def _may_advance(self) -> bool:
+        """Return whether no joiner is choosing its step from the positions that it was told."""
+        return not any(peer.status.get("holds") for peer in self._mailbox.others)
+
+    def _is_due(self) -> bool:
+        """Return whether this worker need not stay early."""
+        members = [peer for peer in self._mailbox.others if peer.is_member and peer.has_joined]
+        statuses = [peer.status for peer in members if not peer.has_finished]
+        begun = [status.get("begun", -1) for status in statuses if status.get("awaits") is None]
+        return self._awaited is None or not begun or max(begun) >= self._awaited
 
     # -- the joiner in training ------------------------------------------------------------------
 

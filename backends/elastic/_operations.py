@@ -469,6 +469,8 @@ class FallibleOperations(ElasticOperations, Fallible):
         many calls they have made. With ``peer``, only the calls of that pair are counted.
         """
         admission = self._admission
+        if operation != "background":
+            admission.wait_if_early()
         base = first_number(self._admission.trained)
         # A non-blocking operation keeps the numbers of the step in which it was started.
         if self._base != base and not (self.rejoining or self.in_background):
@@ -505,6 +507,7 @@ class FallibleOperations(ElasticOperations, Fallible):
         collectives in ``context``, and a worker's ticket has that of its first. The result thus has
         the ranks that become members between the two.
         """
+        self._admission.wait_if_early()
         # The first incarnations (0) have no entry in `tickets`; they count as starting at -1.
         lives = dict.fromkeys(range(self.size), 0) if after < -1 else {}
         with self.mailbox.lock:

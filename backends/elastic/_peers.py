@@ -121,6 +121,8 @@ class Status(TypedDict, total=False):
         donor: The rank whose offer it has accepted for that.
         listens: Whether it wants gossip before it is admitted.
         holds: Whether members must not begin a step of a plain loop, since it is choosing one.
+        awaits: Its first step in such a loop, until a running worker has begun that.
+        begun: The latest step that it has begun while a worker awaited one.
         admitted: The number of its first neighbor operation, and its ticket.
         joined: Whether it has rejoined.
         steps: The steps of the run when it did.
@@ -142,6 +144,8 @@ class Status(TypedDict, total=False):
     donor: int | None
     listens: bool
     holds: bool
+    awaits: int | None
+    begun: int
     admitted: tuple[int, EncodedTicket]
     joined: bool
     steps: int

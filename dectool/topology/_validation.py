@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,6 +17,9 @@ TOLERANCE = 1e-9
 """Largest error of a row sum, a column sum or a symmetry that still counts as rounding."""
 _SMALL_GRAPH = 200
 """Number of entries up to which a search in Python is as fast as SciPy's."""
+_SEARCHED_ONCE, _FEW_SEARCHES = 20_000, 16
+"""Entries and number of the graphs whose search in Python takes less than importing SciPy's."""
+_searches = itertools.count()
 _MANY = 10**7
 """Number of ranks above which even a nearly empty matrix needs a memory check."""
 
@@ -139,7 +143,8 @@ def check_support(W: Matrix, edges: Edges) -> None:
 def check_connected(W: Matrix, name: str, labels: Sequence[Any] | None = None) -> None:
     """Raise, naming the components, unless every rank can reach every other."""
     # Importing SciPy's graph routines takes a quarter of a rank's start-up time.
-    if W.nnz <= _SMALL_GRAPH and _is_strongly_connected(W):
+    is_first = _SMALL_GRAPH < W.nnz <= _SEARCHED_ONCE and next(_searches) < _FEW_SEARCHES
+    if (W.nnz <= _SMALL_GRAPH or is_first) and _is_strongly_connected(W):
         return
     from scipy.sparse.csgraph import connected_components
 

@@ -219,6 +219,10 @@ class FaultyEngine(MortalEngine):
             self._awaited[key[0]] -= 1
             self.complete(receipt, content, arrival)
 
+    def omit(self, key: Key, time: float) -> None:
+        """Tell a receiver at a time [s] that a message will not be sent."""
+        self._deliver(key, Missing(key, "which has started late", time, peer=True), time)
+
     def _deliver_to_incarnation(
         self, key: Key, content: Message | Missing, arrival: float, seen: float
     ) -> None:

@@ -10,7 +10,7 @@ from typing import Self, final
 
 from dectool.communicator import Channel
 from dectool.communicator.operations._membership import Numbered, first_number
-from dectool.sim._task import RankState
+from dectool.sim._task import RankState, Task
 
 
 @final
@@ -41,6 +41,7 @@ class Incarnation(RankState):
         has_worked_alone: Whether it has run a collective or a step by itself, before it joined.
         own_steps, earlier_steps: Those that it and its predecessors have taken at their own pace.
         longest_wait: The longest of its waits that have ended [s].
+        launched: Its tasks, of which some may have ended.
     """
 
     __slots__ = (
@@ -54,6 +55,7 @@ class Incarnation(RankState):
         "has_worked_alone",
         "joined",
         "joins",
+        "launched",
         "longest_wait",
         "missed",
         "number",
@@ -81,6 +83,7 @@ class Incarnation(RankState):
         self.replaying = self.has_worked_alone = False
         self.own_steps = self.earlier_steps = 0
         self.longest_wait = 0.0
+        self.launched: list[Task] = []
         self.step = -1
         self.first_step = 0.0
         self.joined = True

@@ -34,6 +34,7 @@ from dectool.sim.compute import ComputeTimes
 from dectool.sim.faults._account import Account
 from dectool.sim.faults._fault import Steps
 from dectool.sim.faults._incarnation import Incarnation
+from dectool.sim.faults._joining import Joining
 from dectool.sim.faults._membership import MembershipService
 from dectool.sim.faults._messages import Partition
 from dectool.sim.faults._plan import FaultPlan, Gap, make_gap
@@ -63,6 +64,8 @@ class MortalEngine(Engine):
     Attributes:
         begun: Highest number that a rank has begun, on each channel of neighbor operations.
         highest: The highest of these, except for the numbers of non-blocking operations.
+        joining: The steps of the ranks, and the ranks that are about to join them.
+        training: The ranks that have a distributed optimizer.
     """
 
     def __init__(
@@ -82,6 +85,8 @@ class MortalEngine(Engine):
         self.account = Account()
         self.begun: dict[Channel, int] = {}
         self.highest = -1
+        self.joining = Joining(self)
+        self.training: set[int] = set()
         self._detection = detection
         self._ends: dict[tuple[int, int], Gap] = {}
         self.lives = [Incarnation(rank, plan.next_death(rank, 0.0)) for rank in range(size)]
@@ -108,6 +113,7 @@ class MortalEngine(Engine):
             self.lives[rank].dies_at = 0.0
             self.lives[rank].over = True
             self._ends[rank, 0] = absent
+            self.joining.leave(self.lives[rank], 0.0)
             self._record_departure(self.lives[rank], absent)
 
     def _schedule_gap(self, rank: int, gap: Gap, *, has_begun: bool = False) -> None:
@@ -119,6 +125,7 @@ class MortalEngine(Engine):
             self.at(gap.start, unless_absorbed(self._crash))
         if gap.stop < math.inf:
             self.at(gap.stop, unless_absorbed(self._restart))
+            self.joining.expect_return(gap.stop)
 
     def expel(self, task: Task, until: float = 0.0) -> NoReturn:
         """End a task's incarnation. Its rank restarts when it is connected, from ``until`` on."""
@@ -183,6 +190,11 @@ class MortalEngine(Engine):
     def _launch(self, task: Task, body: Callable[[Any], None]) -> None:
         super()._launch(task, body)
         self._by_greenlet[task.greenlet] = task
+        life = self._life(task)
+        life.launched = [*self._list_tasks(life), task]
+
+    def _list_tasks(self, life: Incarnation) -> list[Task]:
+        return [task for task in life.launched if task in self._tasks]
 
     def _main_body(
         self, task: Task, program: Callable[[Task], Any], values: list[Any]
@@ -200,6 +212,7 @@ class MortalEngine(Engine):
             life.finished = True
             life.finished_at = max(life.finished_at, task.clock)
             self._notify_if_silent(life)
+            self.joining.leave(life, task.clock)
             self.membership.update()
             return value
 
@@ -302,8 +315,7 @@ class MortalEngine(Engine):
         # Its program has returned, so there is no main task whose end would record the crash.
         if life.finished and life.dies_at == gap.start and not gap.left_out:
             self.account.event(rank, "crash", gap.start)
-        own = [task for task in self._tasks if task.state is life]
-        for task in sorted(own, key=lambda task: task.name):  # a set has no reproducible order
+        for task in sorted(self._list_tasks(life), key=lambda task: task.name):
             self._trace_open_wait(task, gap.start)
             task.clock = max(task.clock, gap.start)
             self._end_task(task, life)
@@ -324,6 +336,7 @@ class MortalEngine(Engine):
             self._fail_receive(receipt, gap.reason, gap.start + self._detection)
         for window in self.windows.values():
             window.lose(rank, gap.reason, gap.start + self._detection)
+        self.joining.leave(life, gap.start)
         self.membership.update()
 
     def revoke(self, tag: Reliable, time: float) -> None:
@@ -353,12 +366,17 @@ class MortalEngine(Engine):
         self.account.event(rank, "restart" if gap.crashed else "join", gap.stop)
         life = old.successor(self.plan.next_death(rank, gap.stop), crashed=gap.crashed)
         life.missed = self.highest
+        life.started_at = gap.stop
         # In a loop over steps, it takes part in nothing until it has entered one or is admitted.
-        if any(other.step >= 0 or other.trained >= 0 for other in self.lives):
+        if self.training or self.joining.steps.max() >= 0:
             life.first_step = life.floor = math.inf
         else:
             life.joins = {channel: number + 1 for channel, number in self.begun.items()}
         self.lives[rank] = self.ranks[rank] = life
+        self.training.discard(rank)
+        self.joining.start(life)
+        if not self._is_synchronous:
+            self.joining.steps[rank] = -1
         self.fail_earlier_receives(life)
         program, values = self._programs[rank]
         task = Task(life, gap.stop, "")
@@ -373,17 +391,21 @@ class MortalEngine(Engine):
         for receipt in early:
             self._fail_receive(receipt, life.reason, receipt.arrival)
 
+    @property
+    def _is_synchronous(self) -> bool:
+        """Whether the steps of the ranks are matched."""
+        return not (self.windows or getattr(self._observer, "asynchronous", False))
+
     def enter(self, task: Task, step: int) -> int:
-        """Begin a step and return it; a restarted rank begins the next that no rank has begun."""
+        """Begin a step and return it; a restarted rank continues as :class:`Joining` says."""
         life = self._life(task)
         if not life.joined:
             self.catch_up(task)
-            if any(other.trained >= 0 for other in self.lives):
+            if self.training:
                 return step  # it rejoins when it creates its optimizer
-            step = max(step, *(1 + other.step for other in self.lives))
-            life.joined = True
-            life.first_step = step + 1
-            self.membership.enroll(life, Ticket((step + 1) * STEP))
+            step = self._join(task, step)
+        elif self._is_synchronous and self._may_have_joiner(task.clock):
+            self.catch_up(task)
         if life.step < 0:
             # The rank takes part in no operation from before its first step, even if others still
             # do.
@@ -391,6 +413,26 @@ class MortalEngine(Engine):
             if self._awaited[life.rank]:
                 self.fail_earlier_receives(life)
         life.step = step
+        self.joining.begin(life, task.clock)
+        return step
+
+    def _may_have_joiner(self, time: float) -> bool:
+        """Return whether a rank may join before a time [s]; a fault in steps has no time yet."""
+        plan = self.plan
+        return self.joining.is_expected(time) or bool(plan.returns and plan.triggers.pending)
+
+    def _join(self, task: Task, step: int) -> int:
+        life, is_synchronous = self._life(task), self._is_synchronous
+        if is_synchronous:
+            self.give_way(task)  # a step that begins at this very time has begun
+        step = self.joining.join(life, step, is_synchronous=is_synchronous)
+        life.joined = True
+        life.first_step = step + 1
+        for observed, gathering in self._observations.items():
+            # An early rank has begun it; that may have been an earlier incarnation of this one.
+            if is_synchronous and life.is_observed_at(observed):
+                gathering.expect(life)
+        self.membership.enroll(life, Ticket((step + 1) * STEP))
         return step
 
     def _fail_receive(self, receipt: Receipt, reason: str, time: float) -> None:

@@ -78,6 +78,7 @@ class FaultyOperations(SimOperations, Fallible):
         """Count optimizer steps, if a rank can return; dry ones after the first take no time."""
         life, service = self._life, self._world_engine.membership
         life.trained = max(life.trained, 0)
+        self._world_engine.training.add(life.rank)
         if not life.joined:
             life.replaying = life.has_worked_alone = life.replaying or steps > 0
         elif not self.hazards.isdisjoint(RETURNS):
@@ -100,6 +101,8 @@ class FaultyOperations(SimOperations, Fallible):
     def numbered(self, operation: str, peer: int | None = None) -> tuple[Channel, int]:
         """Return a channel that ends in the number of the call, and that number."""
         life, engine = self._life, self._world_engine
+        if operation != "background":
+            engine.joining.wait_if_early(life, self.task)
         # A non-blocking operation keeps the numbers of the step in which it was started.
         if life.joined and self._base != life.base and not self.task.name:
             self._base = life.base
@@ -133,6 +136,7 @@ class FaultyOperations(SimOperations, Fallible):
 
     def roster(self, context: Channel, after: int, number: int) -> dict[int, int]:
         """Return the latest incarnation of each rank with a first collective in (after, number]."""
+        self._world_engine.joining.wait_if_early(self._life, self.task)
         lives = dict.fromkeys(range(self.size), 0) if after < -1 else {}
         for life, ticket in self._world_engine.membership.tickets:
             if after < ticket.start(context) <= number:

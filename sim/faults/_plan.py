@@ -113,7 +113,7 @@ class FaultPlan:
         planned += _outline_gaps_in_steps(faults)
         self.returns = sum(gap.stop < math.inf for _, gap in planned)
         self.hazards = self._hazards(faults, planned)
-        self._index_gaps()
+        self._all_gaps: np.typing.NDArray[np.float64] | None = None
         for fault in faults:
             if isinstance(fault, LateJoin) and isinstance(fault.at, Steps):
                 self.add_gap(fault.rank, Gap(0.0, math.inf, crashed=False))
@@ -162,10 +162,6 @@ class FaultPlan:
 
     # -- ranks ---------------------------------------------------------------------------------
 
-    def _index_gaps(self) -> None:
-        every = [(rank, gap.start, gap.stop) for rank, gaps in enumerate(self.gaps) for gap in gaps]
-        self._all_gaps = np.array(every).reshape(-1, 3)
-
     def leave_out(self, rank: int, start: float, stop: float) -> Gap:
         """Add a period in which the other ranks go on without one; see :meth:`add_gap`."""
         return self.add_gap(rank, Gap(start, stop, crashed=True, left_out=True))
@@ -187,7 +183,7 @@ class FaultPlan:
                 kept.append(gap)
         added = added._replace(stop=stop)
         self.gaps[rank] = sorted([*kept, added])
-        self._index_gaps()
+        self._all_gaps = None
         return added
 
     def reconnects(self, rank: int, time: float) -> float:
@@ -210,6 +206,9 @@ class FaultPlan:
 
     def absent(self, time: float, noticed: float) -> frozenset[int]:
         """Return the ranks that are down at ``time`` and have been for ``noticed`` seconds."""
+        if self._all_gaps is None:
+            every = [(rank, *gap[:2]) for rank, gaps in enumerate(self.gaps) for gap in gaps]
+            self._all_gaps = np.array(every).reshape(-1, 3)
         start, stop = self._all_gaps[:, 1], self._all_gaps[:, 2]
         which = (start + noticed <= time) & (time < stop)
         return frozenset(self._all_gaps[which, 0].astype(int).tolist())

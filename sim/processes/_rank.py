@@ -430,7 +430,6 @@ class RemoteStore(Store):
     """A rank's part of a window in the simulator."""
 
     invitation = b""
-    connect = _forward("connect")
     read = _forward_after_work("read")
     on_answer = _forward("on_answer")
     acquire = _forward_after_work("acquire")
@@ -455,6 +454,11 @@ class RemoteStore(Store):
         """Apply the writes that have arrived."""
         self.clock.after_work(self.mirror, "settle")
         self.clock.stopwatch.poll(self.clock.latest)
+
+    def connect(self, invitations: dict[int, bytes]) -> None:
+        """Look up the parts of the neighbors."""
+        self.mirror.call("connect", invitations)
+        self._find_slots()
 
     def reconnect(self) -> bool:
         """Replace the part that this rank had before a crash; return whether there was one."""

@@ -1,9 +1,13 @@
 """``solve`` on the elastic backend: local data, an honest clock, and requeued jobs."""
 
+import os
+import time
+
+import numpy as np
 import pytest
 
 import dectool
-from dectool import algorithms
+from dectool import algorithms, topology
 from tests import on_processes as facts
 from tests.problems.test_on_demand import create
 
@@ -30,3 +34,27 @@ def test_stop_lets_asynchronous_ranks_run_ahead(elastic, tmp_path):
 @pytest.mark.nightly
 def test_signals_save_the_step_that_the_ranks_have_reached(elastic, tmp_path):
     facts.check_signals_save(elastic(), tmp_path / "run.npz", create(facts.load_own), rank=2)
+
+
+def lose_two_in_one_step(comm, directory):
+    """Return the ranks of each step's operations; step 1 lasts until both lost ranks are back."""
+    members = {}
+    for step in comm.steps(4):
+        if comm.restarts:
+            (directory / str(comm.rank)).touch()
+        elif step == 1 and comm.rank >= 2:
+            os._exit(1)
+        while step == 1 and len([*directory.iterdir()]) < 2:
+            time.sleep(0.05)
+        own = np.eye(4)[comm.rank]
+        ranks = comm.neighbor_allreduce(own) * comm.allreduce(own)
+        members[step] = np.flatnonzero(ranks).tolist()
+    return members
+
+
+def test_workers_that_restart_within_a_step_join_the_next_together(elastic, tmp_path):
+    options = {"topology": topology.complete(4), "backend": elastic(), "missing": "self"}
+    (directory := tmp_path / "back").mkdir()
+    values = dectool.run(lose_two_in_one_step, args=(directory,), **options).values
+    assert [values[0][step] for step in (1, 2, 3)] == [[0, 1], [0, 1, 2, 3], [0, 1, 2, 3]]
+    assert [*values[2]] == [*values[3]] == [2, 3]

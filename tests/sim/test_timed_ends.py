@@ -137,9 +137,9 @@ def test_a_window_of_sums_is_not_taken_for_the_model():
     assert not solve(Own(rule, begin), topology=topology.star(4)).x.any()
 
 
-def test_a_late_join_is_named():
-    with pytest.raises(PeerLostError, match=r"cannot open window.*LateJoin"):
-        solve(algorithms.ADPSGD(0.1), faults=[sim.LateJoin(1, at=2.0)], missing="self")
+def test_a_window_method_takes_in_a_late_rank():
+    history = solve(algorithms.ADPSGD(0.1), faults=[sim.LateJoin(1, at=2.0)], missing="self")
+    assert (history["alive"][0], history["alive"][-1]) == (3, 4)
 
 
 def test_a_comparison_simulates_asynchronous_methods_by_default():

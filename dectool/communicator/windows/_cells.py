@@ -275,7 +275,7 @@ class Store(abc.ABC):
         return self.own.buffers
 
     def reconnect(self) -> bool:
-        """Replace the part that this rank had before a crash; return whether there was one."""
+        """Connect without a handshake after a restart or a late start; return whether it did."""
         return False
 
     @abc.abstractmethod

@@ -127,7 +127,7 @@ def greet(
 
     Raises:
         ContractError: A neighbor opens the window with other arrays or options.
-        PeerLostError: A neighbor is absent.
+        PeerLostError: A neighbor is absent, and the policy for missing messages is "error".
     """
     mine = digest((opening.layout.signature, options))
     text = f"{opening.layout}, push_sum={options[0]}, zero_init={options[1]}"
@@ -148,10 +148,11 @@ def greet(
     invitations = {}
     for peer, message in zip(peers, found, strict=True):
         if isinstance(message, Missing) and message.peer:
+            if ops.missing != "error":
+                continue  # it connects when it is back
             raise PeerLostError(
                 f"rank {ops.rank} cannot open window {opening.name!r} with rank {peer}, "
-                f"{message.reason}. Neighbors open a window together, so instead of LateJoin or an "
-                "earlier crash, use a Crash with restart_after= once the window is open"
+                f"{message.reason}. To open it without that neighbor, pass missing='self'"
             )
         heard = message.buffers[0].tobytes()
         if heard[:16] != mine:
