@@ -17,7 +17,7 @@ from dectool._experiments.studies._arguments import (
     check_sweep,
     placeholders,
 )
-from dectool._experiments.studies._compare_arguments import CompareArguments, refuse
+from dectool._experiments.studies._compare_arguments import CompareArguments, fit_networks, refuse
 from dectool._runtime._arguments import checked_model
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
@@ -130,6 +130,7 @@ def _study(
     n = settings["n"] = count_ranks(
         settings.get("n"), {**settings, "topology": graph, "network": network}
     )
+    places = fit_networks(places, n)
     nodes = Nodes.requested(n, settings["ranks_per_node"], network, settings.get("hosts")).count
     chosen = entries(
         strategies, sweep, trainer, lambda s: parse_candidate(s, n, nodes), control=control

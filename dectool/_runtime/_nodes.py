@@ -46,11 +46,14 @@ class Nodes:
             >>> Nodes.requested(5, 2).members, Nodes.requested(5).count
             ((range(0, 2), range(2, 4), range(4, 5)), 1)
         """
+        from dectool.sim.fabric._fabric import fit_network
+
         if ranks_per_node is not None:
             each = check_int("ranks_per_node", ranks_per_node, 1)
             return cls.filled(size, itertools.repeat(each))
         slots = [host.slots for host in checked_hosts(hosts)]
-        return cls.filled(size, getattr(network, "node_sizes", None) or slots or [size])
+        node_sizes = getattr(fit_network(network, size), "node_sizes", None)
+        return cls.filled(size, node_sizes or slots or [size])
 
     @classmethod
     def of(cls, comm: Communicator) -> Self:

@@ -262,12 +262,13 @@ def start(
     observer: Observer | None = None,
 ) -> Outcome:
     """Check the arguments of :func:`run`, choose the backend, and run with an observer."""
+    from dectool.sim.fabric._fabric import fit_network
+
     chosen = backend_of(backend.backend if isinstance(backend, BaseCluster) else backend)
     check_program(program)
     machines = checked_hosts(hosts)
     agent = checked_launcher(launcher, machines)
     network = checked_model("network", network, "NetworkModel")
-    node_sizes = None if network is None else network.node_sizes
     if topology is not None:
         topology = convert_topology(topology)
     if n is None and topology is None:
@@ -275,14 +276,17 @@ def start(
             n = backend.n
         elif machines:
             n = slots_of(machines)
-        elif node_sizes:
-            n = sum(node_sizes)
+        elif network is not None and network.node_sizes:
+            n = sum(network.node_sizes)
     if isinstance(topology, Schedule):
         from dectool._runtime._seeded_schedule import seed_schedule
 
         topology = seed_schedule(topology, check_int("seed", seed, 0))
+    size = checked_size(n, topology)
+    network = fit_network(network, size)
+    node_sizes = None if network is None else network.node_sizes
     settings = Settings(
-        size=checked_size(n, topology),
+        size=size,
         topology=topology.at(0) if isinstance(topology, Schedule) else topology,
         schedule=topology if isinstance(topology, Schedule) else None,
         network=network,

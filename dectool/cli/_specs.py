@@ -180,6 +180,8 @@ def _load_preset(name: str, n: int | None, per_node: int | None, **given: Any) -
 
 def _load_cluster_file(path: str, n: int | None, per_node: int | None, **given: Any) -> sim.Fabric:
     fabric = _check_spread(sim.Fabric.load(path, **_convert_site_keys(given)), given.get("sites"))
+    if n is not None and n > 0:
+        fabric = fabric._fit(n)
     if n not in (None, fabric.size):
         option = f"-n {n}"
     elif per_node is not None and set(fabric.node_sizes) != {per_node}:

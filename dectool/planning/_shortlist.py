@@ -73,7 +73,7 @@ def shortlist(
 def _to_fabric(network: sim.NetworkModel, ranks: int) -> sim.Fabric:
     """Return a fabric as it is, and for another model one rank per node with its link."""
     if isinstance(network, sim.Fabric):
-        return network
+        return network._fit(ranks)
     latency, per_byte, _ = network.message_cost(1, ranks)
     return sim.Fabric(ranks, nic=sim.Link(1 / per_byte if per_byte else math.inf, latency))
 

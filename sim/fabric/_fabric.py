@@ -6,9 +6,9 @@ import dataclasses
 import math
 import os
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, TypeVar, final
 
 import numpy as np
 
@@ -18,12 +18,13 @@ from dectool._utils._fields import OPTIONAL
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import _values as values
 from dectool.sim.fabric import _calibration, _collective, _file, _presets, _sites
+from dectool.sim.fabric._arguments import PER_NODE, check_arguments, leaves_size_open
 from dectool.sim.fabric._collective import CollectiveTimes
 from dectool.sim.fabric._graph import Graph, Routed, read_networkx
 from dectool.sim.fabric._layout import build_tree, format_argument, list_per_node
-from dectool.sim.fabric._link import Link, as_link
+from dectool.sim.fabric._link import Link
 from dectool.sim.fabric._wiring import Wiring
-from dectool.sim.gpu._gpu import GPU, as_gpu
+from dectool.sim.gpu._gpu import GPU
 from dectool.sim.network import Codec, NetworkModel
 
 if TYPE_CHECKING:
@@ -31,31 +32,8 @@ if TYPE_CHECKING:
 
 LinkLike = Link | str | float
 GPULike = GPU | str
+_Network = TypeVar("_Network")
 
-_PER_NODE: dict[str, Callable[[str, Any], Any]] = {
-    "ranks_per_node": values.count,
-    "nic": as_link,
-    "intra_node": as_link,
-    "nics_per_node": values.count,
-    "downlink": as_link,
-    "gpu": as_gpu,
-}
-_SCALARS: dict[str, Callable[[str, Any], Any]] = {
-    "nodes": values.count,
-    "nodes_per_switch": values.count,
-    "oversubscription": values.factor,
-    "switch_latency": values.seconds,
-    "overhead": values.seconds,
-    "collective_efficiency": values.factor,
-    "bucket_overhead": values.seconds,
-    "interference": values.error,
-    "message_scale": values.factor,
-    "source": values.text,
-    "sum_bandwidth": values.rate,
-    "collectives": _collective.check_collectives,
-    "compressors": _calibration.check_compressors,
-    "assumed": _calibration.check_assumed,
-}
 _WITH_GRAPH: tuple[str, ...] = (
     "ranks_per_node",
     "intra_node",
@@ -78,6 +56,10 @@ class Fabric(NetworkModel):
     Ranks fill the nodes in consecutive blocks, and :func:`dectool.run` takes their number and
     placement from the fabric. Only the backend "sim" supports fabrics, up to 16,384 ranks.
 
+    A fabric without a size, such as ``Fabric(nic="1Gbps")``, instead gets a node for each rank of
+    the run, so it fits a sweep over n. It has a ``nic``, but no ``nodes``, ``sites``, lists or
+    several ``ranks_per_node``. By itself, and where nothing else gives a size, it has one node.
+
     ``ranks_per_node``, ``nic``, ``intra_node``, ``nics_per_node``, ``downlink`` and ``gpu`` take
     one value for all nodes or a list with one per node. A bandwidth stands for a :class:`Link`
     without latency.
@@ -93,7 +75,7 @@ class Fabric(NetworkModel):
     when hundreds of unsynchronized flows share one link.
 
     Args:
-        nodes: Number of nodes; default: as the lists or ``sites`` imply, else 1.
+        nodes: Number of nodes; default: as the lists or ``sites`` imply, else as the run does.
         ranks_per_node: Ranks on each node.
         nic: One network interface. Its latency is from node to node, so it counts once.
         intra_node: Each rank's port to the other ranks of its node (NVLink, PCIe, shared memory);
@@ -184,10 +166,13 @@ class Fabric(NetworkModel):
 
     serial_send = True
     serial_receive = True
+    _is_size_open = False
 
     def __post_init__(self) -> None:
         """Check and normalize the arguments, and lay out the links."""
-        given = _check_arguments({key: getattr(self, key) for key in _DEFAULTS})
+        stated = {key: getattr(self, key) for key in _DEFAULTS}
+        arguments = _DEFAULTS | {key: value for key, value in stated.items() if value is not None}
+        given = check_arguments(arguments)
         node_sizes = tuple(list_per_node(given, "ranks_per_node"))
         list_per_node(given, "gpu")
         if sum(node_sizes) > values.MAX_RANKS:
@@ -198,6 +183,7 @@ class Fabric(NetworkModel):
         vars(self).update(
             given,
             node_sizes=node_sizes,
+            _is_size_open=leaves_size_open(arguments),
             _wiring=build_tree(given) if self.graph is None else _route(given),
             send_overhead=given["overhead"],
             receive_overhead=given["overhead"],
@@ -288,12 +274,19 @@ class Fabric(NetworkModel):
 
         Replacing a link also drops the ``collectives`` that were measured on the old one.
         """
-        return Fabric(**_apply_changes(self._arguments(), changes))
+        nodes = {"nodes": self.nodes} if changes.get("sites") is not None else {}
+        return Fabric(**_apply_changes(self._arguments() | nodes, changes))
 
     def _arguments(self) -> dict[str, Any]:
         """Return the arguments that differ from their defaults."""
         given = {key: getattr(self, key) for key in _DEFAULTS}
+        if self._is_size_open:
+            del given["nodes"]
         return {key: value for key, value in given.items() if value != _DEFAULTS[key]}
+
+    def _fit(self, size: int) -> Fabric:
+        """Return the fabric of a run with this number of ranks: this one, if it has a size."""
+        return self.replace(nodes=size) if self._is_size_open else self
 
     def _gpus(self, gpu: Any = None) -> tuple[GPU, ...]:
         """Return the GPU of each rank: ``gpu`` in place of the fabric's own, or none at all."""
@@ -354,14 +347,18 @@ class Fabric(NetworkModel):
         return not any(wire.link.seconds(1) for wire in self._wiring.wires)
 
     def check_size(self, size: int) -> None:
-        """Raise unless the fabric has this number of ranks."""
-        if size != self.size:
+        """Raise unless the fabric has this number of ranks, or can take it from a run."""
+        if size != self._fit(size).size:
             raise ArgumentError(
                 f"n={size} ranks were requested, but the network has {self.size} "
                 f"(nodes={self.nodes}, ranks_per_node={format_argument(self.ranks_per_node)}); use "
                 f"{self.size} ranks, or resize it with fabric.replace(nodes=N) or "
                 "--network NAME:nodes=N"
             )
+
+    def link_seconds(self, nbytes: int, ranks: int) -> np.ndarray[Any, np.dtype[np.float64]]:
+        """Return :meth:`NetworkModel.link_seconds` for an idle fabric."""
+        return NetworkModel.link_seconds(self._fit(max(ranks, 1)), nbytes, ranks)
 
     def scaled(self, factor: float) -> Fabric:
         """Return this fabric with every message counted as ``factor`` times its size."""
@@ -396,9 +393,9 @@ class Fabric(NetworkModel):
         The approximation is that every rank of the fabric sends its messages to the rank half the
         fabric away. See :meth:`NetworkModel.message_cost` for arguments and result.
         """
-        if min(ranks, self.size) < 2:
+        if ranks < 2 or (fabric := self._fit(ranks)).size < 2:
             return 0.0, 0.0, 0.0
-        latency, per_byte = self._wiring.bisection_cost
+        latency, per_byte = fabric._wiring.bisection_cost
         busy = 2 * messages * self.send_overhead
         return latency + busy, messages * self.message_scale * per_byte, busy
 
@@ -428,6 +425,8 @@ class Fabric(NetworkModel):
             (key, format_argument(given[key])) for key in given if key not in ("source", "assumed")
         ]
         title = f"Fabric of {self.size} ranks on {self.nodes} nodes"
+        if self._is_size_open:
+            title = "Fabric with a node for each rank of a run"
         sources = dict.fromkeys([self.source, *(wire.link.source for wire in self._wiring.wires)])
         return panel(
             title,
@@ -435,6 +434,11 @@ class Fabric(NetworkModel):
             notes=[source for source in sources if source][:4] + self.caveats(),
             picture=picture_of(self.plot, title),
         )
+
+
+def fit_network(network: _Network, size: int) -> _Network | Fabric:
+    """Return a network model, or ``None``, as a run of this number of ranks uses it."""
+    return network._fit(size) if isinstance(network, Fabric) else network
 
 
 _DEFAULTS: dict[str, Any] = {
@@ -447,46 +451,12 @@ def _apply_changes(arguments: Mapping[str, Any], changes: Mapping[str, Any]) -> 
     values.check_keys(changes, _DEFAULTS)
     kept = _calibration.still_valid(arguments, changes)
     sites = _sites.check_sites(changes.get("sites"))
-    if isinstance(sites, dict) or any(values.is_list(changes.get(key)) for key in _PER_NODE):
+    if isinstance(sites, dict) or any(values.is_list(changes.get(key)) for key in PER_NODE):
         kept.pop("nodes", None)
     if sites is not None and kept.get("sites") is not None:
         replaced = dict.fromkeys(changes.keys() & {"wan", "uplink"})
         kept |= _sites.select_links(kept | replaced, sites)
     return {**kept, **changes}
-
-
-def _check_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments as numbers, links and tuples, with the number of nodes filled in."""
-    given = {key: _DEFAULTS[key] if value is None else value for key, value in arguments.items()}
-    lengths = []
-    for key, check in (_PER_NODE | _SCALARS).items():
-        value = given[key]
-        if key in _PER_NODE and values.is_list(value):
-            lengths.append(values.count(f"len({key})", len(value)))
-            given[key] = tuple(check(f"{key}[{i}]", entry) for i, entry in enumerate(value))
-        elif value is not None:
-            given[key] = check(key, value)
-    if given["oversubscription"] < 1.0:
-        raise ArgumentError(
-            f"oversubscription={given['oversubscription']} must be at least 1; use 4 for 4:1"
-        )
-    if given["collective_efficiency"] > 1.0:
-        raise ArgumentError(
-            f"collective_efficiency={given['collective_efficiency']} must be a fraction up to 1"
-        )
-    if not isinstance(given["codec"], Codec):
-        raise ArgumentTypeError(f"codec={given['codec']!r} must be a dectool.sim.Codec")
-    if not isinstance(given["graph"], Graph | None):
-        raise ArgumentTypeError("graph= is set by Fabric.from_graph(graph); call that instead")
-    sites = given["sites"] = _sites.check_sites(given["sites"])
-    given["wan"] = _sites.check_wan(given["wan"], sites)
-    given["uplink"] = _sites.check_uplink(given["uplink"], sites)
-    if given["graph"] is not None:
-        lengths.append(len(given["graph"].hosts))
-    if sites is not None:
-        lengths.append(sum(sites.values()) if isinstance(sites, dict) else len(sites))
-    given["nodes"] = given["nodes"] or values.count("nodes", lengths[0] if lengths else 1)
-    return given
 
 
 def _route(given: Mapping[str, Any]) -> Routed:

@@ -174,6 +174,16 @@ def study(networks, train=descends, strategies=("ddp",), **options):
     return compare([*strategies], train, networks=networks, **options)
 
 
+@pytest.mark.costly
+def test_fabrics_without_a_size_are_timed_from_one_run(trainings):
+    """A step computes for 0.5 s, and sends 4,004 bytes."""
+    timed = study([sim.Fabric(nic=rate) for rate in (4004, 8008)], processes=1).runs
+    sized = study([sim.Fabric(2, nic=rate) for rate in (4004, 8008)], processes=1).runs
+    assert [network.size for network in trainings] == [2, 2]
+    assert [run.network for run in timed] == [run.network for run in sized]
+    assert [run.records["time"] for run in timed] == [run.records["time"] for run in sized]
+
+
 def test_a_study_over_several_networks_trains_once(trainings, tmp_path):
     """A step computes for 0.5 s, and sends 4,004 bytes."""
     networks = [sim.AlphaBeta(bandwidth=rate) for rate in (4004, 8008, 16016)]

@@ -38,7 +38,7 @@ from dectool._experiments.studies._arguments import (
     named,
 )
 from dectool._experiments.studies._checkpoints import CheckpointFinder, with_files
-from dectool._experiments.studies._compare_arguments import CompareArguments, refuse
+from dectool._experiments.studies._compare_arguments import CompareArguments, fit_networks, refuse
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._groups import name_group, solve_group
 from dectool._experiments.studies._solves import (
@@ -144,6 +144,8 @@ def _solve_all(
     sizes = _sizes(sweep, problem, places["topologies"], algorithms)
     problems = {(n, seed): _problem(problem, n, seed) for n in sizes for seed in seeds}
     first = problems[sizes[0], seeds[0]]
+    if all(instance.size == 1 for instance in problems.values()):
+        places = fit_networks(places, 1)  # stored runs of one rank name a fabric with its node
     derived = ["record_every"] if options["record_every"] is None else []
     limits = _check_options(first, tolerance, sweep, options)
     offload = options.pop("offload", None)

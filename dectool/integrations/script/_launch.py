@@ -395,11 +395,13 @@ def list_gpus(compute: object, size: int) -> tuple[GPU, ...]:
 def count_ranks(n: int | None, settings: dict[str, Any]) -> int:
     """Return the number of ranks; without ``n`` or a topology, that of the hosts or nodes."""
     topology = settings.get("topology")
-    network = settings.get("network")
+    node_sizes = getattr(settings.get("network"), "node_sizes", None)
     hosts = settings.get("hosts")
-    if n is None and topology is None and (hosts or getattr(network, "node_sizes", None)):
-        # Asking for unlimited ranks fills every slot of the hosts or nodes.
-        n = sum(map(len, Nodes.requested(sys.maxsize, None, network, hosts).members))
+    if n is None and topology is None and node_sizes:
+        n = sum(node_sizes)
+    elif n is None and topology is None and hosts:
+        # Asking for unlimited ranks fills every slot of the hosts.
+        n = sum(map(len, Nodes.requested(sys.maxsize, hosts=hosts).members))
     return checked_size(n, None if topology is None else convert_topology(topology))
 
 
