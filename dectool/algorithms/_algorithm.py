@@ -117,8 +117,8 @@ class State(Mapping[str, Any]):
 
     Checkpoints store the types that :doc:`/reference/file_formats` lists, and raise an error for
     other objects. A view of another field is stored as a copy, so the two are independent after a
-    resume. A state may also hold a :class:`dectool.Window`. The history then has only the window's
-    name, and the run cannot be resumed.
+    resume. A state may also hold a :class:`dectool.Window`, or a group such as that of
+    ``comm.split``. The history then has a text in its place, and the run cannot be resumed.
 
     Example:
         >>> s = State(x=1.0, y=2.0)

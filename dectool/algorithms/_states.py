@@ -8,10 +8,12 @@ irregular graph, becomes a :class:`ByRank`.
 from __future__ import annotations
 
 import copy
+import gc
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from itertools import chain
 from numbers import Number
+from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, final
 
 import numpy as np
@@ -20,12 +22,13 @@ from dectool._io._containers import SUPPORTED, rebuild, take_apart
 from dectool._io._json import from_json
 from dectool._utils._warnings import Advice
 from dectool.algorithms._algorithm import State, _state
-from dectool.communicator import Window
+from dectool.communicator import Communicator, Window
 from dectool.communicator._request import BaseRequest
 from dectool.errors import ArgumentTypeError
 
 _SCALARS = (type(None), bool, int, float, complex, str, bytes, np.generic)
 _IMMUTABLE = frozenset({*_SCALARS, np.float32, np.float64, np.int32, np.int64, np.bool_})
+_OPAQUE = (*_SCALARS, type, ModuleType, FunctionType, BuiltinFunctionType, Window)
 
 
 @final
@@ -92,8 +95,28 @@ def is_flat(value: Any) -> bool:
     return _IMMUTABLE.issuperset(map(type, chain(*items)) if kinds == {tuple} else kinds)
 
 
+def find_groups(value: Any) -> list[Communicator]:
+    """Return the communicators that a deep copy of any object would reach."""
+    groups = []
+    seen = set()
+    pending = [value]
+    while pending:
+        item = pending.pop()
+        if id(item) in seen:
+            continue
+        seen.add(id(item))
+        if isinstance(item, Communicator):
+            groups.append(item)
+        elif not (isinstance(item, _OPAQUE) or hasattr(type(item), "__deepcopy__")):
+            pending += gc.get_referents(item)
+    return groups
+
+
 def snapshot(value: Any) -> Any:
-    """Return a copy that later changes in place do not affect; it shares windows and requests."""
+    """Return a copy that later changes in place do not affect.
+
+    It shares windows, requests and groups.
+    """
     if type(value) is np.ndarray and not value.dtype.hasobject:
         return value.copy("K")
     if isinstance(value, _SCALARS) or type(value) is Window:
@@ -104,7 +127,9 @@ def snapshot(value: Any) -> Any:
     if is_flat(value):
         return copy.copy(value)
     parts = _parts(value)
-    return copy.deepcopy(value) if parts is None else _like(value, [*map(snapshot, parts[1])])
+    if parts is None:
+        return copy.deepcopy(value, {id(group): group for group in find_groups(value)})
+    return _like(value, [*map(snapshot, parts[1])])
 
 
 def gather(values: Sequence[Any], alive: Any = None) -> Any:

@@ -1,7 +1,8 @@
-"""The windows and requests of a rank: handles that a history can neither copy nor restore."""
+"""Windows, requests and groups: handles of a rank that a history can neither copy nor restore."""
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
@@ -9,7 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
 import numpy as np
 
 from dectool._device_arrays._placement import leave_device
-from dectool.algorithms._states import is_flat, is_plain, map_leaves
+from dectool._utils._text import format_count
+from dectool.algorithms._states import find_groups, is_flat, is_plain, map_leaves
 from dectool.communicator import Window
 from dectool.communicator._request import BaseRequest
 from dectool.communicator.arrays._devices import all_of_host, is_on_device
@@ -29,12 +31,14 @@ class NamedState(NamedTuple):
     values: dict[str, Any]
     windows: list[str]
     requests: list[str]
+    groups: list[str]
 
 
 def name_handles(values: Mapping[str, Any]) -> NamedState:
-    """Return the values with a text in place of each window and request."""
+    """Return the values with a text in place of each window, request and group."""
     windows: dict[str, None] = {}
     requests: dict[str, None] = {}
+    groups: dict[str, None] = {}
 
     def describe(field: str, leaf: Any) -> Any:
         if type(leaf) is Window:
@@ -43,6 +47,10 @@ def name_handles(values: Mapping[str, Any]) -> NamedState:
         if isinstance(leaf, BaseRequest):
             requests[field] = None
             return _REQUEST
+        if not is_plain(leaf) and (held := find_groups(leaf)):
+            groups[field] = None
+            texts = {id(group): f"<group of {format_count(group.size, 'rank')}>" for group in held}
+            return copy.deepcopy(leaf, texts)  # as the memo, these stand in for the groups
         return leaf
 
     named = {
@@ -51,7 +59,7 @@ def name_handles(values: Mapping[str, Any]) -> NamedState:
         else map_leaves(partial(describe, name), value)
         for name, value in values.items()
     }
-    return NamedState(named, [*windows], [*requests])
+    return NamedState(named, [*windows], [*requests], [*groups])
 
 
 @final
