@@ -8,7 +8,11 @@ time runs from the first rank's start to the last rank's end; the median of the 
 The exit status is 1 unless the median error is at most 5 %, the worst at most 20 %, and the
 simulator orders any two patterns of a cluster correctly whose measured times differ by 20 %.
 
-The second part calibrates two hosts, then plans and measures the training steps of 8 strategies on
+The second part times 16 steps of gossip without a barrier, with one rank per host. Ranks that a
+step leaves idle run ahead there, and send early. In the control, every rank sends one array per
+step to the next, so its time is known; its error and range show the noise. This part has no goals.
+
+The third part calibrates two hosts, then plans and measures the training steps of 8 strategies on
 2 models at 2 rates. Its goals are a median error of 10 %, and the measured order of any two
 strategies that differ by 15 %.
 
@@ -26,9 +30,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
+from functools import cache
 from statistics import median
 from typing import Any, NamedTuple
 
+import networkx as nx
 import numpy as np
 
 import dectool
@@ -37,6 +43,7 @@ from benchmarks._table import installed
 from dectool import compression, sim, topology
 
 MEDIAN_ERROR, WORST_ERROR, DISTINCT = 0.05, 0.20, 1.2
+DRIFT_STEPS = 16
 
 Pattern = Callable[[Any, Any], object]
 """Called with the communicator and an array, or a window if its name starts with "window"."""
@@ -115,10 +122,49 @@ PATTERNS: dict[str, Pattern] = {
 }
 
 
+def _visit_leaves(size: int) -> topology.Schedule:
+    """Return the schedule on which rank 0 averages with one other rank per step, in turn."""
+    graphs = []
+    for leaf in range(1, size):
+        pair = np.ix_([0, leaf], [0, leaf])
+        weights = np.eye(size)
+        weights[pair] = 0.5
+        graphs.append(weights)
+    return topology.periodic(graphs)
+
+
+def _steps(create: Callable[[int], topology.Schedule], *, has_barriers: bool = False) -> Pattern:
+    """Return the pattern of some steps of a schedule, which is built only once, in the warm-up."""
+
+    @cache
+    def list_graphs(size: int) -> list[topology.Topology]:
+        return [*map(create(size).at, range(DRIFT_STEPS))]
+
+    def pattern(comm: Any, x: Any) -> None:
+        for graph in list_graphs(comm.size):
+            comm.neighbor_allreduce(x, graph)
+            if has_barriers:
+                comm.barrier()
+
+    return pattern
+
+
+SCHEDULES: dict[str, Pattern] = {
+    "control, directed ring": _steps(lambda n: topology.periodic([topology.directed_ring(n)])),
+    "hub, one leaf per step": _steps(_visit_leaves),
+    "MATCHA, wheel": _steps(lambda n: topology.matcha(nx.wheel_graph(n), 0.3)),
+    "EquiDyn": _steps(topology.equidyn),
+    "EquiDyn, with barriers": _steps(topology.equidyn, has_barriers=True),
+}
+_ALL = PATTERNS | SCHEDULES
+_COLUMNS = "measured     min     max   Fabric    error  AlphaBeta    error"
+
+
 class Case(NamedTuple):
     """The times of one pattern on one cluster [s]; ``unshared`` is that of ``sim.AlphaBeta``."""
 
     cluster: str
+    ranks_per_host: int
     pattern: str
     repeats: Sequence[float]
     simulated: float
@@ -134,11 +180,16 @@ class Case(NamedTuple):
         """The relative error of the simulation; negative if it is too fast."""
         return self.simulated / self.measured - 1.0
 
+    @property
+    def unshared_error(self) -> float:
+        """The same for ``sim.AlphaBeta``."""
+        return self.unshared / self.measured - 1.0
+
     def __str__(self) -> str:
         return (
             f"{self.cluster:<18}{self.pattern:<27}{self.measured:8.3f}"
-            f"{min(self.repeats):8.3f}{max(self.repeats):8.3f}{self.simulated:11.3f}"
-            f"{self.error:+9.1%}"
+            f"{min(self.repeats):8.3f}{max(self.repeats):8.3f}{self.simulated:9.3f}"
+            f"{self.error:+9.1%}{self.unshared:11.3f}{self.unshared_error:+9.1%}"
         )
 
 
@@ -151,13 +202,13 @@ def program(comm: Any, names: Sequence[str], nbytes: int, repeats: int) -> Any:
     comm.alltoall(_rows(comm, x))
     for name in names:
         if not name.startswith("window"):
-            PATTERNS[name](comm, x[:1024])
+            _ALL[name](comm, x[:1024])
     times = np.empty((repeats, len(names), 2))
     for repeat, (k, name) in itertools.product(range(repeats), enumerate(names)):
         with comm.window(x, name) if name.startswith("window") else nullcontext(x) as argument:
             comm.barrier()
             start = now()
-            PATTERNS[name](comm, argument)
+            _ALL[name](comm, argument)
             times[repeat, k] = start, now()
             comm.barrier()
     return times
@@ -192,7 +243,12 @@ def measure(
         )
     columns = map(_durations, (real, simulated, unshared))
     for name, times, (model,), (baseline,) in zip(names, *columns, strict=True):
-        yield Case(f"{nodes}x{ranks}, {mbits:g} Mbit/s", name, times, model, baseline)
+        yield Case(f"{nodes}x{ranks}, {mbits:g} Mbit/s", ranks, name, times, model, baseline)
+
+
+def _summarize(errors: Sequence[float]) -> str:
+    sizes = [abs(error) for error in errors]
+    return f"median {median(sizes):.1%}, worst {max(sizes):.1%}"
 
 
 def report(cases: Sequence[Case]) -> bool:
@@ -214,10 +270,12 @@ def report(cases: Sequence[Case]) -> bool:
     for fast, slow in missed:
         how = "reversed" if fast.simulated > 1.001 * slow.simulated else "a tie"
         print(f"  {fast.cluster}: {fast.pattern!r} beats {slow.pattern!r}; simulated {how}")
-    baseline = [abs(case.unshared / case.measured - 1.0) for case in cases]
-    print(
-        f"AlphaBeta with per-pair rates: median {median(baseline):.1%}, worst {max(baseline):.1%}"
-    )
+    print(f"AlphaBeta with per-pair rates: {_summarize([case.unshared_error for case in cases])}")
+    for ranks in sorted({case.ranks_per_host for case in cases}):
+        alike = [case for case in cases if case.ranks_per_host == ranks]
+        print(f"{ranks} per host, {len(alike)} cases")
+        print(f"  Fabric:    {_summarize([case.error for case in alike])}")
+        print(f"  AlphaBeta: {_summarize([case.unshared_error for case in alike])}")
     return median(errors) <= MEDIAN_ERROR and max(errors) <= WORST_ERROR and not missed
 
 
@@ -252,14 +310,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     add("--megabytes", type=float, default=1.5, help="size of each rank's array")
     add("--repeats", type=int, default=3, help="measurements of each pattern")
     add("--mtu", type=int, default=9000, help="packet size; headers take 0.7%%, or 4.4%% at 1500")
-    add("--part", choices=["patterns", "training"], help="run only one part")
+    add("--part", choices=["patterns", "drift", "training"], help="run only one part")
+    add("--drift-hosts", type=int, default=8, help="hosts of the schedules without barriers")
+    add("--drift-rate", type=float, default=30, help="their link rate in Mbit/s")
     add("--training-rates", nargs="+", type=float, default=[200, 1000], help="in Mbit/s")
     options = parser.parse_args(arguments)
     names = [name for name in PATTERNS if any(part in name for part in options.patterns)]
     if not names:
         parser.error(f"--patterns {options.patterns} matches none of: {'; '.join(PATTERNS)}")
-    if min(*options.rates, *options.training_rates, options.megabytes, options.repeats) <= 0:
+    rates = [*options.rates, *options.training_rates, options.drift_rate]
+    if min(*rates, options.megabytes, options.repeats) <= 0:
         parser.error("all rates, --megabytes and --repeats must be positive")
+    if options.drift_hosts < 4:
+        parser.error(f"--drift-hosts {options.drift_hosts} must be at least 4")
 
     print("arrays leaving a node of 8 ranks in an all-reduce")
     for nodes in (4, 6, 8):
@@ -269,10 +332,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if reason is not None:
         print(f"times not measured: {reason}")
         return 0
-    met = options.part == "training" or _patterns(options, names)
-    if options.part != "patterns" and not installed("torch"):
+    parts = [options.part] if options.part else ["patterns", "drift", "training"]
+    met = "patterns" not in parts or _patterns(options, names)
+    if "drift" in parts:
+        _print_cases(options, [(options.drift_hosts, 1)], [options.drift_rate], [*SCHEDULES])
+    if "training" in parts and not installed("torch"):
         print("training not measured: torch is not installed")
-    elif options.part != "patterns":
+    elif "training" in parts:
         from benchmarks import _planned
 
         met &= _planned.run(options.training_rates, options.repeats, options.mtu)
@@ -281,14 +347,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _patterns(options: argparse.Namespace, names: Sequence[str]) -> bool:
     """Print the cases of all clusters and their summary; return whether the goals are met."""
+    return report(_print_cases(options, options.shapes, options.rates, names))
+
+
+def _print_cases(
+    options: argparse.Namespace,
+    shapes: Sequence[tuple[int, int]],
+    rates: Sequence[float],
+    names: Sequence[str],
+) -> list[Case]:
+    """Measure and print some patterns on the clusters of these shapes and rates [Mbit/s]."""
     print(f"\nseconds for {options.megabytes:g} MB per rank")
-    print(f"{'hosts x ranks':<18}{'pattern':<27}measured     min     max  simulated    error")
+    print(f"{'hosts x ranks':<18}{'pattern':<27}{_COLUMNS}")
     cases, nbytes = [], int(options.megabytes * 1e6)
-    for shape, rate in itertools.product(options.shapes, options.rates):
+    for shape, rate in itertools.product(shapes, rates):
         for case in measure(shape, rate, names, nbytes, options.repeats, options.mtu):
             print(case, flush=True)
             cases.append(case)
-    return report(cases)
+    return cases
 
 
 if __name__ == "__main__":
