@@ -51,6 +51,8 @@ class EventLoop:
 
     def start(self, rank, time, step):
         self.up[rank], self.x[rank], self.first[rank] = time, 0.0, step
+        for k in range(step + 1, STEPS + 1):  # it repeats the steps that it took while it was early
+            self.records[k].pop(rank, None)
         self.begin(rank, time, step)
 
     def begin(self, rank, time, step):
