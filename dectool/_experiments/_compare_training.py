@@ -65,6 +65,7 @@ def compare_training(
     study = replace(
         study, seeds=check_seeds(seeds), execution=given.execution, is_adaptive=is_adaptive
     )
+    places = fit_networks(places, settings["n"])
     return _train(study, places, settings, judging, given.large, execute or type(study).run)
 
 
@@ -130,7 +131,6 @@ def _study(
     n = settings["n"] = count_ranks(
         settings.get("n"), {**settings, "topology": graph, "network": network}
     )
-    places = fit_networks(places, n)
     nodes = Nodes.requested(n, settings["ranks_per_node"], network, settings.get("hosts")).count
     chosen = entries(
         strategies, sweep, trainer, lambda s: parse_candidate(s, n, nodes), control=control

@@ -65,8 +65,8 @@ def fabric(network: Any, gpu: Any) -> Fabric:
             f"network={network!r} does not describe a cluster; pass a cluster file, a preset, or "
             "a fabric such as sim.Fabric(nodes=4, ranks_per_node=8, nic='25Gbps')"
         )
-    network = network._fit(1)  # a plan has no run that could give it a size
-    return network if gpu is None else network.replace(gpu=gpu)
+    sized = network._fit(1)  # a plan has no run that could give it a size
+    return sized if gpu is None else sized.replace(gpu=gpu)
 
 
 def resize(network: Fabric, nodes: int) -> Fabric:

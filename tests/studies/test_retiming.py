@@ -181,7 +181,7 @@ def test_fabrics_without_a_size_are_timed_from_one_run(trainings):
     sized = study([sim.Fabric(2, nic=rate) for rate in (4004, 8008)], processes=1).runs
     assert [network.size for network in trainings] == [2, 2]
     assert [run.network for run in timed] == [run.network for run in sized]
-    assert [run.records["time"] for run in timed] == [run.records["time"] for run in sized]
+    np.testing.assert_allclose([run.records["time"] for run in timed], [[6, 12], [4, 8]])
 
 
 def test_a_study_over_several_networks_trains_once(trainings, tmp_path):
