@@ -50,6 +50,8 @@ def write_history(history: History, path: str | os.PathLike[str]) -> Path:
         head["identity"] = history._identity
     if history._evaluations is not None:
         head["evaluations"] = history._evaluations.tolist()
+    if history._timing is not None:
+        head["timing"] = encode(history._timing, "timing", arrays)
     starts = history._starts
     if history._has_state:
         return write_archive(path, _WITH_STATE, head, {**arrays, "x0": starts})
@@ -87,6 +89,8 @@ def read_history(kind: type[_H], path: str | os.PathLike[str], *, with_values: b
         history._identity = head.get("identity")
         if "evaluations" in head:
             history._evaluations = np.array(head["evaluations"], np.int64)
+        if "timing" in head:
+            history._timing = decode(head["timing"], arrays)
         if "previous" in arrays:
             history._previous = arrays["previous"]
         return history

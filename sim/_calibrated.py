@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from dectool.communicator import ByMessages, Channel, Clock, Pending
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own, row_bytes
+from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own
 from dectool.communicator.operations import _collectives, _rounds
 from dectool.kernels._casts import is_half
 from dectool.sim.fabric._meetings import CollectiveCall
@@ -69,7 +69,7 @@ class Calibrated(ByMessages):
         if not self.clock.calibrated:
             return super().run_rounds(rounds, buffers, dtypes, op, operation, layout, cuts)
         work = partial(super().run_rounds, rounds, buffers, dtypes, op, operation, layout, cuts)
-        default = _collectives.default_allreduce(self, op or "", row_bytes(buffers))
+        default = _collectives.default_allreduce(self, op or "", buffers)
         if operation not in (default, "allgather"):
             return work()
         empty = not self.loses and all(isinstance(buffer, Phantom) for buffer in buffers)

@@ -6,18 +6,18 @@ import abc
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache, partial
 from typing import Any, final
 
 import numpy as np
 
 from dectool._utils._checks import check_scalar
-from dectool.communicator import generator
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.sim.compute import Constant, Exponential, LogNormal, Pareto, ShiftedExponential
 
 Parameter = float | np.ndarray[Any, np.dtype[np.float64]]
 Transfer = Callable[[Any, Any, Any, Any], tuple[Any, Any]]
+_Streams = Callable[[int], np.random.Generator]
+"""Returns the generator of a sender's latencies."""
 
 _RANDOM = (Exponential, ShiftedExponential, LogNormal, Pareto)
 
@@ -97,9 +97,9 @@ class NetworkModel(abc.ABC):
     def _is_random(self) -> bool:
         return False
 
-    def _seed_transfer(self, seed: int) -> Transfer:
+    def _seed_transfer(self, get_stream: _Streams) -> Transfer:
         """Return :meth:`transfer` for the single messages of one run."""
-        del seed
+        del get_stream
         return self.transfer
 
     def intake(self, nbytes: float) -> tuple[float, float]:
@@ -148,7 +148,8 @@ class NetworkModel(abc.ABC):
         """Return this network with every message counted as ``factor`` times its size.
 
         This gives a small problem the communication time of a large model without its memory
-        footprint.
+        footprint. On "stacked" and "sim", a collective sends the messages of the large model, and
+        returns the same bits as without the scale. Its bytes are counted divided by ``factor``.
 
         Args:
             factor: Multiplier of message sizes; must be positive and finite.
@@ -304,9 +305,7 @@ class AlphaBeta(NetworkModel):
                 "supports; use that, or pass the mean latency as a number"
             )
 
-    def _seed_transfer(self, seed: int) -> Transfer:
-        # Each sender has a stream, so the order in which ranks run does not matter.
-        get_stream = cache(partial(generator, seed, purpose="(latency)"))
+    def _seed_transfer(self, get_stream: _Streams) -> Transfer:
         arrivals: dict[tuple[int, int], float] = {}
 
         def transfer(source: int, dest: int, nbytes: float, start: float) -> tuple[float, float]:
@@ -432,8 +431,8 @@ class _Scaled(NetworkModel):
     def _is_random(self) -> bool:
         return self._network._is_random
 
-    def _seed_transfer(self, seed: int) -> Transfer:
-        transfer = self._network._seed_transfer(seed)
+    def _seed_transfer(self, get_stream: _Streams) -> Transfer:
+        transfer = self._network._seed_transfer(get_stream)
         return lambda source, dest, size, start: transfer(source, dest, size * self._factor, start)
 
     def intake(self, nbytes: float) -> tuple[float, float]:
@@ -447,6 +446,13 @@ class _Scaled(NetworkModel):
     def slowest(self, ranks: int) -> tuple[Any, Any]:
         """Return the slowest links of the underlying network."""
         return self._network.slowest(ranks)
+
+
+def _get_scale(network: NetworkModel | None) -> float:
+    """Return the factor by which a network multiplies the size of each message."""
+    if isinstance(network, _Scaled):
+        return network._factor * _get_scale(network._network)
+    return getattr(network, "message_scale", 1.0)
 
 
 def _parameter(name: str, value: Any, *, zero: bool) -> Parameter:

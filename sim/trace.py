@@ -144,13 +144,14 @@ class Trace:
         self.spans.append(Span(rank, kind, start, end, label))
 
     def message(
-        self, source: int, dest: int, nbytes: int, start: float, arrival: float, channel: Any
+        self, source: int, dest: int, nbytes: float, start: float, arrival: float, channel: Any
     ) -> None:
         """Record a message."""
         from dectool.communicator import describe_channel
 
         operation = describe_channel(channel)
-        self.messages.append(MessageRecord(source, dest, nbytes, start, arrival, operation))
+        whole = round(nbytes)  # that of a scaled message may be fractional
+        self.messages.append(MessageRecord(source, dest, whole, start, arrival, operation))
 
     def use(self, rank: int, source: int, time: float, age: float, window: str) -> None:
         """Record the use of a neighbor's value in a window."""

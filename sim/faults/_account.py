@@ -43,7 +43,7 @@ class Account:
     def lose(self, source: int, dest: int, reason: str, nbytes: int) -> None:
         """Count a lost message."""
         self._messages[source, dest, reason] += 1
-        self._bytes[source, dest, reason] += nbytes
+        self._bytes[source, dest, reason] += int(nbytes)  # a scaled message has a fraction
         self.unanswered[source].add(dest)
         self.unanswered[dest].add(source)
 

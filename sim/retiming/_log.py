@@ -42,6 +42,7 @@ class Call(IntEnum):
     LEAVE = 12
     STAMP = 13
     SUSPEND = 14  # the method of the scheduler, its arguments after the task
+    ADD_BYTES = 15  # size
 
 
 Entry = tuple[Any, ...]

@@ -14,10 +14,10 @@ from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.communicator.operations._rounds import Rounds
 from dectool.communicator.windows._cells import Opening, Store
 from dectool.compression import Compressor
-from dectool.sim._calibrated import narrow_bytes
 from dectool.sim._engine import Engine, is_allreduce
 from dectool.sim._mailbox import Receipt
 from dectool.sim._operations import SimClock, SimOperations
+from dectool.sim._scaled import count_narrow
 from dectool.sim._task import Task
 from dectool.sim.fabric._calibration import compressor_name
 from dectool.sim.fabric._meetings import CollectiveCall
@@ -172,10 +172,15 @@ class LoggingClock(SimClock):
             frame.add(Call.ELAPSE_DRAWN, age, float(share))
         self._run(super().elapse, drawn * share)
 
-    def spend(self, what: str, nbytes: int, compressor: str = "") -> None:
+    def _use_device(self, what: str, nbytes: float, compressor: str) -> None:
         """Log a compression or a sum, and let its time pass."""
-        self._frame.add(Call.SPEND, what, int(nbytes), compressor)
-        self._run(super().spend, what, nbytes, compressor)
+        self._frame.add(Call.SPEND, what, _to_plain(nbytes), compressor)
+        self._run(super()._use_device, what, nbytes, compressor)
+
+    def add_bytes(self, nbytes: int) -> None:
+        """Log bytes that belong to no single message, and count them."""
+        self._frame.add(Call.ADD_BYTES, nbytes)
+        super().add_bytes(nbytes)
 
     def _charge_launches(self, count: Callable[[], StepLaunches]) -> None:
         """Log launches and waits even without a GPU, since the run may be timed again on one."""
@@ -232,13 +237,13 @@ class LoggingOperations(SimOperations):
     def _frame(self) -> Frame:
         return cast(Frame, self.task.frame)
 
-    def post(self, message: Message, dest: int, channel: Channel) -> None:
+    def _post(self, message: Message, dest: int, channel: Channel) -> None:
         """Log a message, and send it."""
         frame = self._frame
         frame.select(channel)
         frame.add(Call.POST, int(self.world(dest)), *_measure(message, channel))
         frame.is_busy = True
-        super().post(message, dest, channel)
+        super()._post(message, dest, channel)
         frame.is_busy = False
 
     def expect(self, source: int, channel: Channel) -> Pending:
@@ -342,10 +347,15 @@ class LoggingOperations(SimOperations):
         return super().open_window(opening)
 
 
-def _measure(message: Message, channel: Channel) -> tuple[int, int]:
+def _to_plain(nbytes: float) -> float:
+    """Return a size as JSON stores it; only that in a scaled collective has a fraction."""
+    return float(nbytes) if nbytes % 1 else int(nbytes)
+
+
+def _measure(message: Message, channel: Channel) -> tuple[float, float]:
     """Return the size of a message, and that between GPUs [byte]."""
-    nbytes = int(message.nbytes)
+    nbytes = _to_plain(message.nbytes)
     if message.layout is None:
         return nbytes, nbytes
-    narrow = int(narrow_bytes(message.buffers, message.layout))
+    narrow = _to_plain(count_narrow(message, message.layout))
     return nbytes, narrow if narrow != nbytes and is_allreduce(channel) else nbytes

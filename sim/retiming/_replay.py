@@ -152,6 +152,9 @@ class _Player:
     def spend(self, what: str, nbytes: int, compressor: str) -> None:
         self._ops.clock.spend(what, nbytes, compressor)
 
+    def add_bytes(self, nbytes: int) -> None:
+        self._ops.clock.add_bytes(nbytes)
+
     def join(
         self, ranks: Sequence[int], operation: str, nbytes: int, narrow: int, measured: bool | None
     ) -> None:

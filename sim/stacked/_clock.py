@@ -82,6 +82,22 @@ class RowsClock(Clock):
         self.ahead[rank] += 1
         return self._draw_row(rank, self._computations + self.ahead[rank] - 1, flops)
 
+    def save_timing(self) -> dict[str, Any]:
+        """Return what the times of later steps depend on, with an entry for each rank."""
+        computations = np.full(self._size, self._computations)
+        if self.ahead:
+            computations[list(self.ahead)] += list(self.ahead.values())
+        clocks = self.clocks
+        return {"computations": computations, "clocks": self.now(), "ports": clocks.port.copy()}
+
+    def restore_timing(self, timing: dict[str, Any]) -> None:
+        """Continue from a :meth:`save_timing`, before anything has taken time."""
+        self._computations = int(timing["computations"].min())
+        further = timing["computations"] - self._computations
+        self.ahead.update({int(rank): int(further[rank]) for rank in np.flatnonzero(further)})
+        self.clocks.advance(timing["clocks"])
+        self.clocks.port[:] = timing["ports"]
+
     def _draw_all(self, number: int, flops: float | None) -> Any:
         return self._computes.all_ranks(number, flops)
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cached_property
-from typing import Any, Final
+from typing import Any
 
 import numpy as np
 
@@ -143,9 +144,23 @@ class Clocks:
         self.port: Times = np.zeros(size)
         self.messages = 0
         # Shared with the copies made for background operations.
-        self.sent: Final = Sent(size)
+        self.sent = Sent(size)
         self.in_background = 0
         self._equal = True
+        self._divisor = 1
+
+    @contextmanager
+    def divide_sizes(self, divisor: int) -> Iterator[None]:
+        """Time and count all sizes in a block as that many times smaller; counts are rounded."""
+        sent, outer = self.sent, self._divisor
+        self.sent = Sent(len(self.time))
+        self._divisor = outer * divisor
+        try:
+            yield
+        finally:
+            sent.by_rank[:] += np.rint(self.sent.by_rank / divisor).astype(np.int64)
+            self.sent = sent
+            self._divisor = outer
 
     @property
     def bytes(self) -> int:
@@ -190,7 +205,7 @@ class Clocks:
     def spend(self, rate: float, nbytes: Any) -> None:
         """Advance each clock by ``nbytes`` over ``rate`` [byte/s]."""
         if rate < math.inf and np.any(nbytes):
-            self.advance(nbytes / rate)
+            self.advance(nbytes / self._divisor / rate)
 
     def reach(self, times: Any) -> None:
         """Advance each clock to at least the given time."""
@@ -268,6 +283,8 @@ class Clocks:
             self.deliver(traffic([step], [1], len(self.time)))
 
     def _send(self, sources: Any, targets: Any, nbytes: Any) -> Any:
+        if self._divisor != 1:
+            nbytes = nbytes / self._divisor
         start = self.time[sources]
         if self.network.serial_send:
             start = np.maximum(start, self.port[sources])

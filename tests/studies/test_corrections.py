@@ -212,6 +212,43 @@ def test_a_run_that_resumes_an_affected_history_gets_advice(tmp_path):
         dectool.study(resume, [algorithms.DGD], directory=tmp_path, processes=1)
 
 
+def in_one_job(method, seed, models):
+    return dectool.solve(method(0.02), PROBLEM, steps=4, **models)
+
+
+def in_two_jobs(method, seed, models):
+    first = dectool.solve(method(0.02), PROBLEM, steps=2, **models)
+    return dectool.solve(method(0.02), PROBLEM, steps=4, resume=first, **models)
+
+
+MODELS = {
+    "untimed": {},
+    "constant": {"compute": sim.Constant(1.0)},
+    "stragglers": {"compute": sim.Exponential(1.0)},
+    "latency": {"network": sim.AlphaBeta(latency=sim.Exponential(1.0))},
+    "scaled": {"network": sim.AlphaBeta(bandwidth=1e3).scaled(10)},
+    "scaled fabric": {"network": sim.Fabric(4, nic="1Gbps").scaled(10)},
+}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
+    ("function", "names", "affected", "reason"),
+    [
+        (in_one_job, [*MODELS], ["scaled", "scaled fabric"], "on a scaled network"),
+        (in_two_jobs, [*MODELS][:4], ["stragglers", "latency"], "after a resume"),
+    ],
+    ids=["scaled", "resumed"],
+)
+def test_corrected_times_repeat_their_runs(function, names, affected, reason, tmp_path):
+    models = {name: MODELS[name] for name in names}
+    study(tmp_path, function, algorithms.AllReduceGD, models=models)
+    age(tmp_path, "0.9")
+    with pytest.warns(AdviceWarning, match=f"2 stored runs are repeated.*{reason}"):
+        result = study(tmp_path, function, algorithms.AllReduceGD, models=models)
+    assert list_repeated(result) == [[name] for name in affected]
+
+
 SCRIPT = """
 import sys, dectool
 from dectool import algorithms, problems, sim

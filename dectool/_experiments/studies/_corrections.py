@@ -25,6 +25,8 @@ from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import Algorithm
 from dectool.comparison._run import Run
 from dectool.fault_report import FaultReport
+from dectool.sim.compute import ComputeModel, Constant
+from dectool.sim.network import NetworkModel, _get_scale
 
 if TYPE_CHECKING:
     from dectool._experiments.studies._trial import Outcome, Stored, Trial
@@ -202,11 +204,38 @@ def _ignores_a_label(value: Any) -> bool:
     return type(label := attributes.get("ignore_index")) is int and label != -100
 
 
+def _has_scaled_network(run: StoredRun) -> bool | None:
+    return run.uses(_is_scaled, "scaled", "message_scale")
+
+
+def _is_scaled(value: Any) -> bool:
+    return isinstance(value, NetworkModel) and _get_scale(value) != 1.0
+
+
+def _has_resumed_times(run: StoredRun) -> bool | None:
+    if run.is_training or "resume" not in run.names or not np.any(run.records.get("time", 1.0)):
+        return False
+    names = [kind.__name__ for kind in _list_subclasses(ComputeModel) if kind is not Constant]
+    is_uneven = run.uses(_has_uneven_times, *names)
+    if is_uneven and "checkpoint" not in run.names:  # else it may never have been interrupted
+        return True
+    # On a network, the ranks of an irregular graph drift apart too.
+    return None if is_uneven is not False or "network" in run.names else False
+
+
+def _has_uneven_times(value: Any) -> bool:
+    if isinstance(value, NetworkModel):
+        return value._is_random
+    return isinstance(value, ComputeModel) and type(value) is not Constant
+
+
 CORRECTIONS = (
     Correction("0.9.0", "the random numbers and steps of a restarted rank", _has_restarted_rank),
     Correction("0.9.0", "the Poisson clocks after a late join", _has_late_clock),
     Correction("0.10.0", "the accuracy under a loss with ignore_index", _has_ignored_label),
     Correction("0.10.0", "the step at which a restarted or late rank joins", _has_rejoined_steps),
+    Correction("0.10.0", "the times of collectives on a scaled network", _has_scaled_network),
+    Correction("0.10.0", "the simulated times after a resume", _has_resumed_times),
 )
 
 

@@ -28,6 +28,7 @@ from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.communicator._timeline import Tape
 from dectool.errors import DectoolError
 from dectool.sim import Constant, FlopRate
+from dectool.sim.network import _get_scale
 from dectool.sim.retiming._log import FORMAT, RunLog, StoredLog
 from dectool.sim.retiming._replay import NeedsNewRun, replay
 
@@ -54,6 +55,7 @@ def store_timing(
         "tapes": {str(rank): _encode(tape) for rank, tape in tapes.items()},
         "placement": _describe_placement(len(stored.programs), settings, log.has_processes),
         "compute": fingerprint(settings.get("compute")) if log.has_processes else "",
+        "scale": _get_scale(settings.get("network")),
     }
 
 
@@ -62,6 +64,17 @@ def find_obstacle(outcome: Outcome, settings: Mapping[str, Any]) -> str:
 
     It is empty if nothing is; the outcome may still have a doubt.
     """
+    if obstacle := _find_replay_obstacle(outcome, settings):
+        return obstacle
+    timing = outcome["timing"]
+    is_script = bool(timing["compute"])
+    if is_script or timing.get("scale", 1.0) == _get_scale(settings.get("network")):
+        return ""
+    return "the networks differ in their scale, on which the messages of collectives depend"
+
+
+def _find_replay_obstacle(outcome: Outcome, settings: Mapping[str, Any]) -> str:
+    """Do :func:`find_obstacle` without the scale, by which ``slow_down`` may slow a fabric."""
     timing = outcome.get("timing", {})
     if obstacle := timing.get("obstacle"):
         return str(obstacle)
@@ -85,7 +98,7 @@ def evaluate_tapes(
     Raises:
         NeedsNewRun: The run cannot be timed again with these.
     """
-    if obstacle := find_obstacle(outcome, settings):
+    if obstacle := _find_replay_obstacle(outcome, settings):
         raise NeedsNewRun(obstacle)
     timing = outcome["timing"]
     network = settings.get("network")

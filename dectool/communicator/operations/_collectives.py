@@ -17,7 +17,6 @@ from dectool.communicator.arrays._packing import (
     Scratch,
     divide,
     own,
-    row_bytes,
     stack,
 )
 from dectool.communicator.arrays._wide import narrow_buffers, sum_dtypes, widen_buffers
@@ -46,6 +45,9 @@ class RunsRounds(Protocol):
     lead: tuple[int, ...]
     placement: Placement | None
 
+    def _selecting_bytes(self, buffers: Sequence[Buffer]) -> float:
+        """Return the size by which the algorithm of a collective is selected [byte]."""
+
     def run_rounds(
         self,
         rounds: _rounds.Rounds,
@@ -72,7 +74,7 @@ def allreduce(
         ):  # these are copies already
             buffers = Scratch(buffers)
     name, operation = _select_algorithm(
-        op, algorithm, row_bytes(buffers), ops.size, ops.placement is not None
+        op, algorithm, ops._selecting_bytes(buffers), ops.size, ops.placement is not None
     )
     if ops.placement is None or name in _rounds.ALLREDUCE:
         rounds, cuts = _rounds.ALLREDUCE[name], None
@@ -97,7 +99,7 @@ def _partial_dtypes(dtypes: tuple[str, ...], op: str) -> tuple[str, ...]:
 
 @lru_cache(maxsize=1024)
 def _select_algorithm(
-    op: str, algorithm: str, nbytes: int, size: int, nodes: bool
+    op: str, algorithm: str, nbytes: float, size: int, nodes: bool
 ) -> tuple[str, str]:
     """Return the algorithm and the name of the operation.
 
@@ -112,8 +114,9 @@ def _select_algorithm(
     return name, f"allreduce({op}, {name})"
 
 
-def default_allreduce(ops: RunsRounds, op: str, nbytes: int) -> str:
+def default_allreduce(ops: RunsRounds, op: str, buffers: Sequence[Buffer]) -> str:
     """Return the name of the operation that :func:`allreduce` runs for ``algorithm="auto"``."""
+    nbytes = ops._selecting_bytes(buffers)
     return _select_algorithm(op, "auto", nbytes, ops.size, ops.placement is not None)[1]
 
 
@@ -124,7 +127,7 @@ def broadcast(
     rounds, operation = _rounds_from(root)
     cuts = None
     if ops.placement is not None:
-        sharded = row_bytes(buffers) > _rounds.SMALL
+        sharded = ops._selecting_bytes(buffers) > _rounds.SMALL
         grid = grid_of(ops.placement, sharded, root)
         rounds, cuts = grid.broadcast if sharded else grid.small_broadcast, cuts_of(grid, buffers)
     return ops.run_rounds(rounds, buffers, layout.dtypes, None, operation, layout, cuts)
@@ -155,7 +158,7 @@ def allgather(
     row_cuts, rows = np.arange(ops.size + 1), None
     if ops.placement is not None:
         grid = grid_of(ops.placement)
-        if row_bytes(buffers) > _rounds.SMALL:
+        if ops._selecting_bytes(buffers) > _rounds.SMALL:
             rounds = grid.large_allgather
         else:
             rounds, row_cuts, rows = grid.allgather, grid.row_cuts, grid.rows

@@ -261,7 +261,7 @@ SMALL = 64 * 1024
 """Size up to which latency matters more than bandwidth [byte]."""
 
 
-def choose_allreduce(nbytes: int, size: int) -> str:
+def choose_allreduce(nbytes: float, size: int) -> str:
     """Return the all-reduce algorithm for a message size, as MPI libraries choose it.
 
     Up to 64 KiB latency dominates: recursive doubling. Above, bandwidth does: Rabenseifner for a
