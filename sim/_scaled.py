@@ -86,7 +86,7 @@ def rehearse(ops: SimOperations, collective: Collective, full: FullSize) -> Scri
     return script
 
 
-def _refuse(*arguments: Any) -> NoReturn:
+def _refuse(*arguments: Any, **options: Any) -> NoReturn:
     raise AssertionError("a collective only sends, receives, compresses and sums")
 
 
