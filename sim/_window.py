@@ -169,6 +169,7 @@ class _Vacancy:
     """What the neighbors use of a lost part, for a rank that was down when they opened theirs."""
 
     _waiting = None
+    _connected = False
 
     def __init__(self, state: RankState, like: Cell, gone: tuple[str, float]) -> None:
         self._state = state
@@ -250,7 +251,7 @@ class SimStore(Store):
             kept.buffers = slot.buffers
             kept.weight = 0.0
         for peer in self._peers.values():
-            if not isinstance(peer, _Vacancy) and peer._connected:
+            if peer._connected:
                 peer._peers[ops.rank] = self
 
     def reconnect(self) -> bool:

@@ -21,6 +21,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, final
 
 import numpy as np
@@ -45,6 +46,10 @@ _ACCURACY = 0.01
 _MISSED = 0.02
 """Weight, relative to a typical one, above which eigenvalues just beyond that error are found."""
 
+_SENSITIVE = 100.0
+"""Condition number from which a second start vector must confirm a rate. Rounding can join Jordan
+blocks at 1 into a long one, whose Ritz values are far from 1 and seem accurate."""
+
 _ZERO = 1e-7
 """Spectral radius that counts as 0; rounding moves a double eigenvalue about as far."""
 
@@ -64,11 +69,13 @@ class RateEstimate:
         value: The best estimate.
         error: Its estimated error.
         is_certain: Whether the error is as small as required, and no mode is slower.
+        condition: The condition number of its Ritz value.
     """
 
     value: float
     error: float
     is_certain: bool
+    condition: float = 1.0
 
 
 def estimate_rate(product: Product, size: int, period: int, margin: float) -> RateEstimate:
@@ -81,13 +88,13 @@ def estimate_rate(product: Product, size: int, period: int, margin: float) -> Ra
         margin: An error that is accepted even if it exceeds 1% of the distance from 1.
     """
     rng = np.random.default_rng(0)
-    u, v = rng.normal(size=(2, size))
-    defect = np.linalg.norm(product(u + v) - product(u) - product(v)) / np.linalg.norm(u + v)
-    noise = max(float(defect), float(np.finfo(np.float64).eps))
+    noise = _measure_noise(product, size)
     power = 1
     while True:
-        arnoldi = _Arnoldi(product, rng.normal(size=size), power, period, noise, margin)
-        estimate = arnoldi.run()
+        new_run = partial(_Arnoldi, product, power=power, period=period, noise=noise, margin=margin)
+        estimate = new_run(rng.normal(size=size)).run()
+        if estimate.is_certain and estimate.condition > _SENSITIVE:
+            estimate = new_run(rng.normal(size=size)).confirm(estimate)
         # The power of the rate must stay far above the rounding error of conserved quantities.
         decay = period * abs(math.log(max(estimate.value, _ZERO)))
         most = math.log(1e-3 / _find_tolerance(noise)) / max(decay, 1e-300)
@@ -95,6 +102,13 @@ def estimate_rate(product: Product, size: int, period: int, margin: float) -> Ra
         if estimate.is_certain or not higher:
             return estimate
         power = higher[-1]
+
+
+def _measure_noise(product: Product, size: int) -> float:
+    """Return the rounding error of a product with a vector of length 1."""
+    u, v = np.random.default_rng(1).normal(size=(2, size))
+    defect = np.linalg.norm(product(u + v) - product(u) - product(v)) / np.linalg.norm(u + v)
+    return max(float(defect), float(np.finfo(np.float64).eps))
 
 
 def _find_tolerance(noise: float) -> float:
@@ -123,7 +137,8 @@ class _Arnoldi:
         self._product = product
         self._power = power
         self._steps = power * period
-        self._noise = power * noise
+        # A Jordan block amplifies the errors of the earlier factors.
+        self._noise = max(power * noise, _measure_noise(self._multiply, len(start)))
         self._tolerance = power * _find_tolerance(noise)
         self._margin = margin
         self._size = len(start)
@@ -147,18 +162,34 @@ class _Arnoldi:
                 if not (is_invariant or self._m % _REVIEW == 0 or self._m == self._most):
                     continue
                 estimate = self._review()
+                apart = abs(estimate.value - best.value)
+                if best.is_certain and estimate.is_certain and apart > self._allow(best.value):
+                    return RateEstimate(best.value, apart, False)
                 best = min(best, estimate, key=lambda rate: (not rate.is_certain, rate.error))
                 has_digits = best.error <= 1e-9 or self._m >= _FEWEST
                 if is_invariant or (best.is_certain and has_digits):
                     break
         return best
 
+    def confirm(self, estimate: RateEstimate) -> RateEstimate:
+        """Return the estimate of another start vector, which stays certain if this one agrees."""
+        own = self.run()
+        apart = abs(own.value - estimate.value)
+        # Two spurious values would agree by chance within the allowed error, but not within theirs.
+        if own.is_certain and apart <= own.error + estimate.error:
+            return estimate
+        return RateEstimate(estimate.value, max(apart, estimate.error), False)
+
+    def _multiply(self, v: Floats) -> Floats:
+        for _ in range(self._power):
+            v = self._product(v)
+        return v
+
     def _extend(self) -> bool:
         """Add a vector to the basis; return whether its span is invariant instead."""
         m = self._m
-        w, V = self._V[m], self._V[: m + 1]
-        for _ in range(self._power):
-            w = self._product(w)
+        V = self._V[: m + 1]
+        w = self._multiply(V[m])
         length = np.linalg.norm(w)
         for _ in range(2):  # the second pass restores orthogonality
             h = V @ w
@@ -196,7 +227,7 @@ class _Arnoldi:
 
         rate = radius ** (1.0 / self._steps)
         error = rate - max(radius - spread, 0.0) ** (1.0 / self._steps)
-        allowed = max(_ACCURACY * abs(1.0 - rate), self._margin, self._tolerance / self._steps)
+        allowed = self._allow(rate)
         is_zero = self._power == 1 and radius + spread <= _ZERO
         is_certain = (
             (error <= allowed or is_zero)
@@ -204,7 +235,11 @@ class _Arnoldi:
             and self._excludes(max((rate + allowed) ** self._steps, _ZERO), values)
             and not (count and self._is_aliased())
         )
-        return RateEstimate(rate, error, is_certain)
+        return RateEstimate(rate, error, is_certain, float(conditions[top]) if radius else 1.0)
+
+    def _allow(self, rate: float) -> float:
+        """Return the largest error of a certain rate."""
+        return max(_ACCURACY * abs(1.0 - rate), self._margin, self._tolerance / self._steps)
 
     def _excludes(self, radius: float, roots: Any) -> bool:
         """Return whether |p| on a circle is too large for an eigenvalue of an ordinary weight."""

@@ -304,4 +304,4 @@ def test_what_does_not_fit_is_refused_with_its_size(backend, monkeypatch):
     with pytest.raises(ArgumentError, match=r"500 samples, of 20,000 variables.*GTSARAH"):
         dectool.solve(algorithms.GTSAGA(0.1), wide, steps=1, optimum=False, backend=backend)
     with pytest.raises(ArgumentError, match=r"100,000 state variables would take 320\.0 GB"):
-        theory.predict(algorithms.ATC(0.1), wide, RING)
+        theory.iteration(algorithms.ATC(0.1), wide, RING)
