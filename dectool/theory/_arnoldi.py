@@ -7,7 +7,8 @@ along each left eigenvector, and no restart discards it. A rate is certain after
 - Conserved quantities have that weight too, so their Ritz values converge to 1, where the test of
   the dense matrix removes them. One that is still on its way, or that is not yet separated from a
   slow mode, is the largest Ritz value, and fails the next test.
-- The error of the largest Ritz value, its residual times its condition number, is small.
+- The largest Ritz value has an ordinary weight, and its error, the residual times the condition
+  number, is small.
 - No eigenvalue is larger. The next basis vector is :math:`p(M) v_0`, for the polynomial p whose
   roots are the Ritz values, so :math:`w\,|p(\lambda)| \le 1`. If |p| is large on a circle around
   the roots, it is larger outside, and no eigenvalue is there (as in Kuczyński & Woźniakowski, SIAM
@@ -46,6 +47,9 @@ _ACCURACY = 0.01
 _MISSED = 0.02
 """Weight, relative to a typical one, above which eigenvalues just beyond that error are found."""
 
+_SPURIOUS = 1e-4
+"""Relative weight below which a Ritz value comes from rounding errors, not from the start."""
+
 _SENSITIVE = 100.0
 """Condition number from which a second start vector must confirm a rate. Rounding can join Jordan
 blocks at 1 into a long one, whose Ritz values are far from 1 and seem accurate."""
@@ -69,7 +73,7 @@ class RateEstimate:
         value: The best estimate.
         error: Its estimated error.
         is_certain: Whether the error is as small as required, and no mode is slower.
-        condition: The condition number of its Ritz value.
+        condition: The largest condition number of its Ritz value and of the conserved ones.
     """
 
     value: float
@@ -214,9 +218,9 @@ class _Arnoldi:
         count = m - nonconserved_basis(H, self._tolerance).shape[1]
         conserved = np.argsort(np.abs(values - 1.0))[:count]
         moduli = np.abs(values)
-        # Rounding splits a Jordan block at 1, but the count may include a slow mode next to that.
+        moduli[conserved] = 0.0
+        # Beyond rounding error, a split Jordan block at 1 cannot be told from a slow mode.
         is_one = np.abs(values - 1.0) <= self._tolerance + 10.0 * rounding
-        moduli[conserved[is_one[conserved]]] = 0.0
         top = int(np.argmax(moduli))
         radius = float(moduli[top])
         spread = float(errors[top]) if radius else 0.0
@@ -229,13 +233,16 @@ class _Arnoldi:
         error = rate - max(radius - spread, 0.0) ** (1.0 / self._steps)
         allowed = self._allow(rate)
         is_zero = self._power == 1 and radius + spread <= _ZERO
+        weight = abs(left[0, top]) * math.sqrt(self._size)
         is_certain = (
             (error <= allowed or is_zero)
+            and bool(is_one[conserved].all())
+            and (is_zero or not radius or weight > _SPURIOUS)
             and (self._power == 1 or radius > 10.0 * self._tolerance)
             and self._excludes(max((rate + allowed) ** self._steps, _ZERO), values)
             and not (count and self._is_aliased())
         )
-        return RateEstimate(rate, error, is_certain, float(conditions[top]) if radius else 1.0)
+        return RateEstimate(rate, error, is_certain, float(conditions[[top, *conserved]].max()))
 
     def _allow(self, rate: float) -> float:
         """Return the largest error of a certain rate."""

@@ -79,3 +79,15 @@ def test_a_codec_is_part_of_what_a_network_is():
     for make in (sim.AlphaBeta, lambda **more: sim.LogGP(1e-5, **more)):
         assert repr(codec) in repr(make(codec=codec))
         assert "codec" not in repr(make())
+
+
+def test_votes_and_the_exchange_of_a_split_are_not_scaled():
+    def program(comm, size):
+        comm.split(comm.rank // 2)
+        comm.allreduce(np.ones(size))
+
+    network = sim.AlphaBeta(latency=1e-4, bandwidth=1e6)
+    options = {"backend": "sim", "faults": [sim.Crash(1, at=1e6)], "missing": "self"}
+    full = dectool.run(program, 4, args=(2000,), network=network, **options)
+    scaled = dectool.run(program, 4, args=(2,), network=network.scaled(1000), **options)
+    assert scaled.time == pytest.approx(full.time, rel=1e-12)

@@ -319,8 +319,9 @@ class _Collective(Generic[_T]):
         place = view.ranks.index(ops.rank)
         others = view.ranks[place + 1 :] + view.ranks[:place]
         channel = (Reliable("votes", view.tag.lives), *self._context, self._name, *key[1:])
-        for rank in others:
-            ops.post(_VOTES[done], rank, channel)
+        with ops._bookkeeping():
+            for rank in others:
+                ops.post(_VOTES[done], rank, channel)
         votes = {ops.rank: done}
         received = ops.wait([ops.expect(rank, channel) for rank in others])
         for rank, vote in zip(others, received, strict=True):
