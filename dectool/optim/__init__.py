@@ -65,6 +65,7 @@ from dectool.optim.strategies.adpsgd import ADPSGD
 from dectool.optim.strategies.overlap_sgp import OverlapSGP
 from dectool.optim.strategies.asynchronous_local_sgd import AsynchronousLocalSGD
 from dectool.optim.strategies.per_node import PerNode
+from dectool.optim.strategies.as_optimizer import AsOptimizer
 # isort: on
 
 __all__ = [
@@ -75,6 +76,7 @@ __all__ = [
     "SGP",
     "SPARTA",
     "AllReduce",
+    "AsOptimizer",
     "AsynchronousLocalSGD",
     "Curves",
     "DeMo",

@@ -23,6 +23,7 @@ from dectool.errors import ArgumentTypeError
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import ByAlgorithm
+from dectool.optim.strategies.as_optimizer import AsOptimizer
 from dectool.topology import Schedule, Topology
 
 KEY = "distributed"
@@ -46,8 +47,9 @@ def identity(strategy: object) -> dict[str, Any]:
     """
     name = type(strategy).__name__
     if isinstance(strategy, ByAlgorithm):
+        prefix = "AsOptimizer" if isinstance(strategy, AsOptimizer) else "algorithms"
         strategy = strategy.algorithm
-        name = f"algorithms.{type(strategy).__name__}"
+        name = f"{prefix}.{type(strategy).__name__}"
     fields = list_fields(strategy) if dataclasses.is_dataclass(strategy) else ()
     values = {field.name: _field(getattr(strategy, field.name)) for field in fields if field.repr}
     return {"name": name, "fields": values}

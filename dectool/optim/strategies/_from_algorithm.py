@@ -156,7 +156,6 @@ class OfAlgorithm(Strategy[State]):
         return AlgorithmCoroutine(self.algorithm, r, past).start()
 
 
-@final
 class ByAlgorithm(OfAlgorithm):
     """Trains with any algorithm.
 

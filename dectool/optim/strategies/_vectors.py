@@ -91,6 +91,21 @@ def _point(r: Replica, x: Buckets | None = None) -> Any:
     return parts[0] if len(parts) == 1 else np.concatenate(parts)
 
 
+def copy_gradient(r: Replica) -> Any:
+    """Return the gradients in the form of :func:`_point`; zero for a parameter without one."""
+    if r.in_buckets or not _is_one_vector(r):
+        return _point(r, r.gradient)
+    # Without padding, it takes one copy.
+    parameters = list_in_order(r)
+    dtype = torch.promote_types(parameters[0].dtype, torch.float32)
+    flat = parameters[0].new_empty(sum(p.numel() for p in parameters), dtype=dtype)
+    index = {parameter: k for k, parameter in enumerate(r.trained)}
+    parts = flat.split_with_sizes([p.numel() for p in parameters])
+    for parameter, part in zip(parameters, parts, strict=True):
+        part.copy_(r.flat_gradient(index[parameter]))
+    return flat.cpu().numpy() if r.array_device is None else r.array_device.wrap(flat)
+
+
 def _as_in_model(r: Replica, point: Any) -> Any:
     """Return a point with the rounding that a half-precision model applies to it.
 

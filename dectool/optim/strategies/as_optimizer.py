@@ -1,0 +1,61 @@
+"""An algorithm in place of the optimizer."""
+
+from __future__ import annotations
+
+from typing import final
+
+import torch
+
+from dectool.algorithms import Algorithm, State
+from dectool.communicator.arrays._devices import brief_work
+from dectool.errors import ArgumentTypeError
+from dectool.optim._replica import Replica
+from dectool.optim.strategies._from_algorithm import ByAlgorithm
+from dectool.optim.strategies._vectors import copy_gradient
+
+
+@final
+class AsOptimizer(ByAlgorithm):
+    """Trains with an algorithm as :func:`dectool.solve` does, on the gradients themselves.
+
+    The algorithm replaces the optimizer's step, so the optimizer's learning rate, momentum, weight
+    decay and scheduler have no effect. Clipping, accumulation and a ``GradScaler`` still act on the
+    gradient. Each call of ``grad`` takes one iteration of the training loop. The algorithm computes
+    in at least float32, also for a model in half precision.
+
+    Args:
+        algorithm: An algorithm that uses only gradients. For a schedule, pass a function of the
+            step as its ``lr``.
+
+    Raises:
+        ArgumentTypeError: ``algorithm`` is no instance of ``Algorithm``.
+        UnsupportedOperation: It uses no gradients, needs more than gradients, or evaluates a
+            different number of them on each rank.
+
+    Example:
+        >>> from dectool import algorithms, optim
+        >>> optim.AsOptimizer(algorithms.EXTRA(lr=0.1))
+        AsOptimizer(EXTRA(lr=0.1))
+    """
+
+    def __init__(self, algorithm: Algorithm) -> None:
+        if not isinstance(algorithm, Algorithm):
+            raise ArgumentTypeError(
+                f"AsOptimizer: algorithm is {algorithm!r}; pass an instance of Algorithm, such as "
+                "algorithms.EXTRA(lr=0.1). A strategy needs no AsOptimizer"
+            )
+        super().__init__(algorithm)
+
+    def check(self, optimizer: torch.optim.Optimizer) -> None:
+        """Accept any optimizer, since none takes a step."""
+
+    def step(self, r: Replica, s: State) -> State:
+        """Pass the gradient to the algorithm, and run it until it asks again."""
+        r.compute()
+        with brief_work():
+            s.dialogue.answer(copy_gradient(r))
+        s.dialogue.check_vector()
+        return s
+
+    def __repr__(self) -> str:
+        return f"AsOptimizer({self.algorithm!r})"
