@@ -25,6 +25,7 @@ from dectool._utils._optional import require as _require
 _require("torch", extra="torch", purpose="dectool.optim")
 
 # ruff: noqa: E402 (torch comes first)
+from dectool.optim._as_optimizer import AsOptimizer
 from dectool.optim._data._loader import Loader, loader
 from dectool.optim._ddp import DistributedDataParallel
 from dectool.optim._optimizer import DistributedOptimizer
@@ -65,7 +66,6 @@ from dectool.optim.strategies.adpsgd import ADPSGD
 from dectool.optim.strategies.overlap_sgp import OverlapSGP
 from dectool.optim.strategies.asynchronous_local_sgd import AsynchronousLocalSGD
 from dectool.optim.strategies.per_node import PerNode
-from dectool.optim.strategies.as_optimizer import AsOptimizer
 # isort: on
 
 __all__ = [

@@ -20,10 +20,10 @@ from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import lives_on_device
 from dectool.compression import Compressor
 from dectool.errors import ArgumentTypeError
+from dectool.optim._as_optimizer import AsOptimizer
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import ByAlgorithm
-from dectool.optim.strategies.as_optimizer import AsOptimizer
 from dectool.topology import Schedule, Topology
 
 KEY = "distributed"

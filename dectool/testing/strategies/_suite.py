@@ -84,6 +84,7 @@ def builtin_cases(runner: Runner | None = None) -> dict[str, StrategyCase]:
             isinstance(cls, type)
             and issubclass(cls, optim.Strategy)
             and not inspect.isabstract(cls)
+            and cls is not optim.AsOptimizer  # it adapts an algorithm
         ):
             accepted = read_signature(cls).parameters.keys() & arguments.keys()
             nodes = cls in (optim.PerNode, optim.Hierarchical)
