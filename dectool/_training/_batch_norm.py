@@ -20,7 +20,7 @@ def sync_batch_norm(layer: Any, x: torch.Tensor) -> Any:
     variance, mean = torch.var_mean(y, dims, correction=0) if count else (y.sum(dims),) * 2
     variance, mean = variance.double(), mean.double()
     sums = count * torch.cat([mean, variance + mean * mean, mean.new_ones(1)])
-    sums = DifferentiableAllReduce.apply(sums, dist.ReduceOp.SUM, layer.process_group)  # type: ignore[no-untyped-call]
+    sums = SyncBatchNormSum.apply(sums, dist.ReduceOp.SUM, layer.process_group)  # type: ignore[no-untyped-call]
     total = sums[-1].item()
     mean, square = (sums[:-1] / total).chunk(2)
     mean, variance = mean.to(y.dtype), (square - mean * mean).clamp_min(0).to(y.dtype)
@@ -51,3 +51,17 @@ class DifferentiableAllReduce(torch.autograd.Function):
     def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
         """Reduce the gradients in the same way."""
         return DifferentiableAllReduce.apply(gradients[0], ctx.op, ctx.group), None, None  # type: ignore[no-untyped-call]
+
+
+class SyncBatchNormSum(torch.autograd.Function):
+    """The sum of a layer's statistics, whose name on the stack tells a report what it is for."""
+
+    @staticmethod
+    def forward(ctx: Any, x: torch.Tensor, op: Any, group: Any) -> torch.Tensor:
+        """Return the reduction."""
+        return DifferentiableAllReduce.forward(ctx, x, op, group)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
+        """Reduce the gradients in the same way."""
+        return DifferentiableAllReduce.backward(ctx, *gradients)

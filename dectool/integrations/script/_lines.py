@@ -103,6 +103,9 @@ _names: dict[tuple[CodeType, int, CodeType | None], str] = {}
 THROUGH = ", through "
 """Separates the script's line from the function of a framework that has made a call."""
 
+IN_BATCH_NORM = ", in SyncBatchNorm"
+"""Follows the line of a call that such a layer has made, in the forward or the backward pass."""
+
 
 def innermost_line() -> str:
     """Return the innermost line on the stack that is neither PyTorch's nor dectool's."""
@@ -123,7 +126,10 @@ def calling_line() -> str:
     """
     frame = sys._getframe(1)
     framework_frame = None
+    layer = ""
     while frame.f_back is not None and not is_scripts(frame):
+        if frame.f_code.co_qualname.startswith("SyncBatchNorm"):
+            layer = IN_BATCH_NORM
         # Accelerate only passes calls on; its caller is what a user can override.
         if package(frame) not in _MACHINERY and (
             not framework_frame or package(framework_frame) == "accelerate"
@@ -140,7 +146,7 @@ def calling_line() -> str:
             _names[key] += (
                 f"{THROUGH}{package(framework_frame)}'s {framework_frame.f_code.co_qualname}"
             )
-    return _names[key]
+    return _names[key] + layer
 
 
 _markers: dict[tuple[CodeType, int], str | None] = {}
