@@ -201,6 +201,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.windows
 	$(BIN)/python -m benchmarks.compat
 	$(BIN)/python -m benchmarks.stragglers
+	$(BIN)/python -m benchmarks.churn
 	$(BIN)/python -m benchmarks.cluster memory
 	$(BIN)/python -m benchmarks.cluster time
 	$(BIN)/python -m benchmarks.records
@@ -224,6 +225,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.script_cores --memory
 	$(BIN)/python -m benchmarks.update_cost
 	$(BIN)/python -m benchmarks.memory
+	$(BIN)/python -m benchmarks.own_memory
 	$(BIN)/python -m benchmarks.rehearsal
 	$(BIN)/python -m benchmarks.bandwidths
 	$(BIN)/python -m benchmarks.planning

@@ -8,7 +8,7 @@ import torch
 
 import dectool
 from dectool import algorithms, optim, topology
-from dectool.optim.strategies._from_algorithm import _FOLLOW_SCHEDULERS
+from dectool.optim.strategies._coroutine import _FOLLOW_SCHEDULERS
 
 pytestmark = pytest.mark.filterwarnings("error:the optimizer's learning rate has changed")
 

@@ -1,0 +1,379 @@
+"""An algorithm in a greenlet beside a training loop.
+
+An algorithm calls ``grad(x)``; a training loop calls ``step()`` when it has a gradient. So ``grad``
+moves the model to x and returns control to the loop, and ``step()`` passes the gradient back. A
+checkpoint holds the last state and the gradients answered since, with which the algorithm gets to
+the same point again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import copy
+import weakref
+from typing import Any, NamedTuple, cast, final
+
+import greenlet
+import numpy as np
+import torch
+
+from dectool._device_arrays._placement import current_device, map_arrays, to_host
+from dectool._utils._greenlets import create_greenlet
+from dectool._utils._origin import is_builtin
+from dectool.algorithms import Algorithm, State
+from dectool.algorithms._algorithm import Gradient
+from dectool.algorithms._states import describe_widening
+from dectool.communicator import Communicator
+from dectool.communicator.arrays._buckets import Buckets
+from dectool.errors import ArgumentTypeError, DectoolError, UnsupportedOperation
+from dectool.optim._params import _flat
+from dectool.optim._params._parameters import same
+from dectool.optim._replica import Replica
+from dectool.optim.strategies._vectors import (
+    _as_in_model,
+    _list_dtypes,
+    _point,
+    has_moved,
+    list_in_order,
+    split_point,
+    warn_once,
+)
+
+_FOLLOW_SCHEDULERS = frozenset({
+    "ADPSGD", "AsynchronousGradientPush", "AsynchronousModelAverage", "BoundedStaleness",
+    "ByteGrad", "CEDAS", "CHOCO", "ClippedGossipSGD", "D2", "DCD", "DeepSqueeze", "ECD", "EFSGD",
+    "EXTRA", "ExactDiffusion", "LowPrecisionDecentralized", "Mudag", "NIDS", "OSGP", "PGEXTRA",
+    "PowerGossip", "QSGD", "RelaySGD", "SGP", "SubgradientPush", "SwarmSGD",
+})  # fmt: skip
+"""Built-in algorithms with more state than x, for which a scheduler equals a schedule as ``lr``.
+
+That does not hold with a momentum ``beta``.
+"""
+
+
+class ReplayState(NamedTuple):
+    """The data needed to replay an algorithm up to its pending gradient request.
+
+    Attributes:
+        step: Index of the current step.
+        state: State at the start of that step; ``None`` during initialization.
+        start: The initial point, during initialization.
+        answers: The gradients passed to it since.
+        at_iterate: Whether the last of them was taken at the state's iterate.
+        asked: The point at which it waits, if the model does not hold exactly that.
+    """
+
+    step: int = 0
+    state: State | None = None
+    start: Any = None
+    answers: list[Any] = []  # noqa: RUF012 (never changed)
+    at_iterate: bool = False
+    asked: Any = None
+
+
+@final
+class _Idle(Algorithm):
+    """Stands in for an algorithm where FSDP has left only empty shards, which few accept."""
+
+    def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
+        return State(x=x)
+
+    def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
+        grad(s.x)
+        return s
+
+
+class _Token:
+    """An object whose lifetime can be observed."""
+
+
+@final
+class AlgorithmCoroutine:
+    """An algorithm in a greenlet beside a training loop, which supplies its gradients.
+
+    Args:
+        algorithm: The algorithm.
+        replica: The model; its parameters are the point of the next gradient.
+        past: Where the algorithm resumes; by default, it starts from the model.
+
+    Attributes:
+        asked: Point at which the algorithm waits for the gradient, shape (d,).
+    """
+
+    def __init__(
+        self, algorithm: Algorithm, replica: Replica, past: ReplayState | None = None
+    ) -> None:
+        """Prepare to run an algorithm from the model, or to replay it from a saved ``past``."""
+        begun = ReplayState(replica.k, start=_point(replica).copy()) if past is None else past
+        # FSDP may leave a rank only empty shards, which few algorithms accept.
+        self._algorithm = algorithm if any(map(torch.numel, replica.trained)) else _Idle()
+        self._replica = replica
+        # `_k` is the loop's step at which the next answer is expected; `_step` is the algorithm's.
+        self._k = replica.k
+        self._step = begun.step
+        # The algorithm's state at the start of its step. During its init, that is None, and
+        # `_start` holds the initial point.
+        self._state = begun.state
+        self._start = begun.start
+        # An answer is a gradient for the algorithm. A replay first gets the saved ones, and its
+        # next request leaves the restored model alone (`_resumes`).
+        self._replayed_answers = list(begun.answers)
+        self._resumes = past is not None
+        # The gradients given since the start of the step, which a checkpoint saves.
+        self._answers: list[Any] = []
+        # Copies of these that the algorithm cannot change, while its step may have to be repeated.
+        self._kept_answers: list[Any] | None = None
+        # The point of the last gradient that was answered; compared with the iterate by identity.
+        self._answered = begun.state.x if begun.state and begun.at_iterate else None
+        # The point at which the algorithm waits for a gradient.
+        self.asked: Any = begun.asked
+        # The optimizer's learning rates in the last step.
+        self._rates: list[float] = []
+        # The step after which the order of x is checked, unless the algorithm asks for its layers.
+        # A resumed one may have done that in its init.
+        self._checks_order = begun.step if begun.state is None else None
+
+    def start(self) -> State:
+        """Run the algorithm until it asks for a gradient; return the strategy's state."""
+        self._greenlet = create_greenlet(self._run)
+        # The copy makes settings of the loop, such as np.errstate, hold in the algorithm.
+        self._greenlet.gr_context = contextvars.copy_context()
+        self._switch(None)
+        # The garbage collector cannot free a suspended greenlet, nor the model that it refers to.
+        # So the greenlet is ended when the state, which alone holds this token, is dropped.
+        token = _Token()
+        weakref.finalize(token, self._close).atexit = False
+        return State(dialogue=self, token=token)
+
+    def _close(self) -> None:
+        """End the suspended greenlet, by raising ``GreenletExit`` in it and returning here."""
+        with contextlib.suppress(ValueError, greenlet.error):  # collected by another thread
+            self._greenlet.parent = greenlet.getcurrent()
+            self._greenlet.throw()
+
+    def answer(self, gradient: np.ndarray[Any, Any]) -> None:
+        """Pass the gradient to the algorithm, and run it until it asks again."""
+        if self._greenlet.dead:
+            raise UnsupportedOperation(
+                f"{self._algorithm.name} has ended with an error; make a new DistributedOptimizer"
+            )
+        self._step += self._replica.k - self._k  # a rank that rejoins skips steps
+        self._k = self._replica.k + 1
+        self._answered = self.asked
+        self._switch(gradient)
+
+    def check_rates(self) -> None:
+        """Warn if the optimizer's learning rate has changed under a state that keeps the old."""
+        name, r = self._algorithm.name, self._replica
+        follows = is_builtin(type(self._algorithm)) and name in _FOLLOW_SCHEDULERS
+        follows = follows and not getattr(self._algorithm, "beta", 0)
+        if follows or (self._state is not None and len(self._state) == 1):
+            return
+        before = self._rates
+        self._rates = [float(group.get("lr") or 0) for group in r.optimizer.param_groups]
+        if self._state is not None and before and before != self._rates[: len(before)]:
+            message = (
+                f"the optimizer's learning rate has changed, but the state of {name} keeps the old "
+                "one, so this is not the method with that schedule; instead of a scheduler, write "
+                f"torch.optim.SGD(model.parameters(), lr=1.0) and {name}(lr=lambda k: ...)"
+            )
+            warn_once(r, "rates", message)
+
+    def check_vector(self) -> None:
+        """Warn if x has another dtype than the model, or an order that may be unexpected."""
+        algorithm, r = self._algorithm, self._replica
+        dtypes = "/".join(_list_dtypes(r)), getattr(self.iterate, "dtype", None)
+        warn_once(r, "dtype", describe_widening(algorithm.name, *dtypes))
+        if self._checks_order is None or self._step <= self._checks_order:
+            return
+        self._checks_order = None
+        if is_builtin(type(algorithm)) or algorithm.shards == "elements":
+            return
+        ordered = list_in_order(r)
+        known = set(ordered) & r.names.keys()
+        if not same([p for p in ordered if p in known], [p for p in r.names if p in known]):
+            message = (
+                f"{algorithm.name} gets x in the optimizer's order of parameters, which differs "
+                "from that of model.parameters(); find the layers with grad.layers(x), or declare "
+                'shards = "elements" in the class if it treats all elements of x alike'
+            )
+            warn_once(r, "order", message)
+
+    @property
+    def progress(self) -> Any:
+        """The point of the requested gradient minus the model."""
+        return _as_in_model(self._replica, self.asked) - _point(self._replica)
+
+    @property
+    def past(self) -> ReplayState:
+        """The data needed to replay the algorithm up to this point."""
+        # Saving loses the identity of arrays, so record whether the last gradient was taken at the
+        # iterate x; the property `iterate` depends on that.
+        at_iterate = self._state is not None and self._state.x is self._answered
+        # The point must be saved if the model cannot supply it: after an edit, or if rounded.
+        asked = self.asked if self.moved or _flat.is_half(self._replica.x) else None
+        return ReplayState(
+            self._step, self._state, self._start, list(self._answers), at_iterate, asked
+        )
+
+    @property
+    def moved(self) -> bool:
+        """Whether the model differs in any bit from the point of the requested gradient."""
+        return has_moved(self._replica, self.asked)
+
+    @property
+    def iterate(self) -> Any:
+        """The latest iterate, shape (d,).
+
+        A method whose steps end with the gradient at their result, such as gradient tracking, asks
+        at the next iterate; others may ask at points that are not iterates.
+        """
+        if self._state is None or self._state.x is self._answered:
+            return self.asked
+        return self._state.x
+
+    def _switch(self, gradient: Any) -> None:
+        """Resume the algorithm's greenlet with a gradient, until it asks for the next."""
+        # The algorithm switches back to its parent, which must be the present caller.
+        self._greenlet.parent = greenlet.getcurrent()
+        self._greenlet.switch(gradient)
+        if self._greenlet.dead:  # the run ends, and with it both greenlets
+            raise greenlet.GreenletExit
+
+    def _run(self, _: None) -> None:
+        """Run the algorithm as the greenlet's body, and explain errors that ``Buckets`` cause.
+
+        An algorithm that is written for NumPy vectors fails with one of these errors when it gets
+        the model as ``Buckets``.
+        """
+        current_device.set(self._replica.array_device)  # in the greenlet's own context
+        try:
+            self._run_steps()
+        except (AttributeError, IndexError, TypeError, ValueError) as error:
+            if not isinstance(_point(self._replica), Buckets):
+                raise
+            raise ArgumentTypeError(
+                f"{self._algorithm.name} needs the model as one NumPy vector, but the parameters "
+                "are meta tensors or have incompatible dtypes; cast the model first, as in "
+                "model.float(), or use another strategy, such as optim.AWC()"
+            ) from error
+
+    def _run_steps(self) -> None:
+        """Run the algorithm's steps forever; each request for a gradient suspends it."""
+        if self._replica.array_device is not None:
+            if self._state is None:
+                self._advance_or_leave_device()
+            self._advance_or_leave_device()
+        while True:
+            self._advance()
+
+    def _advance(self) -> None:
+        """Run the algorithm's ``init``, or else its next step."""
+        comm = self._replica.comm
+        # The constructor has rejected algorithms that need more than gradients.
+        gradient = cast(Gradient, self)
+        if self._start is not None:
+            self._state = self._algorithm.at(0).init(comm, self._start.copy(), gradient)
+        else:
+            assert self._state is not None
+            self._replica.select_graph(self._step)
+            current: Any = self._algorithm.at(self._step)
+            if current.may_rest and is_builtin(type(current)) and current.lr == 0:
+                self(self._state.x)  # it skips the gradient, and so would not wait for the loop
+            self._state = current.step(comm, self._state, gradient)
+            self._step += 1
+        # A checkpoint replays from the start of the next step, so earlier answers can be dropped.
+        self._start = None
+        self._answers = []
+
+    def _advance_or_leave_device(self) -> None:
+        """Do :meth:`_advance`; repeat it on the host if some code rejects a device array.
+
+        Code such as ``torch.from_numpy`` bypasses NumPy's dispatch; a mistake raises again on the
+        host. Only the first step is guarded, since that takes a copy of the state.
+        """
+        r = self._replica
+        state = map_arrays(lambda array: array.copy(), self._state)
+        generators = copy.deepcopy(r.comm._clock._generators)
+        self._kept_answers = []
+        try:
+            self._advance()
+        except Exception as error:
+            if r.array_device is None or isinstance(error, (DectoolError, RuntimeError)):
+                raise
+            # Messages would be paired wrongly unless all ranks repeat theirs.
+            r.comm.subgroup(f"ranks whose algorithm rejects a device array in {r.k}").barrier()
+            device = r.array_device
+            r.array_device = None
+            current_device.set(None)
+            r.comm._clock._generators.clear()
+            r.comm._clock._generators.update(generators)
+            answers = self._kept_answers + self._replayed_answers
+            self._replayed_answers = map_arrays(to_host, answers)
+            self._state = map_arrays(to_host, state)
+            self._start = to_host(self._start)
+            self.asked = to_host(self.asked)
+            self._answers = []
+            self._advance()
+            device.note_fallback(f"all of {self._algorithm.name} ({error})")
+        finally:
+            self._kept_answers = None
+
+    @property
+    def step(self) -> int:
+        """Number of the algorithm's current step."""
+        return self._step
+
+    def layers(self, x: Any) -> dict[str, Any]:
+        """See :meth:`dectool.problems.Oracle.layers`."""
+        self._checks_order = None
+        return split_point(self._replica, x)
+
+    def __getattr__(self, name: str) -> Any:
+        """Explain the error if an algorithm uses a part of ``grad`` that a training loop lacks."""
+        if name not in (
+            "sample",
+            "samples",
+            "batch_size",
+            "full",
+            "per_sample",
+            "value",
+            "hessian",
+            "of",
+        ):
+            raise AttributeError(name)
+        raise UnsupportedOperation(
+            f"{self._algorithm.name} uses grad.{name}, but a training loop provides only one "
+            "gradient per batch; run it with dectool.solve on a problems.Network"
+        )
+
+    def __call__(self, x: Any) -> Any:
+        """Return the gradient at x; this is the ``grad`` that the algorithm calls.
+
+        It moves the model to x, and suspends the algorithm until the training loop calls
+        :meth:`answer`. After a resume, the saved gradients are returned first, without suspending.
+        """
+        if self._replayed_answers:
+            gradient = self._replayed_answers.pop(0)
+        else:
+            if self._resumes:
+                # The restored model stays as it is, and the saved point replaces x. A replay may
+                # compute another x, since a window may have changed since it was read.
+                x = _point(self._replica).copy() if self.asked is None else self.asked
+                self._resumes = False
+            else:
+                self._replica.vector = x
+            self.asked = x
+            # Switch to the training loop; answer() switches back with the gradient.
+            gradient = self._greenlet.parent.switch()
+        self._answers.append(gradient)
+        if self._kept_answers is not None:
+            self._kept_answers.append(gradient.copy())
+        # The loop may have selected the graph of another step meanwhile.
+        self._replica.select_graph(self._step)
+        return gradient
+
+    def prox_regularizer(self, v: Any, step: Any) -> Any:
+        """Return v: a model's loss has no separate regularizer."""
+        return v

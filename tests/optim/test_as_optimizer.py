@@ -1,0 +1,195 @@
+"""AsOptimizer trains to the iterates of ``solve``; a bare algorithm says what multiplies."""
+
+import copy
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+import torch
+from scipy.special import huber
+
+import dectool
+from dectool import algorithms, optim, problems, topology
+from dectool.algorithms import State
+from dectool.errors import AdviceWarning, ArgumentTypeError, UnsupportedOperation
+
+N, STEPS = 4, 6
+H, B = np.random.default_rng(0).uniform(0.5, 2.0, (2, N, 5))
+
+
+@dataclass(frozen=True)
+class Tracking(algorithms.Algorithm):
+    lr: float
+
+    def init(self, comm, x, grad):
+        g = grad(x)
+        return State(x=x, y=g, g=g)
+
+    def step(self, comm, s, grad):
+        x = comm.neighbor_allreduce(s.x - self.lr * s.y)
+        g = grad(x)
+        return State(x=x, y=comm.neighbor_allreduce(s.y + g - s.g), g=g)
+
+
+class Model(torch.nn.Module):
+    """The quadratic of a rank, in two parameters."""
+
+    def __init__(self, dtype):
+        super().__init__()
+        self.first = torch.nn.Parameter(torch.zeros(3, dtype=dtype))
+        self.second = torch.nn.Parameter(torch.zeros(2, dtype=dtype))
+
+    def forward(self, rank):
+        x = torch.cat([self.first, self.second]).double()
+        h, b = (torch.tensor(values[rank], device=x.device) for values in (H, B))
+        return (h * x * x / 2 - b * x).sum()
+
+
+def train(
+    comm,
+    wrapper="ddp",
+    strategy=optim.AsOptimizer(Tracking(0.1)),  # noqa: B008
+    *,
+    dtype=torch.float64,
+    device="cpu",
+    parts=1,
+    scales=False,
+    fused=False,
+    clip=None,
+    restart=None,
+):
+    """Return the weights after AdamW with a scheduler would have taken the steps."""
+
+    def build():
+        module = Model(dtype).to(device)
+        optimizer = torch.optim.AdamW(module.parameters(), lr=0.5, weight_decay=0.3, fused=fused)
+        if wrapper == "ddp":
+            return module, optim.DistributedDataParallel(module, strategy, comm=comm), optimizer
+        return module, module, optim.DistributedOptimizer(optimizer, comm, strategy, module)
+
+    module, model, optimizer = build()
+    scaler = torch.amp.GradScaler("cpu", enabled=scales)
+    for step in range(STEPS):
+        if step == restart:
+            saved = copy.deepcopy((module.state_dict(), optimizer.state_dict()))
+            module, model, optimizer = build()
+            module.load_state_dict(saved[0])
+            optimizer.load_state_dict(saved[1])
+        optimizer.param_groups[0]["lr"] *= 0.5
+        optimizer.zero_grad()
+        for _ in range(parts):
+            scaler.scale(model(comm.rank) / parts).backward()
+        if clip:
+            torch.nn.utils.clip_grad_value_(module.parameters(), clip)
+        scaler.step(optimizer)
+        scaler.update()
+    return torch.cat([module.first, module.second]).detach().double().cpu().numpy()
+
+
+def run(*arguments, options=None, **keywords):
+    def program(comm):
+        return train(comm, *arguments, **keywords)
+
+    return np.array(dectool.run(program, N, backend="sim", **(options or {})).values)
+
+
+def solve(problem=None):
+    """Return the iterates at which the gradient of the next iteration is taken."""
+    problem = problem or problems.Quadratic(h=H, b=B)
+    return dectool.solve(Tracking(0.1), problem, steps=STEPS, x0=np.zeros(5), optimum=False).x
+
+
+LOOPS = {
+    "plain": {},
+    "accumulation": {"parts": 3},
+    "scaler": {"scales": True},
+    "scaler and fused": {"scales": True, "fused": True},
+    "resume": {"restart": 3},
+}
+
+
+@pytest.mark.costly(fast=["ddp-plain"])
+@pytest.mark.parametrize("loop", LOOPS)
+@pytest.mark.parametrize("wrapper", ["ddp", "optimizer"])
+def test_a_loop_reaches_the_iterates_of_solve(wrapper, loop):
+    np.testing.assert_allclose(run(wrapper, **LOOPS[loop]), solve(), atol=1e-14)
+
+
+@pytest.mark.costly
+def test_clipping_acts_on_the_gradient():
+    clipped = problems.from_functions(
+        lambda x, i: np.sum(huber(0.7, H[i] * x - B[i]) / H[i]),
+        range(N),
+        shape=5,
+        grad=lambda x, i: np.clip(H[i] * x - B[i], -0.7, 0.7),
+    )
+    np.testing.assert_allclose(run(clip=0.7), solve(clipped), atol=1e-14)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("restart", [None, 3])
+def test_steps_below_the_precision_of_bfloat16_add_up(restart):
+    np.testing.assert_allclose(run(dtype=torch.bfloat16, restart=restart), solve(), rtol=8e-3)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("wrapper", ["ddp", "optimizer"])
+def test_each_node_is_one_worker_of_solve(wrapper):
+    strategy = optim.PerNode(optim.AsOptimizer(Tracking(0.1)))
+    nodes = problems.Quadratic(h=(H[::2] + H[1::2]) / 2, b=(B[::2] + B[1::2]) / 2)
+    weights = run(wrapper, strategy, restart=3, options={"ranks_per_node": 2})
+    np.testing.assert_allclose(weights, solve(nodes).repeat(2, axis=0), atol=1e-14)
+
+
+def test_a_checkpoint_of_the_bare_algorithm_is_told_apart():
+    def program(comm):
+        x = torch.nn.Parameter(torch.zeros(1))
+        bare, wrapped = (
+            optim.DistributedOptimizer(torch.optim.SGD([x], lr=1.0), comm, strategy)
+            for strategy in (Tracking(0.1), optim.AsOptimizer(Tracking(0.1)))
+        )
+        wrapped.load_state_dict(bare.state_dict())
+
+    with pytest.warns(RuntimeWarning, match=r"saved with algorithms\.Tracking.*AsOptimizer"):
+        dectool.run(program, 1, backend="sim")
+
+
+def test_what_it_cannot_serve_is_named():
+    with pytest.raises(ArgumentTypeError, match="A strategy needs no AsOptimizer"):
+        optim.AsOptimizer(optim.AWC())
+    with pytest.raises(UnsupportedOperation, match="Gossip only averages"):
+        optim.AsOptimizer(algorithms.Gossip())
+
+
+def take_a_step(comm, algorithm, options):
+    x = torch.nn.Parameter(torch.ones(1))
+    optimizer = optim.DistributedOptimizer(torch.optim.SGD([x], **options), comm, algorithm)
+    for _ in range(2):
+        x.square().sum().backward()
+        optimizer.step()
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("algorithm", "options", "advice"),
+    [
+        (Tracking(0.1), {"lr": 0.2}, r"learning rates of Tracking \(0.1\).*\(0.2\) multiply"),
+        (algorithms.DmSGD(1.0), {"lr": 0.2, "momentum": 0.5}, r"momenta of DmSGD \(0.9\)"),
+        (Tracking(0.1), {"lr": 1.0, "momentum": 0.5}, ""),
+        (Tracking(1.0), {"lr": 0.2}, ""),
+    ],
+)
+def test_a_bare_algorithm_gets_advice_if_both_have_a_rate_or_momentum(algorithm, options, advice):
+    arguments = {"backend": "sim", "topology": topology.ring(2), "args": (algorithm, options)}
+    if not advice:
+        dectool.run(take_a_step, **arguments)
+        return
+    with pytest.warns(AdviceWarning, match=f"{advice}.*AsOptimizer") as caught:
+        dectool.run(take_a_step, **arguments)
+    assert len(caught) == 1
+
+
+def test_the_warning_for_adam_names_the_remedy():
+    adam = torch.optim.Adam([torch.zeros(1)])
+    with pytest.warns(RuntimeWarning, match="learning rates multiply.*AsOptimizer"):
+        optim.PerNode(Tracking(0.1)).check(adam)
