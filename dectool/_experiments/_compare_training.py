@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from numbers import Real
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dectool._experiments.studies._arguments import (
@@ -21,6 +22,7 @@ from dectool._experiments.studies._compare_arguments import CompareArguments, fi
 from dectool._runtime._arguments import checked_model
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
+from dectool._user_code._named import refuse_namesakes
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool._utils._system import require_posix
@@ -100,7 +102,7 @@ def _study(
     from dectool.integrations.script._launch import checked_options, count_ranks
     from dectool.integrations.script.study._length import lengthen
     from dectool.integrations.script.study._metrics import Metrics as Printed
-    from dectool.optim._parsing import parse_candidate
+    from dectool.optim._parsing import has_own_code, parse_candidate
 
     metrics = [metric] if isinstance(metric, str) else list(metric or ())
     more: dict[str, Any] = {}
@@ -135,7 +137,11 @@ def _study(
     chosen = entries(
         strategies, sweep, trainer, lambda s: parse_candidate(s, n, nodes), control=control
     )
-    return Study(trainer, list(chosen), (0,), Execution(), metrics, **more)
+    listed = list(chosen)
+    is_file = not (callable(subject) or trainer.options.module)
+    if is_file and any(has_own_code(entry.text) for entry in listed):
+        refuse_namesakes(Path(trainer.options.target))
+    return Study(trainer, listed, (0,), Execution(), metrics, **more)
 
 
 def _with_steps(study: Study, steps: int | None, equal: str | None, sweep: Sweep) -> Study:

@@ -80,7 +80,8 @@ def plan(
             It times the step, compression and each strategy's arithmetic. Default: the cluster's.
             Without ``network``, "8xh100" also gives the number of GPUs at each site.
         candidates: Strategies, or pairs of a strategy and its topology; in a mapping, the keys name
-            them. Default: those that suit the network, each with its fastest collective, and the
+            them. A strategy may be a text of the command line, such as "method.py:Mine@ring".
+            Default: those that suit the network, each with its fastest collective, and the
             shortest rounds that keep the GPUs about 90% busy. A custom strategy must work on meta
             tensors, so it cannot branch on values; its :class:`dectool.optim.Traits` give its
             group.
@@ -199,7 +200,7 @@ def plan(
     """
     require("torch", extra="torch", purpose="dectool.plan")
     from dectool.planning import _arguments, _fitting, _measured
-    from dectool.planning._candidates import named
+    from dectool.planning._candidates import named, workers
     from dectool.planning._defaults import choose
     from dectool.planning._plan import predicted
     from dectool.planning._recipe import Recipe
@@ -233,7 +234,9 @@ def plan(
     }
     amounts = _arguments.amount("tokens", tokens), _arguments.amount("samples", samples)
     measurement = _measured.parse(measured, step_time)
-    given = None if candidates is None else named(candidates)
+    given = None
+    if candidates is not None:
+        given = named(candidates, fabric.size // recipe.count_shards(fabric), workers(fabric))
 
     def create(recipe: Recipe) -> Scenario:
         return _fitting.create_scenario(model, inputs, batch, fabric, recipe, **options)

@@ -78,11 +78,11 @@ def describe_call(program: Callable[..., Any], args: Sequence[Any], seed: int) -
     except (OSError, TypeError):
         source = ""
     sent_code = {f"{label}()": hash_text(source.encode())}
-    sent_code |= _hash_used(program, args)
+    sent_code |= hash_used(program, args)
     return Command(_name(label, texts), texts, sent_code=sent_code, may_share_name=True)
 
 
-def _hash_used(program: Callable[..., Any], args: Sequence[Any]) -> dict[str, str]:
+def hash_used(program: object, args: Sequence[Any]) -> dict[str, str]:
     """Return a hash for each function, file and variable of the user's that a call refers to."""
     from dectool._user_code.hashing._fingerprint import hash_variable
     from dectool._user_code.hashing._source_text import describe_source

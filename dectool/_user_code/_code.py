@@ -11,6 +11,9 @@ from types import CodeType
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import is_dectool
 
+NAMED_FILE = "_dectool_named_"
+"""Begins the name of the module of ``FILE.py:NAME``, which is not in ``sys.modules``."""
+
 _HARMLESS = frozenset({
     "range", "len", "enumerate", "zip", "reversed", "abs", "min", "max", "sum", "int", "float",
     "bool", "round",
@@ -98,7 +101,7 @@ def _is_subscript(instructions: Sequence[dis.Instruction], depth: int) -> bool:
 @lru_cache(4096)
 def is_user_module(name: str | None) -> bool:
     """Return whether a module is user code: a script, a notebook, or a module next to them."""
-    if name is None or name == "__main__":
+    if name is None or name == "__main__" or name.startswith(NAMED_FILE):
         return True
     if is_dectool(name):
         return False

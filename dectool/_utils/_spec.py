@@ -177,7 +177,7 @@ def parse_spec(
     if form is None:
         raise ArgumentError(f"{what} {name!r} is unknown; {nearest(plain(name), forms)}")
     with explain_errors(what, text, form.example):
-        given = _parse_arguments(form, rest)
+        given = parse_arguments(form, rest)
     known = {key: (context or {})[key] for key in form.context}
     return form.make(**{**known, **given})
 
@@ -191,7 +191,7 @@ def explain_errors(what: str, text: str, example: str) -> Iterator[None]:
         raise ArgumentError(f"{what} {text!r}: {error} (example: {example})") from None
 
 
-def _parse_arguments(form: Form, rest: str) -> dict[str, Any]:
+def parse_arguments(form: Form, rest: str) -> dict[str, Any]:
     """Parse the parameters that follow the name.
 
     Raises:

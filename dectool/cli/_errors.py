@@ -14,7 +14,7 @@ from typing import Any
 import typer
 
 from dectool._display._tracebacks import LIBRARIES
-from dectool.errors import DectoolError
+from dectool.errors import AdviceWarning, DectoolError
 
 FAILED = 1
 """Exit status of a runtime failure: an exception in a program, divergence, a broken install."""
@@ -50,7 +50,7 @@ def report_errors(command: Callable[..., None]) -> Callable[..., None]:
         try:
             with warnings.catch_warnings():
                 warnings.filterwarnings("always", category=RuntimeWarning)
-                warnings.showwarning = _show_warning
+                warnings.showwarning = functools.partial(_show_warning, set())
                 command(*args, **kwargs)
         except typer.Exit:
             raise
@@ -97,6 +97,7 @@ def print_message(kind: str, text: str, style: str = "bold red") -> None:
 
 
 def _show_warning(
+    shown_advice: set[str],
     message: Warning | str,
     category: Any = None,
     filename: str = "",
@@ -104,6 +105,10 @@ def _show_warning(
     *more: Any,
     **named: Any,
 ) -> None:
+    if category is AdviceWarning:
+        if str(message) in shown_advice:
+            return
+        shown_advice.add(str(message))
     if filename.endswith(".py") and not os.path.realpath(filename).startswith(_NOT_USERS):
         message = f"{message} ({os.path.basename(filename)}, line {lineno})"
     print_message("Warning", str(message), "bold yellow")

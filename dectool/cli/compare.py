@@ -51,9 +51,9 @@ def compare(
         list[str] | None,
         make_option(
             "SPEC",
-            "A strategy (repeatable), such as ddp, diloco:every=50 or awc@one_peer_exponential. "
-            "The first is the baseline. Default: DDP, and a few that the planner expects to be "
-            "faster.",
+            "A strategy (repeatable), such as ddp, diloco:every=50, awc@one_peer_exponential, or "
+            "your own as FILE.py:NAME:OPTIONS. The first is the baseline. Default: DDP, and a few "
+            "that the planner expects to be faster.",
         ),
     ] = None,
     arguments: Annotated[

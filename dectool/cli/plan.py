@@ -12,6 +12,7 @@ import typer
 import dectool
 from dectool import sim
 from dectool._io._paths import expand_home
+from dectool._user_code._loading import extend_path, import_file
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool._utils._units import seconds
@@ -19,7 +20,6 @@ from dectool.cli import _options as options, _recipe, _specs as specs
 from dectool.cli._options import make_option
 from dectool.cli._output import check_distinct_files, check_target, new_figure, save_figure
 from dectool.cli._tables import print_json
-from dectool.cli.run import _extend_path, _import_file
 from dectool.errors import ArgumentError
 from dectool.integrations.script._source import parse
 from dectool.sim._values import prefix_errors
@@ -81,8 +81,9 @@ def plan(
         list[str] | None,
         make_option(
             "SPEC",
-            "A candidate (repeatable), such as allreduce:compressor=minmax8 or diloco:every=50; "
-            "append a topology as in awc@ring. Default: those that suit the network.",
+            "A candidate (repeatable), such as allreduce:compressor=minmax8 or diloco:every=50, "
+            "or your own as FILE.py:NAME:OPTIONS; append a topology as in awc@ring. Default: those "
+            "that suit the network.",
         ),
     ] = None,
     dtype: _recipe.Dtype = None,
@@ -171,9 +172,7 @@ def plan(
     """
     del debug
     torch = require("torch", extra="torch", purpose="dectool plan")
-    from dectool.optim._parsing import parse_candidate
     from dectool.planning import _arguments, _sites
-    from dectool.planning._candidates import workers
     from dectool.planning._recipe import Recipe
 
     files = {"--plot-scaling": plot_scaling, "--plot-winners": plot_winners}
@@ -222,8 +221,6 @@ def plan(
             "as in --sites 2 --gpu 8xh100 --uplink 1Gbps"
         )
     slow = specs.parse_assignments("--straggler", straggler or (), specs.parse_float)
-    replicas = fabric.size // checked.count_shards(fabric)
-    candidates = [parse_candidate(text, replicas, workers(fabric)) for text in strategy or ()]
     with ExitStack() as stack:
         if json:  # the user's code may print
             stack.enter_context(redirect_stdout(sys.stderr))
@@ -238,7 +235,7 @@ def plan(
         result = dectool.plan(
             given,
             step_time=step_time,
-            candidates=candidates or None,
+            candidates=strategy or None,
             inputs=inputs,
             batch=batch,
             measured=measured,
@@ -320,8 +317,8 @@ def _load_function(text: str, default: str, stack: ExitStack) -> Any:
     file, name = (text, default) if text.endswith(".py") else text.rpartition(":")[::2]
     path = Path(expand_home(file or text))
     parse(path)
-    stack.enter_context(_extend_path(path))
-    functions = {key: one for key, one in vars(_import_file(path)).items() if callable(one)}
+    stack.enter_context(extend_path(path))
+    functions = {key: one for key, one in vars(import_file(path)).items() if callable(one)}
     if name not in functions:
         raise ArgumentError(f"{path} has no function {name!r}; {nearest(name, functions)}")
     return functions[name]

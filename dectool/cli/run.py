@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import functools
-import importlib.util
-import linecache
-import re
 import sys
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
 from pathlib import Path
-from types import ModuleType
 from typing import Annotated, Any
 
 import typer
@@ -19,6 +14,8 @@ import typer
 import dectool
 from dectool._runtime._command import describe_script
 from dectool._runtime._run import DETECTION
+from dectool._user_code._loading import annotate_errors, extend_path, import_file
+from dectool._utils._optional import require
 from dectool._utils._spec import plain
 from dectool._utils._text import nearest
 from dectool.cli import _check, _elastic, _options as options, _script, _specs as specs
@@ -26,7 +23,7 @@ from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._options import make_option
 from dectool.cli._output import check_distinct_files, check_target, console, format_number
 from dectool.cli._tables import print_json
-from dectool.errors import ArgumentError, DataError, DectoolError
+from dectool.errors import ArgumentError
 from dectool.integrations.script import _source
 from dectool.integrations.script._launch import launch
 from dectool.integrations.script._state import Options
@@ -52,7 +49,7 @@ def run(
         make_option(
             "SPEC",
             "Strategy that replaces a script's DDP, or runs between FSDP's workers, "
-            "such as allreduce, awc or diloco:every=50.",
+            "such as allreduce, awc, diloco:every=50, or your own as FILE.py:NAME:OPTIONS.",
         ),
     ] = None,
     cuda_is_cpu: Annotated[
@@ -145,6 +142,12 @@ def run(
     check_target("--trace", trace)
     check_distinct_files(("FILE", file), ("--trace", trace), ("--curve", curve))
     _script.check_curve(curve)
+    if strategy and "@" in strategy:  # as in the command that a comparison advises
+        require("torch", extra="torch", purpose="--strategy")
+        from dectool.optim._parsing import split_candidate
+
+        strategy, own_topology = split_candidate(strategy)
+        topology = own_topology or topology
     network_model = specs.parse_network(network, n, ranks_per_node)
     names, ranks = options.split_hosts(hosts, specs.count_ranks(network_model, _RANKS))
     graph = specs.parse_topology(topology, n, weights=weights, default=ranks)
@@ -247,7 +250,7 @@ def _call(
     file: Path, function: str, argv: tuple[str, ...], backend: Any, settings: dict[str, Any]
 ) -> dectool.Result:
     """Run a function defined in a file on every rank."""
-    with _extend_path(file), _annotate_errors(file), _set_argv(argv):
+    with extend_path(file), annotate_errors(file), _set_argv(argv):
         program = _bind_argv(_find_function(file, function), argv, backend)
         return dectool.run(program, backend=backend, **settings)
 
@@ -267,40 +270,13 @@ def _summarize_result(result: dectool.Result, trace: Path | None) -> dict[str, A
 
 def _find_function(file: Path, name: str) -> Callable[..., Any]:
     """Import a file and return its function with the given name."""
-    module = _import_file(file)
+    module = import_file(file)
     found = getattr(module, name, None)
     if callable(found):
         return found  # type: ignore[no-any-return]
     own = [k for k, v in vars(module).items() if getattr(v, "__module__", "") == module.__name__]
     there = nearest(name, own) if own else f"define one: def {name}(comm): ..."
     raise ArgumentError(f"{file} has no function {name!r} (--function); {there}")
-
-
-def _import_file(file: Path) -> ModuleType:
-    # The prefix keeps a file such as random.py from shadowing a module. The module is registered
-    # before it runs, because dataclasses look it up in sys.modules.
-    name = f"_dectool_run_{file.stem}"
-    spec = importlib.util.spec_from_file_location(name, file)
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[name] = module
-    try:
-        spec.loader.exec_module(module)
-    except SyntaxError as error:
-        raise DataError(f"{error.filename}, line {error.lineno}: {error.msg}") from error
-    return module
-
-
-@contextmanager
-def _extend_path(file: Path) -> Iterator[None]:
-    """Put the file's directory on ``sys.path``, so that it can import sibling modules."""
-    folder = str(file.resolve().parent)
-    sys.path.insert(0, folder)
-    try:
-        yield
-    finally:
-        sys.path.remove(folder)
 
 
 @contextmanager
@@ -322,23 +298,6 @@ def _bind_argv(program: Callable[..., Any], argv: tuple[str, ...], backend: Any)
         return program(comm)
 
     return call if backend not in ("sim", "stacked") and argv[1:] else program
-
-
-@contextmanager
-def _annotate_errors(file: Path) -> Iterator[None]:
-    """Annotate errors from user code with the innermost traceback line in the file."""
-    try:
-        yield
-    except DectoolError:
-        raise
-    except Exception as error:
-        text = "".join(traceback.format_exception(error))  # includes a worker's traceback
-        frames = re.findall(r'File "(.+)", line (\d+), in ', text)
-        lines = [int(line) for name, line in frames if Path(name).resolve() == file.resolve()]
-        if lines:
-            source = linecache.getline(str(file), lines[-1]).strip()
-            error.add_note(f"{file}, line {lines[-1]}: {source}")
-        raise
 
 
 def _show(result: dectool.Result, title: str) -> None:

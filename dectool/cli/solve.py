@@ -13,6 +13,7 @@ from dectool import algorithms
 from dectool._experiments.solving.pilot._pilot import build_converging
 from dectool._runtime._arguments import default_backend
 from dectool._runtime._run import DETECTION
+from dectool._user_code._named import Named, find_named, names_file
 from dectool._utils._text import nearest
 from dectool._utils._units import seconds
 from dectool.cli import (
@@ -45,7 +46,11 @@ _DRAWN = ("gap", "distance", "consensus_error")
 
 def solve(
     algorithm: Annotated[
-        str, typer.Argument(help=f"One of {', '.join(algorithms.ALGORITHMS)}.", metavar="ALGORITHM")
+        str,
+        typer.Argument(
+            help=f"One of {', '.join(algorithms.ALGORITHMS)}; or your own, as FILE.py:NAME.",
+            metavar="ALGORITHM",
+        ),
     ],
     lr: Annotated[
         float | None,
@@ -213,7 +218,8 @@ def solve(
     check_distinct_files(("--problem", data), ("--save", save), ("--plot", plot))
     check_distinct_files(("--problem", data), ("--checkpoint", checkpoint), ("--plot", plot))
     figure = None if plot is None else new_figure(plot, 7, 5)
-    kind = _find_algorithm(algorithm)
+    own = find_named(algorithm, (algorithms.Algorithm,)) if names_file(algorithm) else None
+    kind = _find_algorithm(algorithm) if own is None else own.kind
     network_model = specs.parse_network(network, n, ranks_per_node)
     if backend is None:
         backend = "sim" if kind.asynchronous or fault else default_backend(network_model)
@@ -225,7 +231,7 @@ def solve(
     task = _problems.build(name, graph.size, choices)
     if l1:
         task = Composite(task, L1(l1))
-    chosen = _build_algorithm(kind, lr, settings or [], task, graph, batch_size)
+    chosen = _build_algorithm(kind, own, lr, settings or [], task, graph, batch_size)
     history = dectool.solve(
         chosen,
         task,
@@ -291,12 +297,15 @@ def _find_algorithm(name: str) -> type[algorithms.Algorithm]:
     kind = by_name.get(specs.plain(name).replace("_", ""))
     if kind is None:
         known = nearest(name, algorithms.ALGORITHMS)
-        raise ArgumentError(f"algorithm {name!r} is unknown; {known}")
+        raise ArgumentError(
+            f"algorithm {name!r} is unknown; {known} (name your own class as FILE.py:NAME)"
+        )
     return kind
 
 
 def _build_algorithm(
     kind: type[algorithms.Algorithm],
+    own: Named | None,
     lr: float | None,
     settings: list[str],
     problem: Problem,
@@ -317,11 +326,21 @@ def _build_algorithm(
             f"{kind.__name__} uses no gradient: it averages the initial values, which are zero "
             f"for {problem.name}; omit --problem, or use --problem averaging"
         )
+    if own is not None:
+        written = own.parse_options("algorithm", {})
+        if twice := sorted(written.keys() & parameters.keys()):
+            raise ArgumentError(
+                f"{twice[0]} is given after {own.label} and as an option; omit one of them"
+            )
+        parameters |= written
+        if own.value is not kind:  # an object has all its values
+            complete: algorithms.Algorithm = own.build(**parameters)
+            return complete
     suggested = {
         name: float(f"{value:.6g}") if isinstance(value, float) else value
         for name, value in kind.suggested(problem, graph).items()
     }
-    build = partial(algorithms.get, kind.__name__)
+    build = partial(algorithms.get, kind.__name__) if own is None else own.build
     return build_converging(build, suggested, parameters, problem, graph, batch_size)
 
 

@@ -18,6 +18,7 @@ from dectool.algorithms import Algorithm
 from dectool.communicator._checks import default_topology
 from dectool.compression import Compressor
 from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.optim._parsing import has_own_code, parse_candidate, split_candidate
 from dectool.optim._traits import ASYNCHRONY, GOSSIP, OTHER, Traits
 from dectool.optim.strategies._from_algorithm import ByAlgorithm, as_strategy
 from dectool.sim import Fabric
@@ -43,10 +44,14 @@ _SAMPLED = 16
 @final
 @dataclass(frozen=True)
 class Candidate:
-    """A strategy or algorithm, and the topology of the run, if one was chosen."""
+    """A strategy or algorithm, and the topology of the run, if one was chosen.
+
+    ``own_text`` is the strategy as the user has written it, if that has a ``FILE.py:NAME``.
+    """
 
     strategy: Any
     topology: Graph | None = None
+    own_text: str = ""
 
     @property
     def between(self) -> Any:
@@ -114,7 +119,7 @@ class Candidate:
                 value, **{key: resize(one) for key, one in _nondefault_arguments(value)}
             )
 
-        return Candidate(resize(self.strategy), resize(self.topology))
+        return Candidate(resize(self.strategy), resize(self.topology), self.own_text)
 
     @property
     def name(self) -> str:
@@ -134,11 +139,14 @@ class Candidate:
 
     @property
     def options(self) -> str:
-        """Options of ``dectool run`` that train with the candidate; empty if it is custom."""
-        if self.is_custom:
+        """Options of ``dectool run`` that train with the candidate; empty if no text names it."""
+        # The name of a built-in algorithm would give it the optimizer's update.
+        inner = getattr(self.strategy, "between", self.strategy)
+        if not self.own_text and (self.is_custom or isinstance(inner, optim.AsOptimizer)):
             return ""
+        text = self.own_text or _text(self.strategy, "spec")
         graph = "" if self.topology is None else f" --topology {_text(self.topology, 'spec')}"
-        return f"--strategy {shlex.quote(_text(self.strategy, 'spec'))}{graph}"
+        return f"--strategy {shlex.quote(text)}{graph}"
 
 
 def workers(fabric: Fabric) -> int:
@@ -155,15 +163,18 @@ def steps_of(graph: Graph) -> Iterator[Topology]:
         yield from map(graph.at, range(graph.period or _SAMPLED))
 
 
-def named(given: Any) -> dict[str, Candidate]:
+def named(given: Any, ranks: int = 1, nodes: int = 1) -> dict[str, Candidate]:
     """Return by name the candidates in a sequence or a mapping.
+
+    A text is parsed as on the command line, for these numbers of replicas and of nodes.
 
     Raises:
         ArgumentTypeError: An entry is neither a strategy nor a pair of a strategy and a topology.
         ArgumentError: There are none.
     """
+    check = functools.partial(_check_candidate, ranks=ranks, nodes=nodes)
     if isinstance(given, Mapping):
-        found = {str(name): _check_candidate(one) for name, one in given.items()}
+        found = {str(name): check(one) for name, one in given.items()}
     else:
         found, seen = {}, Counter[str]()
         entries = (
@@ -171,7 +182,7 @@ def named(given: Any) -> dict[str, Candidate]:
         )
         if len(entries) == 2 and isinstance(entries[1], Graph):  # a single pair
             entries = [entries]
-        for one in map(_check_candidate, entries):
+        for one in map(check, entries):
             seen[one.name] += 1
             found[one.name if seen[one.name] == 1 else f"{one.name} #{seen[one.name]}"] = one
     if not found:
@@ -179,18 +190,22 @@ def named(given: Any) -> dict[str, Candidate]:
     return found
 
 
-def _check_candidate(entry: Any) -> Candidate:
+def _check_candidate(entry: Any, ranks: int, nodes: int) -> Candidate:
     if isinstance(entry, Candidate):
         return entry
     pair = isinstance(entry, (tuple, list)) and len(entry) == 2
     strategy, graph = entry if pair else (entry, None)
+    own_text = split_candidate(strategy)[0] if has_own_code(strategy) else ""
+    if isinstance(strategy, str):
+        strategy, written_graph = parse_candidate(strategy, ranks, nodes)
+        graph = written_graph if graph is None else graph
     as_strategy(strategy)
     if not isinstance(graph, Graph | None):
         raise ArgumentTypeError(
             f"candidates has the topology {graph!r}; pass a pair such as (optim.AWC(), "
             "topology.ring(n))"
         )
-    return Candidate(strategy, graph)
+    return Candidate(strategy, graph, own_text)
 
 
 def _argument(build: Callable[[int], Graph], size: int) -> int:
@@ -240,6 +255,9 @@ def _text(value: Any, style: str) -> str:
         return ",".join(_text(one, style) for one in value)
     if not isinstance(value, (optim.Strategy, Algorithm)):
         return repr(value).lower() if style == "spec" else repr(value)
+    if isinstance(value, optim.AsOptimizer):
+        prefix = "optim." if style == "code" else ""
+        return f"{prefix}AsOptimizer({_text(value.algorithm, style)})"
     if not dataclasses.is_dataclass(value):
         wrapped = getattr(value, "algorithm", None)
         return f"{value.name}()" if wrapped is None else _text(wrapped, style)

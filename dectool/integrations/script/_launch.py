@@ -16,11 +16,12 @@ from typing import TYPE_CHECKING, Any
 
 from dectool._io._paths import expand_home
 from dectool._runtime._arguments import checked_size
-from dectool._runtime._command import describe_script
+from dectool._runtime._command import describe_script, hash_used
 from dectool._runtime._elastic import Elastic
 from dectool._runtime._init import TIMEOUT
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
+from dectool._user_code._named import refuse_namesakes
 from dectool._utils._checks import check_int
 from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix
@@ -68,7 +69,8 @@ def run_script(
         args: The script's arguments; each is converted with ``str``.
         module: Whether ``script`` names a module, as for ``python -m``.
         strategy: Replaces ``DistributedDataParallel``, or runs between FSDP's workers: a strategy,
-            or its form on the command line, such as ``"diloco:every=50"``. Default: PyTorch's own.
+            or its form on the command line, such as ``"diloco:every=50"`` or, for your own class,
+            ``"method.py:Mine:lr=0.03"``. Default: PyTorch's own.
             On MPI, ``"ddp"`` is PyTorch's own too, over Gloo or NCCL.
         cuda_is_cpu: Whether the script sees one virtual GPU per local rank, and runs on the CPU.
         compat: "bluefog" or "bagua", if the script imports that library.
@@ -307,7 +309,11 @@ def _launch_here(
     counts_operators = simulated and compute is not None and compute.needs_work
     gpus = list_gpus(compute, size)
     tree = _source.parse(file)
-    # Describe the script to the elastic backend, before the strategy's text is parsed below.
+    strategy = build_strategy(options.strategy, size, nodes)
+    is_from_file = _is_from_file(options.strategy)
+    if is_from_file:
+        refuse_namesakes(file)
+    # The elastic backend knows the strategy by its text.
     if backend == "elastic" or isinstance(backend, Elastic):
         command = describe_script(
             file,
@@ -316,6 +322,8 @@ def _launch_here(
             strategy=options.strategy,
             seed=settings.get("seed", 0),
         )
+        if is_from_file:
+            command = command._replace(sent_code=hash_used(strategy, ()))
         backend = backend if isinstance(backend, Elastic) else Elastic()
         # A caller in Python may start runs side by side that differ only in their settings.
         is_command_line = bool(backend._options.fingerprint)
@@ -323,7 +331,7 @@ def _launch_here(
     options = options._replace(
         keeps_ddp=backend == "mpi" and _can_keep_ddp(options.strategy, tree),
         target=options.target if options.module else os.path.abspath(options.target),
-        strategy=build_strategy(options.strategy, size, nodes),
+        strategy=strategy,
         compat=_source.library(tree, options.compat),
         simulated=simulated,
         cuda_is_cpu=options.cuda_is_cpu or bool(gpus),
@@ -403,6 +411,15 @@ def count_ranks(n: int | None, settings: dict[str, Any]) -> int:
         # Asking for unlimited ranks fills every slot of the hosts.
         n = sum(map(len, Nodes.requested(sys.maxsize, hosts=hosts).members))
     return checked_size(n, None if topology is None else convert_topology(topology))
+
+
+def _is_from_file(strategy: object) -> bool:
+    """Return whether the strategy is a text with ``FILE.py:NAME``."""
+    if not isinstance(strategy, str):
+        return False
+    from dectool.optim._parsing import has_own_code
+
+    return has_own_code(strategy)
 
 
 def _can_keep_ddp(strategy: object, tree: ast.Module) -> bool:

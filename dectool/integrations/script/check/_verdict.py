@@ -22,6 +22,7 @@ from typing import Any, Literal, NamedTuple, final
 from dectool._runtime._nodes import Nodes
 from dectool.backends._jobs._forkserver import preload_libraries
 from dectool.backends._jobs._workers import WorkerPool, record_runtime_warnings
+from dectool.errors import AdviceWarning
 from dectool.integrations.script import _source
 from dectool.integrations.script._launch import build_strategy, count_ranks, launch
 from dectool.integrations.script._report import ScriptReport
@@ -119,15 +120,18 @@ def check_script(options: Options, n: int | None, settings: Mapping[str, Any]) -
     result = ScriptCheck(chosen if isinstance(chosen, str) else repr(chosen), size)
     with warnings.catch_warnings(record=True) as caught:  # that it has no effect on these nodes
         warnings.simplefilter("always")
-        result.period = _find_period(build_strategy(chosen, size, nodes))
-    result.doubts += [str(warning.message) for warning in caught]
+        strategy = build_strategy(chosen, size, nodes)
+    result.period = _find_period(strategy)
+    for warning in caught:
+        kept = result.notes if warning.category is AdviceWarning else result.doubts
+        kept.append(str(warning.message))
     # The runs are forks of one server, so they also agree on the order of sets of strings.
     workers = WorkerPool("the check", preload_libraries("torch"), is_single_use=True)
     # The name is short, since the script's sockets get paths below it.
     with closing(workers), tempfile.TemporaryDirectory(prefix="check-") as directory:
         checker = _Checker(options, settings, workers, Path(directory).resolve(), result)
         if (idle := checker.compare_with_allreduce()) is not None:
-            checker.run_rounds(chosen, idle)
+            checker.run_rounds(strategy, idle)
     return result
 
 
