@@ -157,6 +157,19 @@ def machines():
         weights = {"src_machine_weights": {1 - a: 0.5}, "dst_machine_weights": {1 - a: 6.0}}
         result = bf.hierarchical_neighbor_allreduce(vector(i), self_weight=1.0, **weights)
         same(result, means[a] + 3 * means[1 - a])
+        released = {"neighbor_machine_weights": {1 - a: 0.5}, "send_neighbor_machines": [1 - a]}
+        result = bf.hierarchical_neighbor_allreduce(vector(i), self_weight=1.0, **released)
+        same(result, means[a] + 0.5 * means[1 - a])
+        handle = bf.hierarchical_neighbor_allreduce_nonblocking(vector(i), 1.0, *released.values())
+        same(bf.synchronize(handle), result)
+        for name, value in released.items():
+            with pytest.raises(ValueError, match=f"{name}, not both"):
+                bf.hierarchical_neighbor_allreduce(vector(i), 1.0, **weights, **{name: value})
+    with pytest.raises(TypeError, match="pass src_machine_weights instead of neighbor_weights"):
+        bf.hierarchical_neighbor_allreduce(vector(i), self_weight=1.0, neighbor_weights={})
+    for average in (bf.neighbor_allreduce, bf.neighbor_allreduce_nonblocking):
+        with pytest.raises(TypeError, match=r"src_weights instead.*dst_weights instead"):
+            average(vector(i), self_weight=1.0, neighbor_weights={}, send_neighbors=[])
 
 
 def windows():

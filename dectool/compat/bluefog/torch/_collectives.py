@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Collection
 from typing import Any, Concatenate, ParamSpec
 
 import torch
 from torch import Tensor
 
+from dectool._utils._text import listing
 from dectool.communicator.arrays._devices import lives_on_device
 from dectool.compat.bluefog.torch import _calls
 from dectool.compat.bluefog.torch._basics import timeline_context
@@ -27,6 +29,12 @@ That rounds once, but takes another pass over memory. Larger tensors use weights
 _NUMPY_FLOATS = (torch.float32, torch.float64, torch.float16)
 
 _AMONG_NEIGHBORS = frozenset({"neighbor_allreduce", "pair_gossip", "exchange"})
+
+_RENAMED = {
+    "neighbor_weights": ("src_weights", "src_machine_weights"),
+    "send_neighbors": ("dst_weights", "dst_machine_weights"),
+}
+"""Keywords from before BlueFog 0.3, with their names in the flat and the hierarchical average."""
 
 _POLL = 1e-4
 """Time that an unsuccessful poll takes [s], so that a simulated polling loop ends."""
@@ -55,6 +63,9 @@ def _variants(
                 return how(call)
         except ArgumentTypeError as error:  # BlueFog raises ValueError for dtypes and weights
             raise ArgumentError(str(error)) from None
+        except TypeError:
+            _refuse_renamed(translate, named)
+            raise
 
     @functools.wraps(translate)
     def blocking(tensor: Tensor, *args: Any, **named: Any) -> Any:
@@ -65,6 +76,21 @@ def _variants(
         return perform(_start, tensor, args, named)
 
     return blocking, nonblocking  # type: ignore[return-value]
+
+
+def _refuse_renamed(translate: Callable[..., _Call], keywords: Collection[str]) -> None:
+    """Raise if some keywords are earlier names of an operation's arguments."""
+    parameters = inspect.signature(translate).parameters
+    fixes = [
+        f"{new} instead of {old}"
+        for old, names in _RENAMED.items()
+        for new in names
+        if old in keywords and new in parameters
+    ]
+    if fixes:
+        raise ArgumentTypeError(
+            f"{translate.__name__[1:]}: BlueFog has renamed the weights; pass {listing(fixes)}"
+        ) from None
 
 
 def _store(tensor: Tensor, result: Tensor) -> Tensor:
@@ -183,14 +209,27 @@ def _to_tensor(result: Any) -> Tensor:
 
 def _hierarchical_neighbor_allreduce(
     tensor: Tensor,
-    *,
     self_weight: float | None = None,
-    src_machine_weights: dict[int, float] | None = None,
-    dst_machine_weights: Any = None,
+    neighbor_machine_weights: dict[int, float] | None = None,
+    send_neighbor_machines: Any = None,
     enable_topo_check: bool = False,
     name: str | None = None,
+    *,
+    src_machine_weights: dict[int, float] | None = None,
+    dst_machine_weights: Any = None,
 ) -> _Call:
-    """Average within each machine, and then with the neighboring machines."""
+    """Average within each machine, and then with the neighboring machines.
+
+    The positional arguments are those of BlueFog 0.3; the last two are its later names for them.
+    """
+    if neighbor_machine_weights is not None:
+        if src_machine_weights is not None:
+            raise ArgumentError("pass src_machine_weights or neighbor_machine_weights, not both")
+        src_machine_weights = neighbor_machine_weights
+    if send_neighbor_machines is not None:
+        if dst_machine_weights is not None:
+            raise ArgumentError("pass dst_machine_weights or send_neighbor_machines, not both")
+        dst_machine_weights = send_neighbor_machines
     weights = self_weight, src_machine_weights, dst_machine_weights
     return _calls.machine_average(tensor, *weights, enable_topo_check)._replace(name=name)
 
