@@ -82,6 +82,12 @@ class StoredRun:
         own = [function for function in functions if is_users_module(function.__module__)]
         return {word for function in own for word in _list_words(function.__code__)}
 
+    @property
+    def strategy(self) -> Any:
+        """The strategy of a training run."""
+        assert isinstance(self._job, partial)
+        return self._job.args[0]
+
     def uses(self, is_meant: Callable[[Any], bool], *names: str) -> bool | None:
         """Return whether the run was given an object of some kind, which code creates by a name."""
         if self._job is None:
@@ -229,6 +235,25 @@ def _has_uneven_times(value: Any) -> bool:
     return isinstance(value, ComputeModel) and type(value) is not Constant
 
 
+def _has_scaled_float16(run: StoredRun) -> bool | None:
+    if not run.is_training:
+        return False
+    from dectool.optim._pipeline._float16 import sends_float16_gradients
+
+    if not sends_float16_gradients(run.strategy):
+        return False
+    if _is_ours("AllReduce", run.strategy) and not run.strategy._has_errors:
+        return False
+    # No outcome tells whether the scale has fallen, and a repetition deletes the run's files.
+    return None if "GradScaler" in run.names or any(map(_may_scale_loss, run.objects)) else False
+
+
+def _may_scale_loss(value: Any) -> bool:
+    kind = value if isinstance(value, type) else type(value)
+    is_scaler = any(base.__name__ == "GradScaler" for base in kind.__mro__)
+    return is_scaler or _is_ours("ScriptRunner", value)
+
+
 CORRECTIONS = (
     Correction("0.9.0", "the random numbers and steps of a restarted rank", _has_restarted_rank),
     Correction("0.9.0", "the Poisson clocks after a late join", _has_late_clock),
@@ -236,6 +261,7 @@ CORRECTIONS = (
     Correction("0.10.0", "the step at which a restarted or late rank joins", _has_rejoined_steps),
     Correction("0.10.0", "the times of collectives on a scaled network", _has_scaled_network),
     Correction("0.10.0", "the simulated times after a resume", _has_resumed_times),
+    Correction("0.10.0", "float16 gradients under a falling loss scale", _has_scaled_float16),
 )
 
 

@@ -103,6 +103,11 @@ class Lifecycle:
             self._loads = LoadDetector(r, self._model, by_value=self._sees_updates)
         self.started = True
 
+    @property
+    def awaits_resume(self) -> bool:
+        """Whether a loaded state is yet to replace :attr:`state`."""
+        return self._loaded is not None
+
     def update(self) -> bool:
         """Apply what user code has changed since the last step; return whether it changed any.
 

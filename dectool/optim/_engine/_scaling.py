@@ -7,7 +7,8 @@ gradients that had different scales.
 from __future__ import annotations
 
 import math
-from typing import final
+from collections.abc import Mapping
+from typing import Any, final
 
 import numpy as np
 import torch
@@ -24,27 +25,37 @@ class LossScale:
     Attributes:
         scaler: The scaler, from its first use on.
         voters: The ranks that voted last on an overflow.
+        reduction: The first loss scale over the one at which error feedback is kept. It exceeds 1
+            only for float16 messages, which must shrink with the scale to end an overflow.
     """
 
     def __init__(self) -> None:
         self.scaler: torch.amp.GradScaler | None = None
         self.voters: Communicator | None = None
-        self.restore(1.0)
+        self.load_state_dict({})
 
     @property
     def factor(self) -> float:
         """The first loss scale over the current one.
 
         Error feedback on scaled gradients is kept at the first scale, so it stays valid when the
-        scale changes.
+        scale changes; but see :attr:`reduction`.
         """
         if self.scaler is None or self._first_scale is None:
             return self._factor
         return self._first_scale / (self.scaler.get_scale() or self._first_scale)
 
-    def restore(self, factor: float) -> None:
-        """Set :attr:`factor` to a saved value."""
-        self._factor = factor
+    def state_dict(self) -> dict[str, float]:
+        """Return the entries of a checkpoint that tell the scale of its error feedback."""
+        entries = {"loss_scale_factor": self.factor}
+        if self.reduction != 1.0:
+            entries["loss_scale_reduction"] = self.reduction
+        return entries
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint with the entries of :meth:`state_dict`."""
+        self._factor: float = saved.get("loss_scale_factor", 1.0)
+        self.reduction: float = saved.get("loss_scale_reduction", 1.0)
         self._first_scale: float | None = None
 
     def vote(self, voters: Communicator, overflow: bool | None, *, averaged: bool) -> bool:

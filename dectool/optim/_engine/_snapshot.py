@@ -104,7 +104,7 @@ def capture(stepper: StrategyStepper) -> dict[str, Any]:
         "optimizers": [_capture_optimizer(optimizer) for optimizer in optimizers],
         **capture_schedules(stepper),
         "scaler": None if scaler is None else scaler.state_dict(),
-        "loss_scale_factor": stepper.loss_scale.factor,
+        **stepper.loss_scale.state_dict(),
         "auto_bytes": r.auto_bytes,
         # The order in which gradient buckets are sent, and whether that order is final.
         "buckets": None if buckets is None else (list(buckets.order), buckets.ordered),
@@ -180,7 +180,7 @@ def restore(stepper: StrategyStepper, saved: Mapping[str, Any]) -> None:
             scheduler.load_state_dict(merge(scheduler.state_dict(), state))
     if stepper.loss_scale.scaler is not None and saved["scaler"]:
         stepper.loss_scale.scaler.load_state_dict(saved["scaler"])
-    stepper.loss_scale.restore(saved["loss_scale_factor"])
+    stepper.loss_scale.load_state_dict(saved)
     r.k = saved["step"]
     r.timing.steps, r.timing.exposed = saved["timing"]
 

@@ -575,7 +575,7 @@ class StrategyStepper:
         return {
             **({} if position == self.r.k else {"position": position}),
             **self.lifecycle.state_dict(copy=copy),
-            "loss_scale_factor": self.loss_scale.factor,
+            **self.loss_scale.state_dict(),
             # The steps in which this rank was idle, and whether any scheduler has missed steps.
             "join": (self.join.missed, self.join.lagging),
         }
@@ -592,5 +592,5 @@ class StrategyStepper:
             if self._recovery.awaits_state:
                 return
         self.lifecycle.load_state_dict(saved)
-        self.loss_scale.restore(saved.get("loss_scale_factor", 1.0))
+        self.loss_scale.load_state_dict(saved)
         self.join.missed, self.join.lagging = saved.get("join", (0, False))

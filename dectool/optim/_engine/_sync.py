@@ -18,6 +18,7 @@ from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._scaling import LossScale
 from dectool.optim._params._checksums import sum_of_bits
 from dectool.optim._params._parameters import parameters_of
+from dectool.optim._pipeline._float16 import is_float16, scale_errors, sends_float16_gradients
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Strategy, averages_gradients
 
@@ -64,14 +65,34 @@ class GradientSync:
     def _state(self) -> State:
         return self._lifecycle.state if self.pending is None else self.pending
 
-    def _factor(self) -> float:
-        """Return the factor that undoes changes of the loss scale, for a strategy with state.
+    def _match_scales(self) -> float:
+        """Return the factor that brings the gradients to the loss scale of the strategy's state.
 
-        Error feedback on scaled gradients must stay at one scale. Without state, or if gradients
-        are averaged only after unscaling, the factor is 1.
+        That is the first scale. Float16 messages might overflow at it forever, so they and their
+        errors take the current scale while that is lower. Without state, or if gradients are
+        averaged only after unscaling, the factor is 1.
         """
         scaled = self._r.sync == "backward" or self._r.has_buckets
-        return self._loss_scale.factor if scaled and self._state else 1.0
+        # Buckets that start before a loaded state takes effect are sent again afterwards.
+        if not (scaled and self._state) or self._lifecycle.awaits_resume:
+            return 1.0
+        loss_scale = self._loss_scale
+        factor = loss_scale.factor
+        reduction = factor if factor > 1.0 and self._sends_float16() else 1.0
+        if reduction != loss_scale.reduction:
+            change = loss_scale.reduction / reduction
+            # The committed errors too: this is no part of the step, which may still be skipped.
+            scale_errors(self._lifecycle.state, change)
+            if self.pending is not None:
+                scale_errors(self.pending, change)
+            loss_scale.reduction = reduction
+        return factor / reduction
+
+    def _sends_float16(self) -> bool:
+        """Return whether gradients travel in float16; the answer is the same on all ranks."""
+        if (buckets := self._r.pipeline.buckets) is not None:
+            return is_float16(buckets.how.compressor)
+        return sends_float16_gradients(self._strategy)
 
     def average(self) -> None:
         """Average the gradients by the strategy's ``synchronize``; collective.
@@ -88,8 +109,8 @@ class GradientSync:
         r.select_graph(r.k)
         # A simulation starts the strategy's model exchange here, to overlap with the backward pass.
         self._lifecycle.overlap.before_gradient_average()
-        # Error feedback is kept at the first loss scale, so convert the gradients to it and back.
-        factor = self._factor()
+        # Error feedback has its own loss scale, so convert the gradients to it and back.
+        factor = self._match_scales()
         if r.pipeline.buckets is not None:  # they apply it while they add the error feedback
             r.pipeline.buckets.factor = factor
             factor = 1.0
@@ -158,8 +179,8 @@ class GradientSync:
         if not self._has_average or (buckets := pipeline.buckets) is None:
             return
         if not buckets.has_seen(backward):
-            # Error feedback is kept at the first loss scale; the factor converts gradients to it.
-            buckets.factor = self._factor()
+            # Error feedback has its own loss scale; the factor converts gradients to it.
+            buckets.factor = self._match_scales()
             buckets.begin_pass(backward, self._state)
         buckets.mark_ready(parameter)
 
