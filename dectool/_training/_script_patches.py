@@ -193,6 +193,12 @@ TOKEN_COUNTS = Patch(
     "unless the strategy averages gradients.",
     "`--strategy`",
 )
+TRAINER_LOSS = Patch(
+    ("transformers.trainer.Trainer.compute_loss",),
+    "Watches whether the first loss uses `num_items_in_batch`. If not, its scale depends on the "
+    "strategy.",
+    "`--strategy`",
+)
 ZERO_GRAD = Patch(
     ("torch.optim.Optimizer.zero_grad", "torch.nn.Module.zero_grad"),
     "Runs the strategy's step when a worker drops its gradients without a step, since other "

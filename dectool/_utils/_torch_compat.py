@@ -118,6 +118,13 @@ def clone_on_write(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.detach().clone()
 
 
+def create_placeholder(kind: type[torch.Tensor], like: torch.Tensor) -> Any:
+    """Return an instance of a tensor subclass without data, which can stand for a fake tensor."""
+    return torch.Tensor._make_wrapper_subclass(
+        kind, like.shape, like.stride(), dtype=like.dtype, device=like.device
+    )
+
+
 def get_own_buffers(layer: torch.nn.Module) -> dict[str, Any]:
     """Return the buffers that a layer has registered, including those that are ``None``."""
     return layer._buffers

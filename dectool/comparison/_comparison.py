@@ -107,7 +107,13 @@ class Comparison:
         notes = [*self.about.get("assumptions", ()), *other.about.get("assumptions", ())]
         about = {**self.about, "assumptions": list(dict.fromkeys(notes))}
         about.pop("tuning", None)  # it describes only the first
-        for name in {"rounds", "links", "exhausted", "arguments"} & other.about.keys():
+        for name in {
+            "rounds",
+            "links",
+            "exhausted",
+            "arguments",
+            "loss_scales",
+        } & other.about.keys():
             about[name] = {**other.about[name], **self.about.get(name, {})}
         for name in {"rests_on", "without_network"} & other.about.keys():
             about[name] = [*dict.fromkeys([*self.about.get(name, ()), *other.about[name]])]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,11 @@ import transformers
 
 from dectool import optim
 from dectool._runtime._init import init
+from dectool._utils._warnings import warn
 from dectool.algorithms import Algorithm
-from dectool.communicator import Communicator
+from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
-from dectool.integrations import _framework, _resuming
+from dectool.integrations import _framework, _loss_scale, _resuming
 from dectool.integrations._resuming._trainer import TrainerLoop
 from dectool.optim._strategy import averages_gradients
 
@@ -28,6 +30,7 @@ _RANKS = "dectool"
 
 _OVERRIDDEN = (
     "train",
+    "compute_loss",
     "_wrap_model",
     "_finalize_training",
     "evaluation_loop",
@@ -49,7 +52,9 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
     evaluation during training, ``consensus_distance``.
 
     Unless the strategy averages gradients, ``average_tokens_across_devices`` is turned off, as it
-    would synchronize the ranks in every step.
+    would synchronize the ranks in every step. With that option, Transformers multiplies the loss of
+    a model that takes ``**kwargs`` and ignores ``num_items_in_batch`` by the number of ranks.
+    Advice then says that its scale depends on the strategy.
 
     Under ``mpiexec`` and ``srun``, call :func:`dectool.init` before creating ``TrainingArguments``.
     The ranks' states do not repeat frozen weights, such as the base model of LoRA.
@@ -88,7 +93,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         # Gathering the token counts would make the ranks wait in every step, and only a mean of
         # gradients needs them.
         if not averages_gradients(self.strategy):
-            self.args.average_tokens_across_devices = False
+            _loss_scale.keep_counts_local(self)
 
     @property
     def _in_training(self) -> optim.DistributedDataParallel | None:
@@ -99,6 +104,25 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """Train; a rank that rejoins after a failure starts at the step of the others."""
         with _resuming.follow(TrainerLoop, self, self.comm):
             return super().train(*args, **kwargs)
+
+    def compute_loss(
+        self,
+        model: Any,
+        inputs: object,
+        return_outputs: bool = False,
+        num_items_in_batch: object = None,
+    ) -> Any:
+        """Return Trainer's loss, with advice if its scale depends on the strategy."""
+        with_count = partial(super().compute_loss, model, inputs, return_outputs)
+        if self.comm.restarts:  # the rank replays steps without calling the model
+            return with_count(num_items_in_batch)
+        known = len(_loss_scale.advice)
+        result = _loss_scale.watch_loss(self, model, num_items_in_batch, with_count)
+        has_report = _ambient.script is not None and _ambient.script.optimizers is not None
+        if self.comm.rank == 0 and not has_report:  # which would repeat the advice
+            for text in [*_loss_scale.advice][known:]:
+                warn(text)
+        return result
 
     def _wrap_model(
         self, model: Any, training: bool = True, *args: object, **kwargs: object

@@ -13,6 +13,7 @@ import numpy as np
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._trial import Outcome
 from dectool._experiments.training import _notes
+from dectool._experiments.training._loss_scales import find_loss_scales
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.comparison import Comparison, Run, _run
 from dectool.comparison._quality import find_sign
@@ -179,6 +180,10 @@ class StudySession:
             "metric": self.choose_metric(runs),
             **_notes.describe_strategies(self.study.entries, has_faults),
         }
+        read = self.study.trainer.read_first_loss
+        starts = [(self.done[request], read(self._outcomes[request])) for request in self._outcomes]
+        if scales := find_loss_scales(starts):
+            about["loss_scales"] = dict(sorted(scales.items()))
         comparison = Comparison(runs, about)
         comparison._other_lengths = tuple(others)
         return comparison

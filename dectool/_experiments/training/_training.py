@@ -17,6 +17,7 @@ from dectool._experiments.studies._arguments import format_swept
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._families import Retiming
 from dectool._experiments.studies._trial import Outcome, Trial
+from dectool._experiments.training._loss_scales import FirstLoss
 from dectool._experiments.training._retiming import Stamps, find_obstacle
 from dectool._experiments.training._search import make_runs
 from dectool._experiments.training._session import StudySession
@@ -48,6 +49,10 @@ class Trainable(abc.ABC):
     def select_strategy(self, entry: StrategyEntry, backend: object) -> Any:
         """Return what :meth:`run` gets as the strategy of an entry on a backend."""
         return entry.strategy
+
+    def read_first_loss(self, outcome: Outcome) -> FirstLoss:
+        """Return what an outcome shows of the loss before any optimizer step."""
+        return FirstLoss()
 
     @abc.abstractmethod
     def run(

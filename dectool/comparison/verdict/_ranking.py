@@ -31,19 +31,13 @@ from dectool.comparison._quality import (
     pair,
     reduce_margin,
 )
-from dectool.comparison._run import CONTROL, Run
-from dectool.comparison._significance import (
-    BETTER,
-    NOISE,
-    UNKNOWN,
-    WORSE,
-    judge,
-    select_finite,
-    welch,
-)
+from dectool.comparison._run import Run
+from dectool.comparison._significance import BETTER, UNKNOWN, judge, select_finite, welch
 from dectool.comparison._tuning import Target, Tuning
 from dectool.comparison.verdict import _tables
 from dectool.comparison.verdict._bandwidths import Bandwidths, Speedups
+from dectool.comparison.verdict._control import compare_with_control
+from dectool.comparison.verdict._scales import have_same_scale
 from dectool.comparison.verdict._to_target import TargetJudge
 from dectool.comparison.verdict._verdict import UNCLEAR, Judge
 from dectool.comparison.verdict._whole_run import WholeRunJudge
@@ -72,7 +66,8 @@ class Standing:
             algorithms, the same for the median times to ``level``. NaN if unknown, or if the
             baseline did not improve.
         final_verdict: ``finals`` against the baseline's, by Welch's t-test at the 5% level:
-            "better", "worse", "within noise", or "noise unknown" without differing seeds.
+            "better", "worse", "within noise", or "noise unknown" without differing seeds;
+            "undecided" if the loss has another scale than the baseline's.
         time_verdict: The same for the logarithms of the times that ``speedup`` compares.
         time: Median time of a whole run [s].
         bytes: Median traffic of all ranks in a whole run.
@@ -195,6 +190,8 @@ class Ranking:
         def order(standing: Standing) -> tuple[float, ...]:
             value = math.inf if math.isnan(standing.final) else self._sign * standing.final
             place = places.index(self._get_place(standing.runs[0]))
+            if not self._is_comparable(standing.runs):
+                return place, math.inf, math.inf, math.inf
             if self._is_of_whole_runs:
                 return place, self._find_time(standing), value
             return place, standing.time_to_target, standing.steps_to_target, value
@@ -263,6 +260,7 @@ class Ranking:
         for base in self._baselines:
             margin = derive_margin(base, self.metric)
             rows = [runs for runs in groups if self._find_baseline(runs[0]) is base]
+            rows = [*filter(self._is_comparable, rows)]
             differences = [pair(runs, base, self.metric, self._sign, margin) for runs in rows]
             margins[base[0].key] = reduce_margin(margin, differences, self._sign)
         return margins
@@ -273,6 +271,9 @@ class Ranking:
     def _find_baseline(self, run: Run) -> Sequence[Run]:
         beside = [g for g in self._baselines if self._get_place(g[0]) == self._get_place(run)]
         return (beside or self._baselines)[0]
+
+    def _is_comparable(self, runs: Sequence[Run]) -> bool:
+        return have_same_scale(runs[0], self._find_baseline(runs[0])[0], self._about)
 
     def _list_times(self, standing: Standing) -> Sequence[float]:
         """Return for each seed the time that is judged [s]: in all, or to a given target."""
@@ -369,7 +370,12 @@ class Ranking:
             _median([_run.final(run, name) for run in runs]) for name in _run.COSTS[1:]
         )
         difference = PairedDifference(0.0, 0.0, "baseline")
-        if runs is not base:
+        time_verdict = verdict if verdict == UNKNOWN else welch(_logs(ours), _logs(theirs), 1)
+        if not self._is_comparable(runs):
+            difference = PairedDifference(math.nan, math.nan, UNDECIDED)
+            verdict = time_verdict = UNDECIDED
+            timed = False
+        elif runs is not base:
             difference = pair(runs, base, self.metric, self._sign, self._find_margin(base))
         return Standing(
             *(first.algorithm, first.topology, first.network, first.compute, first.settings),
@@ -381,7 +387,7 @@ class Ranking:
             if timed and self._has_learned(base)
             else math.nan,
             final_verdict="baseline" if runs is base else verdict,
-            time_verdict=verdict if verdict == UNKNOWN else welch(_logs(ours), _logs(theirs), 1),
+            time_verdict=time_verdict,
             time=time,
             bytes=sent,
             exposed=exposed / time if time else math.nan,
@@ -474,16 +480,7 @@ class Ranking:
             yield f"At the target for a while, but not at the end: {listing(relapsed)}."
         if not any(standing.time > 0.0 for standing in self):
             yield "No time elapsed; give the simulation a network and a compute model."
-        if controls := [standing for standing in self if standing.strategy == CONTROL]:
-            others = [
-                standing
-                for standing in self
-                if standing.strategy != CONTROL and math.isfinite(standing.final)
-            ]
-            verdicts = {s.strategy: judge(s.finals, controls[0].finals, self._sign) for s in others}
-            for verdict, words in ((WORSE, "Worse than"), (NOISE, "Within noise of")):
-                if names := [name for name, judged in verdicts.items() if judged == verdict]:
-                    yield f"{words} training without communication: {listing(names)}."
+        yield from compare_with_control(self)
         yield from self._tuning.describe_edges()
 
     def _edges(self, standing: Standing) -> list[str]:

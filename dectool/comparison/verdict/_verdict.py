@@ -14,6 +14,7 @@ It reads these entries of a comparison's metadata, all optional:
 - "length": the "option" that sets the length of a run, and the user's "value".
 - "arguments": by length, the arguments with which a script has it.
 - "exhausted": by setting and place, why no longer run was tried.
+- "loss_scales": see ``_scales.py``.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ import numpy as np
 from dectool.comparison import _run
 from dectool.comparison._run import CONTROL
 from dectool.comparison._significance import BETTER, LEVEL, welch
+from dectool.comparison.verdict import _scales
 from dectool.comparison.verdict._bandwidths import (
     NoLogError,
     Speedups,
@@ -114,9 +116,13 @@ class Judge:
         return verdict._replace(caveats=[*self._state_assumptions(), *self._list_caveats()])
 
     def find_obstacle(self) -> Verdict | None:
-        """Return the verdict if the baseline alone settles it."""
+        """Return the verdict if the baseline alone settles it, or nothing can be compared."""
         base = self._base
         name = self._name
+        standings = (base, *self._others, *self._controls)
+        trained = (run for standing in standings for run in standing.runs if run.records)
+        if mismatch := _scales.describe_mismatch(trained, self._about):
+            return Verdict(UNCLEAR, f"Cannot tell: {mismatch}.", advice=_scales.REMEDY)
         if not math.isfinite(base.final):
             sentence = f"Cannot tell: the baseline, {name}, has diverged or failed."
             return Verdict(UNCLEAR, sentence, advice="make it train; the notes name the runs")

@@ -160,6 +160,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
             _training.replace_ddp()
             _replicate.install()
         _sharding.install()
+        when_imported("transformers.trainer", _training.watch_trainer_losses)
     _stopping.install(keeps_ddp=options.keeps_ddp, own_group=own_group)
     if options.simulated:
         _loaders.install()
@@ -429,6 +430,7 @@ def _observe(rank: RankContext) -> Observed:
         if rank.options.strategy is not None:
             raise ContractError("--strategy had no effect: the script never imported PyTorch")
         return Observed(report, Replicas({}, {}))
+    from dectool.integrations import _loss_scale
     from dectool.integrations.script import _elastic, _training
     from dectool.integrations.script.findings import _replicas, _saving, _step_counts
 
@@ -442,7 +444,7 @@ def _observe(rank: RankContext) -> Observed:
 
         waits = all(averages_gradients(optimizer._strategy) for optimizer in rank.optimizers)
     observed = Observed(_training.with_steps(report, rank), _saving.replicas, waits)
-    observed = observed._replace(doubts=tuple(rank.doubts))
+    observed = observed._replace(doubts=(*rank.doubts, *_loss_scale.advice))
     observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
     # Under FSDP, the rank within the worker tells which shard this one holds.
     observed = observed._replace(shard=rank.workers.own.rank if rank.workers else None)

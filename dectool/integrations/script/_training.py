@@ -7,6 +7,7 @@ reports the script's own communication as the strategy's.
 from __future__ import annotations
 
 import abc
+import functools
 import inspect
 import itertools
 import sys
@@ -22,7 +23,7 @@ from typing import Any, final
 import torch
 import torch.distributed as dist
 
-from dectool._training._script_patches import DDP_CLASS, DDP_FORWARD, TOKEN_COUNTS
+from dectool._training._script_patches import DDP_CLASS, DDP_FORWARD, TOKEN_COUNTS, TRAINER_LOSS
 from dectool._training._training_events import (
     BackwardPass,
     subscribe_to_backward,
@@ -32,6 +33,7 @@ from dectool.communicator import when_imported
 from dectool.communicator._timeline import Number
 from dectool.communicator.operations._membership import Membership
 from dectool.errors import ArgumentError, ContractError
+from dectool.integrations import _loss_scale
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import is_in_source, package
 from dectool.integrations.script._report import RankReport
@@ -113,7 +115,26 @@ def _keep_token_counts_local(module: ModuleType) -> None:
         construct(trainer, *args, **named)
         chosen = _state.current().options.strategy
         if not (isinstance(chosen, Strategy) and averages_gradients(chosen)):
-            trainer.args.average_tokens_across_devices = False
+            _loss_scale.keep_counts_local(trainer)
+
+
+def watch_trainer_losses(module: ModuleType) -> None:
+    """Make ``Trainer`` notice if the scale of its loss depends on the strategy."""
+    compute = module.Trainer.compute_loss
+
+    @TRAINER_LOSS.replace(module.Trainer, "compute_loss")
+    def compute_loss(
+        self: Any,
+        model: Any,
+        inputs: object,
+        return_outputs: bool = False,
+        num_items_in_batch: object = None,
+    ) -> Any:
+        with_count = functools.partial(compute, self, model, inputs, return_outputs)
+        # A restarted rank replays steps without calling the model.
+        if _state.rank is None or _state.rank.comm.restarts:
+            return with_count(num_items_in_batch)
+        return _loss_scale.watch_loss(self, model, num_items_in_batch, with_count)
 
 
 @final

@@ -12,11 +12,12 @@ from statistics import mean
 from typing import Any, NamedTuple, cast
 
 from dectool.communicator._step_counts import FIX, describe_counts
-from dectool.integrations.script._lines import THROUGH
+from dectool.integrations.script._lines import IN_BATCH_NORM, THROUGH
 from dectool.integrations.script._report import RankReport
 
 _MOST_LINES = 3
 _FREQUENT = "the script's own collectives make all ranks wait in most steps"
+LOSS_SCALE = "the scale of Trainer's loss depends on the strategy"
 SAVED_COPY = (
     "saves a copy of the model with other weights. If it is a moving average, it has followed only "
     "this worker; all-reduce it first to save the mean"
@@ -286,7 +287,9 @@ def _find_unequal_steps(ranks: Sequence[Observed | None]) -> Iterator[str]:
 
 def is_note(warning: str) -> bool:
     """Return whether one of :func:`findings` is about speed, or may apply to a correct script."""
-    return warning.startswith(_FREQUENT) or warning.endswith((SAVED_COPY, SUMMED_SHARDS))
+    return warning.startswith((_FREQUENT, LOSS_SCALE)) or warning.endswith(
+        (SAVED_COPY, SUMMED_SHARDS)
+    )
 
 
 def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
@@ -314,9 +317,12 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
             )
     if costs:
         fix = "call them rarely"
-        if ranks[0].sync_batch_norm:
+        own_calls = [cost for cost in costs if IN_BATCH_NORM not in cost]
+        if not own_calls:
+            fix = "turn SyncBatchNorm off"
+        elif ranks[0].sync_batch_norm or own_calls != costs:
             fix += ", and turn SyncBatchNorm off"
-        if any(THROUGH in cost for cost in costs[:_MOST_LINES]):
+        if any(THROUGH in cost for cost in costs[:_MOST_LINES] if cost in own_calls):
             fix += ", by the framework's options or by overriding the function that is named"
         yield (
             f"{_FREQUENT}, which "

@@ -17,6 +17,7 @@ import torch
 
 from dectool._training._script_patches import LOGGED_SCALARS, PARSED_OPTIONS
 from dectool.communicator import when_imported
+from dectool.integrations import _loss_scale
 from dectool.integrations.script import _losses, _state
 from dectool.integrations.script._curve import CurveRecorder
 from dectool.integrations.script.clock import _clock
@@ -75,6 +76,7 @@ class FactRecorder:
             "model_bytes": sum(size for _, size in self._parameters.values()),
             "options": [*self._options.items()],
             "scalars": self._scalars,
+            "loss_scale": _loss_scale.applied_factor,
         }
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import math
 import os
 import re
 import tempfile
@@ -19,6 +20,7 @@ import numpy as np
 
 from dectool._experiments.studies._arguments import filled, placeholders
 from dectool._experiments.studies._trial import Outcome
+from dectool._experiments.training._loss_scales import FirstLoss
 from dectool._experiments.training._retiming import Stamps, evaluate_tapes, store_timing
 from dectool._experiments.training._training import StrategyEntry, Trainable
 from dectool._user_code._files import digest
@@ -165,6 +167,16 @@ class ScriptRunner(Trainable):
             total = estimate_steps(length, steps, pace["epoch_steps"]) if is_partial else steps
             description["probe"] = {"step_seconds": pace["step_seconds"], "run_steps": total}
         return description
+
+    def read_first_loss(self, outcome: Outcome) -> FirstLoss:
+        """Return the loss of the first step, and the factor that a ``Trainer`` has put on it."""
+        losses = [
+            # "loss" has flattened rows of (step, loss).
+            float(log["loss"][1]) if len(log["loss"]) and not log.get("first") else math.nan
+            for log in outcome["logs"].values()
+        ]
+        factor = json.loads(outcome.get("facts", "{}")).get("loss_scale", 1)
+        return FirstLoss(sum(losses) / len(losses), len(losses), factor)
 
     @staticmethod
     def retime(
