@@ -23,7 +23,6 @@ from dectool._utils._origin import is_builtin
 from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import Algorithm
-from dectool.comparison._run import Run
 from dectool.fault_report import FaultReport
 from dectool.sim.compute import ComputeModel, Constant
 from dectool.sim.network import NetworkModel, _get_scale
@@ -63,11 +62,11 @@ class StoredRun:
 
     @cached_property
     def arguments(self) -> list[Any]:
-        """The objects in the arguments of ``solve`` or of the experiment, without their code."""
+        """The objects in the arguments of a solve, a training or an experiment, without code."""
         job = self._job
         assert isinstance(job, partial)
-        is_compare = isinstance(job.args[0], Run)
-        call = job if is_compare else job.args[0]
+        is_experiment = isinstance(job.args[0], partial)
+        call = job.args[0] if is_experiment else job
         return _list_objects([call.args, call.keywords], with_code=False)
 
     @cached_property
