@@ -26,6 +26,7 @@ from dectool._utils._checks import check_int
 from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix
 from dectool._utils._torch_versions import noting_untested_torch
+from dectool._utils._warnings import get_category
 from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _source
@@ -382,7 +383,7 @@ def _launch_here(
         is_complete=not any(observed and observed.lacks_rank_0 for observed in ranks),
     )
     for text in report.warnings:
-        warnings.warn(text, RuntimeWarning, stacklevel=3)
+        warnings.warn(str(text), get_category(text), stacklevel=3)
     # first_batch is a digest. Ranks that train on the same data have nothing to average.
     if simulated and any(rank.first_batch for rank in report.ranks):
         from dectool.optim._engine._first_batch import warn_of_same_batches
