@@ -4,7 +4,7 @@ Who creates a child depends on what it must inherit:
 
 - An elastic worker, or a job of ``compare``, ``plan`` or ``run_script``: the fork server, since
   imports then happen once, and the caller may have threads or a GPU.
-- A job on Windows: the caller (``backends/_jobs/_workers``), since there are no forks or signals.
+- A job on Windows: the caller (``backends/_jobs/_worker_handles``), for lack of forks and signals.
   ``_system`` has the other differences.
 - A rank of "sim-processes": a fork of the simulator, since it inherits a script's patches and a
   program that need not be picklable.

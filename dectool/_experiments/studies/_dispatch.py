@@ -21,7 +21,8 @@ from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
-from dectool.backends._jobs._workers import Job, Part, ResidentWorker, Results, WorkerPool
+from dectool.backends._jobs._worker_messages import Job, Part
+from dectool.backends._jobs._workers import ResidentWorker, Results, WorkerPool
 from dectool.errors import ArgumentError
 
 _submitted: dict[str, tuple[int, Sequence[Job]]] = {}

@@ -24,7 +24,8 @@ from dectool._experiments.studies._trial import Group, Outcome, Stored, Trial
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._runtime._pool import TIMEOUT
 from dectool._utils._cores import simulation_cores
-from dectool.backends._jobs._workers import Job, Results, WorkerPool
+from dectool.backends._jobs._worker_messages import Job
+from dectool.backends._jobs._workers import Results, WorkerPool
 from dectool.comparison._run import Run
 from dectool.errors import ArgumentError
 

@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
-from dectool.backends._jobs._workers import Job, Results
+from dectool.backends._jobs._worker_messages import Job
+from dectool.backends._jobs._workers import Results
 from dectool.errors import ArgumentTypeError
 
 _POLL = 0.2

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, cast, final
 
 from dectool._user_code.hashing._fingerprint import fingerprint
-from dectool.backends._jobs._workers import Job
+from dectool.backends._jobs._worker_messages import Job
 
 if TYPE_CHECKING:
     from dectool._experiments.studies._trial import Outcome, Trial

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, final
 
 from dectool.backends._jobs._pack import pickler_class
-from dectool.backends._jobs._workers import Job
+from dectool.backends._jobs._worker_messages import Job
 
 _LARGE = 256 << 10
 """Size from which a pickle is worth sharing [byte]."""

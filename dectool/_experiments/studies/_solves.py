@@ -28,7 +28,7 @@ from dectool._utils._columns import select_numbers
 from dectool._utils._origin import get_version
 from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, advise_once, warn
-from dectool.backends._jobs._workers import record_runtime_warnings
+from dectool.backends._jobs._worker_process import record_runtime_warnings
 from dectool.comparison import Comparison, Run
 from dectool.history import History
 from dectool.metrics import COLUMNS

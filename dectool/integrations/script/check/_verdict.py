@@ -21,7 +21,8 @@ from typing import Any, Literal, NamedTuple, final
 
 from dectool._runtime._nodes import Nodes
 from dectool.backends._jobs._forkserver import preload_libraries
-from dectool.backends._jobs._workers import WorkerPool, record_runtime_warnings
+from dectool.backends._jobs._worker_process import record_runtime_warnings
+from dectool.backends._jobs._workers import WorkerPool
 from dectool.errors import AdviceWarning
 from dectool.integrations.script import _source
 from dectool.integrations.script._launch import build_strategy, count_ranks, launch

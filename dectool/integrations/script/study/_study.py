@@ -26,7 +26,8 @@ from dectool._experiments.training._training import StrategyEntry, Trainable
 from dectool._user_code._files import digest
 from dectool._utils._processes import start_method
 from dectool._utils._text import listing
-from dectool.backends._jobs._workers import WorkerPool, call_in_new_process, record_runtime_warnings
+from dectool.backends._jobs._worker_process import record_runtime_warnings
+from dectool.backends._jobs._workers import WorkerPool, call_in_new_process
 from dectool.errors import ContractError
 from dectool.integrations.script import _source
 from dectool.integrations.script._launch import SIMULATED, launch, list_gpus
