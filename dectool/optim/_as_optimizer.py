@@ -53,7 +53,7 @@ class AsOptimizer(ByAlgorithm):
         """Pass the gradient to the algorithm, and run it until it asks again."""
         r.compute()
         with brief_work():
-            s.dialogue.answer(copy_gradient(r))
+            s.dialogue.answer(lambda: copy_gradient(r))
         s.dialogue.check_vector()
         return s
 

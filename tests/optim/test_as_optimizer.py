@@ -115,6 +115,31 @@ def test_a_loop_reaches_the_iterates_of_solve(wrapper, loop):
     np.testing.assert_allclose(run(wrapper, **LOOPS[loop]), solve(), atol=1e-14)
 
 
+class LocalSteps(algorithms.Algorithm):
+    """Changes its point and its gradients in place."""
+
+    def init(self, comm, x, grad):
+        return State(x=x)
+
+    def step(self, comm, s, grad):
+        x = s.x.copy()
+        for _ in range(3):
+            g = grad(x)
+            g *= 0.1
+            x -= g
+        return State(x=comm.neighbor_allreduce(x))
+
+
+@pytest.mark.costly
+@pytest.mark.filterwarnings("ignore:.*(exact only with SGD|learning rate has changed)")
+@pytest.mark.parametrize(
+    "strategy", [optim.AsOptimizer(LocalSteps()), LocalSteps()], ids=["as", "bare"]
+)
+@pytest.mark.parametrize("restart", [2, 4])
+def test_a_resume_within_a_step_gets_the_original_gradients(strategy, restart):
+    np.testing.assert_array_equal(run("ddp", strategy, restart=restart), run("ddp", strategy))
+
+
 @pytest.mark.costly
 def test_clipping_acts_on_the_gradient():
     clipped = problems.from_functions(

@@ -12,10 +12,10 @@ import contextlib
 import contextvars
 import copy
 import weakref
+from collections.abc import Callable
 from typing import Any, NamedTuple, cast, final
 
 import greenlet
-import numpy as np
 import torch
 
 from dectool._device_arrays._placement import current_device, map_arrays, to_host
@@ -99,6 +99,7 @@ class AlgorithmCoroutine:
 
     Attributes:
         asked: Point at which the algorithm waits for the gradient, shape (d,).
+        asks_once: Whether some steps have ended, and none has asked for several gradients.
     """
 
     def __init__(
@@ -122,6 +123,10 @@ class AlgorithmCoroutine:
         self._resumes = past is not None
         # The gradients given since the start of the step, which a checkpoint saves.
         self._answers: list[Any] = []
+        # Returns the latest one, which joins that list only if the step asks for another.
+        self._read_answer: Callable[[], Any] | None = None
+        self._has_asked_twice = False
+        self.asks_once = False
         # Copies of these that the algorithm cannot change, while its step may have to be repeated.
         self._kept_answers: list[Any] | None = None
         # The point of the last gradient that was answered; compared with the iterate by identity.
@@ -152,8 +157,12 @@ class AlgorithmCoroutine:
             self._greenlet.parent = greenlet.getcurrent()
             self._greenlet.throw()
 
-    def answer(self, gradient: np.ndarray[Any, Any]) -> None:
-        """Pass the gradient to the algorithm, and run it until it asks again."""
+    def answer(self, read: Callable[[], Any]) -> None:
+        """Pass the gradient ``read()`` to the algorithm, and run it until it asks again.
+
+        If it asks within the same step, ``read`` is called once more for a checkpoint. Until then,
+        only the algorithm holds the gradient, so it can free it or change it in place.
+        """
         if self._greenlet.dead:
             raise UnsupportedOperation(
                 f"{self._algorithm.name} has ended with an error; make a new DistributedOptimizer"
@@ -161,7 +170,7 @@ class AlgorithmCoroutine:
         self._step += self._replica.k - self._k  # a rank that rejoins skips steps
         self._k = self._replica.k + 1
         self._answered = self.asked
-        self._switch(gradient)
+        self._switch(read)
 
     def check_rates(self) -> None:
         """Warn if the optimizer's learning rate has changed under a state that keeps the old."""
@@ -233,11 +242,11 @@ class AlgorithmCoroutine:
             return self.asked
         return self._state.x
 
-    def _switch(self, gradient: Any) -> None:
-        """Resume the algorithm's greenlet with a gradient, until it asks for the next."""
+    def _switch(self, read: Callable[[], Any] | None) -> None:
+        """Resume the algorithm's greenlet with an answer, until it asks for the next."""
         # The algorithm switches back to its parent, which must be the present caller.
         self._greenlet.parent = greenlet.getcurrent()
-        self._greenlet.switch(gradient)
+        self._greenlet.switch(read)
         if self._greenlet.dead:  # the run ends, and with it both greenlets
             raise greenlet.GreenletExit
 
@@ -283,9 +292,11 @@ class AlgorithmCoroutine:
                 self(self._state.x)  # it skips the gradient, and so would not wait for the loop
             self._state = current.step(comm, self._state, gradient)
             self._step += 1
+            self.asks_once = not self._has_asked_twice
         # A checkpoint replays from the start of the next step, so earlier answers can be dropped.
         self._start = None
         self._answers = []
+        self._read_answer = None
 
     def _advance_or_leave_device(self) -> None:
         """Do :meth:`_advance`; repeat it on the host if some code rejects a device array.
@@ -315,6 +326,7 @@ class AlgorithmCoroutine:
             self._start = to_host(self._start)
             self.asked = to_host(self.asked)
             self._answers = []
+            self._read_answer = None
             self._advance()
             device.note_fallback(f"all of {self._algorithm.name} ({error})")
         finally:
@@ -354,8 +366,11 @@ class AlgorithmCoroutine:
         It moves the model to x, and suspends the algorithm until the training loop calls
         :meth:`answer`. After a resume, the saved gradients are returned first, without suspending.
         """
+        if self._read_answer is not None:
+            self._answers.append(self._read_answer())
+            self._has_asked_twice = True
         if self._replayed_answers:
-            gradient = self._replayed_answers.pop(0)
+            self._read_answer = self._replayed_answers.pop(0).copy
         else:
             if self._resumes:
                 # The restored model stays as it is, and the saved point replaces x. A replay may
@@ -366,8 +381,9 @@ class AlgorithmCoroutine:
                 self._replica.vector = x
             self.asked = x
             # Switch to the training loop; answer() switches back with the gradient.
-            gradient = self._greenlet.parent.switch()
-        self._answers.append(gradient)
+            self._read_answer = self._greenlet.parent.switch()
+        assert self._read_answer is not None
+        gradient = self._read_answer()
         if self._kept_answers is not None:
             self._kept_answers.append(gradient.copy())
         # The loop may have selected the graph of another step meanwhile.

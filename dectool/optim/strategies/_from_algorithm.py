@@ -98,7 +98,9 @@ class OfAlgorithm(Strategy[State]):
         """Pass the optimizer's step to the algorithm, and run it until it asks again."""
         r.descend()
         with brief_work():
-            s.dialogue.answer(s.dialogue.progress)
+            # The algorithm may change its point in place, so this cannot be computed later.
+            progress = s.dialogue.progress
+            s.dialogue.answer((lambda: progress) if s.dialogue.asks_once else progress.copy)
         return s
 
     def iterate(self, r: Replica, s: State) -> Buckets:
