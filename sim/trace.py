@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 from dectool._display._html import display, panel, picture_of, table_of
 from dectool._io._atomic import written_whole
 from dectool._io._paths import expand_home
-from dectool._utils._text import format_table
+from dectool._utils._text import format_size, format_table
 from dectool.errors import ArgumentError
 from dectool.sim._breakdown import intervals
 
@@ -113,10 +113,13 @@ class Trace:
         return max(ends, default=0.0)
 
     def __repr__(self) -> str:
-        return (
-            f"<Trace of {self.size} ranks: {self.duration:.6g} s, "
-            f"{len(self.messages)} messages, {sum(each.nbytes for each in self.messages)} bytes>"
-        )
+        return f"<{self._describe()}, {self._count_bytes()} bytes>"
+
+    def _describe(self) -> str:
+        return f"Trace of {self.size} ranks: {self.duration:.6g} s, {len(self.messages)} messages"
+
+    def _count_bytes(self) -> float:
+        return sum(message.nbytes for message in self.messages)
 
     @display
     def _repr_html_(self) -> str:
@@ -127,7 +130,7 @@ class Trace:
             self.size,
             lambda rank: [rank, *(round(percent * time, 1) for time in seconds[rank].values())],
         )
-        title = repr(self).strip("<>")
+        title = f"{self._describe()}, {format_size(self._count_bytes())}"
         drawn = 0 < len(self.spans) + len(self.messages) <= _DRAWN
         picture = picture_of(self.plot, title) if drawn else ""
         return panel(title, table, notes=self._bottleneck_note(), picture=picture)

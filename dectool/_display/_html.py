@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
+from dectool._utils._text import format_size
+
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
@@ -71,7 +73,7 @@ def table_of(
     """Return a table of the first and the last rows, and how many lie between.
 
     Args:
-        names: Names of the columns, which may be empty.
+        names: Names of the columns, which may be empty. Numbers under "bytes" get a unit.
         count: Number of rows.
         row: Function of a row's number that returns its cells; called for those that are shown.
         whole: Rows up to which none is left out.
@@ -83,7 +85,7 @@ def table_of(
     shown = range(count) if count <= whole else (*range(_HEAD), *range(count - _TAIL, count))
     values = [row(i) for i in shown]
     align = "".join(">" if isinstance(cell, Real) else "<" for cell in (values or [names])[0])
-    rows: list[Sequence[str]] = [[*map(format_cell, cells)] for cells in values]
+    rows: list[Sequence[str]] = [[*map(format_entry, names, cells)] for cells in values]
     if len(rows) < count:
         rows.insert(_HEAD, f"... {count - len(rows)} more ...")
     # The names of columns break, so that there is room for the picture.
@@ -193,6 +195,18 @@ def format_cell(value: object) -> str:
         return "–"
     whole = number.is_integer() or abs(number) >= 1e3
     return f"{number:.0f}" if whole and abs(number) < 1e9 else f"{number:.3g}"
+
+
+def format_entry(column: str, value: object) -> str:
+    """Return a cell as :func:`format_cell` does, but with a unit in the column "bytes".
+
+    Example:
+        >>> format_entry("bytes", 1.2e6), format_entry("step", 1.2e6)
+        ('1.2 MB', '1200000')
+    """
+    if column == "bytes" and isinstance(value, Real) and math.isfinite(value):
+        return format_size(float(value))
+    return format_cell(value)
 
 
 def outline(value: object) -> str:

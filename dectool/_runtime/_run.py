@@ -19,7 +19,7 @@ from dectool._runtime._arguments import (
 )
 from dectool._runtime._pool import STALL_TIMEOUT, TIMEOUT, BaseCluster
 from dectool._utils._checks import check_float, check_int
-from dectool._utils._text import listing
+from dectool._utils._text import format_size, listing
 from dectool.backends import backend_of, names
 from dectool.backends._hosts import Host, check_slots, checked_hosts, checked_launcher, slots_of
 from dectool.communicator import EARLY, Observer, Outcome, Settings, describe_channel
@@ -66,10 +66,10 @@ class Result:
     transports: Mapping[tuple[int, int], str] = field(default_factory=dict)
 
     def __repr__(self) -> str:
-        return (
-            f"<Result of {len(self.values)} ranks: {self.time:.6g} s, "
-            f"{self.messages} messages, {self.bytes} bytes>"
-        )
+        return f"<{self._describe()}, {self.bytes} bytes>"
+
+    def _describe(self) -> str:
+        return f"Result of {len(self.values)} ranks: {self.time:.6g} s, {self.messages} messages"
 
     @display
     def _repr_html_(self) -> str:
@@ -87,7 +87,7 @@ class Result:
             len(self.values),
             lambda rank: [rank, outline(self.values[rank]), self.times[rank]],
         )
-        title = repr(self).strip("<>")
+        title = f"{self._describe()}, {format_size(self.bytes)}"
         notes = [] if self.faults is None else [str(self.faults).partition("\n")[0]]
         picture = picture_of(draw, title) if len(set(self.times)) > 1 else ""
         return panel(title, table, notes=notes, picture=picture)

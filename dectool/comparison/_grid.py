@@ -6,6 +6,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
@@ -13,7 +14,7 @@ import numpy as np
 from dectool._display._html import format_html_table
 from dectool._utils._columns import KEYS
 from dectool._utils._optional import require
-from dectool._utils._text import format_table, listing
+from dectool._utils._text import format_size, format_table, listing
 from dectool.comparison import _run
 from dectool.comparison._quality import list_finals
 from dectool.comparison._run import Run
@@ -130,16 +131,18 @@ class Grid:
         return "\n".join(line.rstrip() for line in lines)
 
     def to_html(self) -> str:
-        """Return the table for a notebook."""
-        return format_html_table([self._title, *self.list_titles()], self._list_rows())
+        """Return the table for a notebook, where bytes have a unit."""
+        rows = self._list_rows(scales_bytes=True)
+        return format_html_table([self._title, *self.list_titles()], rows)
 
-    def _list_rows(self) -> list[list[str]]:
+    def _list_rows(self, *, scales_bytes: bool = False) -> list[list[str]]:
+        format_cell = partial(self._format_cell, scales_bytes=scales_bytes)
         return [
-            [method, *(self._format_cell(cells.get(method)) for cells in self.columns.values())]
+            [method, *(format_cell(cells.get(method)) for cells in self.columns.values())]
             for method in self._methods
         ]
 
-    def _format_cell(self, group: Sequence[Run] | None) -> str:
+    def _format_cell(self, group: Sequence[Run] | None, *, scales_bytes: bool) -> str:
         if not group:
             return ""
         lost = Counter(run.status for run in group if run.status == "diverged" or not run.records)
@@ -147,17 +150,23 @@ class Grid:
             return ", ".join(lost)
         remarks = [f"{count} {status}" for status, count in lost.items()]
         values = select_finite(list_finals(group, self._metric))
+        column = self._metric
         unit = ""
         if self._shows_costs:
             target = self._tuning.get_target(group[0])
+            column = target.cost
             values = select_finite([target.find_cost(run) for run in group])
             unit = f" {target.unit}" if len(self._costs) > 1 else ""
             if 0 < len(values) < len(group):
                 remarks.append(f"only {len(values)} of {len(group)} seeds")
             if not self._tuning.reaches(group):  # the mean of a few lucky seeds would mislead
                 values = []
-        missing = "not reached" if self._shows_costs else "-"
-        text = _format_mean(values) + unit if values else missing
+        if not values:
+            text = "not reached" if self._shows_costs else "-"
+        elif scales_bytes and column == "bytes":
+            text = _format_mean_size(values)
+        else:
+            text = _format_mean(values) + unit
         edges = self._tuning.list_edges(group)
         chosen = []
         settings = group[0].settings if self._shows_settings else {}
@@ -185,6 +194,20 @@ def _format_mean(values: Sequence[float]) -> str:
     if 0.0 < deviation < math.inf and 0.0 < abs(mean) < math.inf:
         digits = math.floor(math.log10(abs(mean))) - math.floor(math.log10(deviation)) + 2
     return f"{_format_number(mean, min(max(digits, 3), 8))} ± {_format_number(deviation, 2)}"
+
+
+def _format_mean_size(values: Sequence[float]) -> str:
+    """Return the mean and the sample standard deviation of numbers of bytes, with their units.
+
+    Example:
+        >>> _format_mean_size([1.23e6, 1.27e6]), _format_mean_size([640])
+        ('1.25 MB ± 28 kB', '640 B')
+    """
+    mean = format_size(float(np.mean(values)))
+    if len(values) == 1:
+        return mean
+    deviation = float(np.std(values, ddof=1)) if len(set(values)) > 1 else 0.0
+    return f"{mean} ± {format_size(float(f'{deviation:.2g}'))}"
 
 
 def _format_number(value: float, digits: int) -> str:

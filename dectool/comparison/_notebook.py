@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool._display._html import find_varying, format_cell, panel, picture_of, table_of
+from dectool._display._html import find_varying, format_entry, panel, picture_of, table_of
 from dectool._utils._columns import KEYS
 from dectool._utils._text import listing
 from dectool.comparison._run import REACHED, Run
@@ -81,7 +81,8 @@ def html(comparison: Comparison) -> str:
     if "among" in comparison.about:
         notes.append(f"metrics of the ranks {listing(comparison.about['among'], most=8)}")
     if same:
-        notes.append(f"all runs: {', '.join((f'{k} {format_cell(v)}' for k, v in same.items()))}")
+        shared = (f"{name} {format_entry(name, value)}" for name, value in same.items())
+        notes.append(f"all runs: {', '.join(shared)}")
     notes += _reasons(failed)
     # The best setting is chosen among all runs, since a diverged seed counts against it.
     tuning = comparison._tune()

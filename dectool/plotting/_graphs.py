@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 _Edge = tuple[int, int, bool]
 _Weights = dict[tuple[int, int], float]
 _STEPS = 64
-_LABELLED = 64
+_LABELLED, _LABELLED_IN_SMALL = 64, 10
+"""Largest number of ranks that are numbered, and that in the small panels of a notebook."""
 _PANELS, _MOST_PANELS = 12, 64
 """Number of steps that get a panel by default, and on request."""
 _COLUMNS = 6
@@ -107,6 +108,22 @@ def draw_steps(
     return figure
 
 
+def draw_first_steps(
+    axes: Axes, schedule: ScheduleData, count: int, base: TopologyData | None
+) -> None:
+    """Draw a small panel for each of a schedule's first few steps, in the place of some axes."""
+    matrices = [schedule.at(k).W for k in range(count)]
+    layout = _lay_out(matrices if base is None else [base.W, *matrices], schedule.positions)
+    rows = 1 if count <= 2 else 2
+    figure = axes.figure
+    axes.remove()
+    for k, W in enumerate(matrices):
+        panel = figure.add_subplot(rows, math.ceil(count / rows), k + 1)
+        _draw_graph(panel, _read_weights(W), layout, labelled=_LABELLED_IN_SMALL)
+        _draw_frame(panel)
+        panel.set_title(f"step {k}", fontsize="small", pad=2.0)
+
+
 def _draw_frame(axes: Axes) -> None:
     """Frame a panel with a margin, so that the ranks of adjacent panels are told apart."""
     (left, right), (bottom, top) = axes.get_xlim(), axes.get_ylim()
@@ -158,7 +175,7 @@ def _lay_out(matrices: Sequence[Any], positions: Floats | None) -> _Layout:
     return _Layout(at, {pair for pair, wraps in zip(pairs, around, strict=True) if wraps})
 
 
-def _draw_graph(axes: Axes, weights: _Weights, layout: _Layout) -> None:
+def _draw_graph(axes: Axes, weights: _Weights, layout: _Layout, labelled: int = _LABELLED) -> None:
     at, n, side = layout.at, len(layout.at), _diameter(axes, layout)
     edges = [(i, j, (i, j) in layout.around) for i, j in _list_pairs(weights)]
     if any((j, i) not in weights for i, j in weights):
@@ -166,7 +183,7 @@ def _draw_graph(axes: Axes, weights: _Weights, layout: _Layout) -> None:
     else:
         _draw_lines(axes, weights, at, edges)
     axes.scatter(at[:, 0], at[:, 1], s=side**2, color=COLORS[0], zorder=2, clip_on=False)
-    if n <= _LABELLED:
+    if n <= labelled:
         letters = len(str(n - 1))
         for rank, (x, y) in enumerate(at):
             size = min(9.0, 1.25 * side / max(letters, 1.6))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._display._html import display
 from dectool._user_code._caches import (
     CacheOwner,
     Change,
@@ -254,6 +255,13 @@ class Schedule(CacheOwner):
     def __repr__(self) -> str:
         repeats = "no period" if self.period is None else f"period {self.period}"
         return f"<Schedule: {self.name}, {repeats}>"
+
+    @display
+    def _repr_html_(self) -> str:
+        """Return the notebook display: size, period, degrees, contraction and the first steps."""
+        from dectool.topology._notebook import format_schedule  # it imports this module
+
+        return format_schedule(self)
 
     def at(self, k: int) -> Topology:
         """Return the topology of step k; recent results are cached.

@@ -78,7 +78,43 @@ def test_a_history() -> None:
     assert page.rows[0] == ["step", "bytes", "gap", "distance", "consensus error"]
     steps = ["0", "1", "2", "... 994 more ...", "997", "998", "999"]
     assert [row[0] for row in page.rows[1:]] == steps
-    assert page.rows[2][1:] == ["0.5"] * 4
+    assert page.rows[2][1:] == ["0.5 B", "0.5", "0.5", "0.5"]
+
+
+def test_bytes_have_a_unit_only_in_the_display() -> None:
+    sent = history(4, bytes=np.array([0.0, 1_234_567.0, math.inf, math.nan]))
+    assert [row[1] for row in Page(sent).rows] == ["bytes", "0 B", "1.23 MB", "inf", "–"]
+    assert sent["bytes"][1] == 1_234_567
+    result = dectool.Result([0], 1.0, [1.0], 3, 1_200_000)
+    assert "3 messages, 1.2 MB" in Page(result).text
+    assert repr(result) == "<Result of 1 ranks: 1 s, 3 messages, 1200000 bytes>"
+    trace = dectool.sim.Trace(2)
+    trace.message(0, 1, 16_000, 0.0, 1.0, ("world", "message", 0))
+    assert "1 messages, 16 kB" in Page(trace).text
+    assert repr(trace).endswith("1 messages, 16000 bytes>")
+
+
+def sending(algorithm: str, sent: float, seed: int = 0) -> Run:
+    """Return a run that reaches a distance of 0 with this many bytes."""
+    records = {name: np.array([1.0, 0.0]) for name in COLUMNS}
+    records |= {"step": np.arange(2), "bytes": np.array([0.0, sent])}
+    reached = {"step": 1, "time": 0.0, "bytes": sent, "messages": 1}
+    return Run(algorithm, "T", "ideal", "none", seed, "completed", records=records, reached=reached)
+
+
+def test_bytes_of_a_comparison() -> None:
+    compared = Comparison([sending("A", 1.2e6), sending("B", 640.0)], {"problem": "P"})
+    assert dict(Page(compared).rows) == {"algorithm": "bytes", "A": "1.2 MB", "B": "640 B"}
+    assert compared.runs[0].row()["bytes_to"] == 1.2e6
+    equal = Comparison([sending("A", 1.2e6), sending("B", 1.2e6)], {"problem": "P"})
+    assert "bytes 1.2 MB" in Page(equal).text
+
+
+def test_bytes_of_a_study() -> None:
+    runs = [sending("A", 1.23e6), sending("A", 1.27e6, seed=1)]
+    study = Comparison(runs, {"problem": "P", "across": {}}).best(target=0.5, cost="bytes")
+    assert Page(study).rows[1] == ["A", "1.25 MB ± 28 kB"]
+    assert "1.25e+06 ± 28284" in str(study)
 
 
 def test_a_history_with_a_clock_shows_it() -> None:
@@ -171,6 +207,56 @@ def test_a_topology() -> None:
     assert float(rows["ρ"]) == pytest.approx(topology.star(5).rho, abs=1e-3)
 
 
+def test_a_periodic_schedule() -> None:
+    rows = dict(Page(topology.one_peer_exponential(8)).rows)
+    facts = {"ranks": "8", "period": "3", "neighbors in a step": "1"}
+    assert rows == facts | {"contraction of a period": "0"}
+    twice = dict(Page(topology.periodic([RING, RING])).rows)
+    assert float(twice["contraction of a period"]) == pytest.approx(RING.rho**2, abs=1e-3)
+
+
+def test_a_random_schedule() -> None:
+    rows = dict(Page(topology.random_matching(RING)).rows)
+    assert (rows["period"], rows["steps"]) == ("none", "random, independent")
+    assert rows["underlying graph"] == RING.name
+    assert "neighbors in steps 0 to 5" in rows
+
+
+def test_a_schedule_whose_function_fails() -> None:
+    graphs = [RING, topology.star(4)]
+    page = Page(topology.Schedule(lambda k: graphs[k], size=4, period=None, name="<b>short"))
+    assert page.text.startswith("<b>short")
+    assert dict(page.rows)["neighbors in steps 0 to 1"] == "1 to 3"
+    assert "Step 2 raises IndexError" in page.text
+
+
+def test_showing_a_schedule_changes_no_draw_and_has_no_effect() -> None:
+    graphs = [RING, topology.star(4)]
+    rng = np.random.default_rng(0)
+    turns = iter(range(9))
+    calls: list[int] = []
+    inner = topology.Schedule(lambda k: graphs[rng.integers(2)], size=4, period=2, name="inner")
+    before = np.random.get_state()[1:3]  # noqa: NPY002
+    for make in (
+        lambda k: graphs[rng.integers(2)],
+        lambda k: graphs[np.random.randint(2)],  # noqa: NPY002
+        lambda k: graphs[next(turns) % 2],
+        lambda k: calls.append(k) or RING,
+        lambda k: inner.at(k // 2),
+    ):
+        page = Page(topology.Schedule(make, size=4, period=3, name="own"))
+        assert dict(page.rows) == {"ranks": "4", "period": "3"}
+        assert "plot_steps()" in page.text
+    assert rng.random() == np.random.default_rng(0).random()
+    np.testing.assert_equal(np.random.get_state()[1:3], before)  # noqa: NPY002
+    assert (next(turns), calls) == (0, [])
+
+
+def test_a_large_schedule_computes_no_step() -> None:
+    page = Page(topology.Schedule(lambda k: 1 / 0, size=10_000, period=10**9 - 1, name="large"))
+    assert page.text == "largeranks10000period999999999"
+
+
 @pytest.mark.timed
 def test_large_ones_are_quick_and_short() -> None:
     n = 10_000
@@ -194,7 +280,8 @@ def test_each_has_a_small_picture_that_pyplot_does_not_know(pictures: Any) -> No
     runs = [Run("A", "T", "ideal", "none", 0, "completed", records=records)]
     compared = Comparison(runs, {"problem": "P"})
     overflown = history(5, gap=np.array([1.0, 2.0, 4.0, math.inf, math.nan]))
-    for shown in (history(3), overflown, compared, result, result.trace, RING):
+    schedules = topology.one_peer_exponential(8), topology.random_matching(RING)
+    for shown in (history(3), overflown, compared, result, result.trace, RING, *schedules):
         html = shown._repr_html_()
         assert html is not None
         assert html.count('width="326" height="230" src="data:image/png;base64,') == 1
