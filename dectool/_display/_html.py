@@ -198,15 +198,14 @@ def format_cell(value: object) -> str:
 
 
 def format_entry(column: str, value: object) -> str:
-    """Return a cell as :func:`format_cell` does, but with a unit in the column "bytes".
+    """Return a cell as :func:`format_cell` does, but a number of whole bytes with a unit.
 
     Example:
         >>> format_entry("bytes", 1.2e6), format_entry("step", 1.2e6)
         ('1.2 MB', '1200000')
     """
-    if column == "bytes" and isinstance(value, Real) and math.isfinite(value):
-        return format_size(float(value))
-    return format_cell(value)
+    size = float(value) if column == "bytes" and isinstance(value, Real) else math.nan
+    return format_size(size) if size == 0 or 1 <= size < math.inf else format_cell(value)
 
 
 def outline(value: object) -> str:

@@ -78,7 +78,7 @@ def test_a_history() -> None:
     assert page.rows[0] == ["step", "bytes", "gap", "distance", "consensus error"]
     steps = ["0", "1", "2", "... 994 more ...", "997", "998", "999"]
     assert [row[0] for row in page.rows[1:]] == steps
-    assert page.rows[2][1:] == ["0.5 B", "0.5", "0.5", "0.5"]
+    assert page.rows[2][1:] == ["0.5"] * 4
 
 
 def test_bytes_have_a_unit_only_in_the_display() -> None:
