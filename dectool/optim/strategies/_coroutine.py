@@ -27,6 +27,7 @@ from dectool.algorithms._states import describe_widening
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentTypeError, DectoolError, UnsupportedOperation
+from dectool.kernels._room import clear_caches
 from dectool.optim._params import _flat
 from dectool.optim._params._parameters import same
 from dectool.optim._replica import Replica
@@ -170,6 +171,9 @@ class AlgorithmCoroutine:
         self._step += self._replica.k - self._k  # a rank that rejoins skips steps
         self._k = self._replica.k + 1
         self._answered = self.asked
+        # A user's temporaries come from NumPy, so the idle buffers of messages would add to them.
+        if not is_builtin(type(self._algorithm)):
+            clear_caches()
         self._switch(read)
 
     def check_rates(self) -> None:
