@@ -41,7 +41,6 @@ def solve(algorithm: algorithms.Algorithm, problem: problems.Problem) -> dectool
         topology=topology.torus(4, 4),
         steps=STEPS,
         record_every=50,
-        backend="sim",
         network=NETWORK,
         compute=sim.ShiftedExponential(shift=1e-2, mean=2e-3),
         faults=FAULTS,
