@@ -8,7 +8,8 @@ This module imports PyTorch: import it lazily from modules that work without.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -118,11 +119,20 @@ def clone_on_write(tensor: torch.Tensor) -> torch.Tensor:
         return tensor.detach().clone()
 
 
-def create_placeholder(kind: type[torch.Tensor], like: torch.Tensor) -> Any:
-    """Return an instance of a tensor subclass without data, which can stand for a fake tensor."""
-    return torch.Tensor._make_wrapper_subclass(
-        kind, like.shape, like.stride(), dtype=like.dtype, device=like.device
-    )
+@contextmanager
+def before_compiling(callback: Callable[[], None]) -> Iterator[None]:
+    """Within the block, call a function whenever ``torch.compile`` is about to trace a frame."""
+    from torch._dynamo.callback import callback_handler
+
+    def start(*_: object) -> None:
+        callback()
+
+    callback_handler.register_start_callback(start)
+    try:
+        yield
+    finally:
+        if start in callback_handler.start_callbacks:  # `torch.compiler.reset` removes it
+            callback_handler.remove_start_callback(start)
 
 
 def get_own_buffers(layer: torch.nn.Module) -> dict[str, Any]:

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, final
 
 import torch
 
-from dectool._training._torch_compat import is_compiled
-from dectool._utils._torch_compat import create_placeholder
-from dectool._utils._warnings import Advice
+from dectool._utils._torch_compat import before_compiling
+from dectool._utils._warnings import Advice, warn
 
 _CONVERSIONS = (
     *("item", "tolist", "numpy", "data_ptr", "untyped_storage"),
@@ -42,9 +42,18 @@ _watched_modes = weakref.WeakKeyDictionary[Any, set[bool]]()
 @final
 @dataclass
 class _Usage:
-    """Whether a count has met another tensor, or has become a number."""
+    """Whether a count has met another tensor, or has become a number, and who watches for that."""
 
     is_used: bool = False
+    watchers: list[_WatchedCount] = field(default_factory=list)
+
+    def give_up(self) -> None:
+        """Turn the watchers into plain tensors in place, and assume that the count is used."""
+        self.is_used = True
+        while self.watchers:
+            watcher = self.watchers.pop()
+            with suppress(RuntimeError):  # autograd holds it
+                torch.utils.swap_tensors(watcher, watcher.plain.detach())
 
 
 @final
@@ -67,8 +76,7 @@ class _WatchedCount(torch.Tensor):
         name = getattr(func, "__name__", "")
         # `count.to(loss)` takes only the type and the device of the other tensor.
         is_moved = name in ("to", "type_as") and isinstance(args[0], _WatchedCount)
-        # The compiler cannot create a watched tensor, so there any operation counts as a use.
-        is_alone = (is_moved or len(counts) == len(tensors)) and not torch.compiler.is_compiling()
+        is_alone = is_moved or len(counts) == len(tensors)
         result = _call_unwrapped(func, args, kwargs)
         if is_alone and counts and type(result) is torch.Tensor:
             return _watch(result, counts[0].usage)
@@ -90,18 +98,6 @@ class _WatchedCount(torch.Tensor):
             if isinstance(tensor, _WatchedCount):
                 tensor.usage.is_used = True
         return _call_unwrapped(func, args, kwargs)
-
-    # With the next two methods, a compiled loss function can take the count.
-
-    def __tensor_flatten__(self) -> tuple[list[str], None]:
-        return ["plain"], None
-
-    @staticmethod
-    def __tensor_unflatten__(inner: dict[str, torch.Tensor], *_: object) -> _WatchedCount:
-        watched: _WatchedCount = create_placeholder(_WatchedCount, inner["plain"])
-        watched.plain = inner["plain"]
-        watched.usage = _Usage()
-        return watched
 
 
 def _call_unwrapped(
@@ -129,6 +125,7 @@ def _watch(count: torch.Tensor, usage: _Usage) -> _WatchedCount:
     watched = count.as_subclass(_WatchedCount)
     watched.plain = count
     watched.usage = usage
+    usage.watchers.append(watched)
     return watched
 
 
@@ -139,27 +136,37 @@ def keep_counts_local(trainer: Any) -> None:
     trainer.args.average_tokens_across_devices = False
 
 
-def watch_loss(trainer: Any, model: Any, count: Any, compute: Callable[[Any], Any]) -> Any:
-    """Return ``compute(count)``, and add to :data:`advice` if that loss ignores the count.
+def watch_loss(
+    trainer: Any, count: Any, compute: Callable[..., Any], *, warns: bool = False
+) -> Any:
+    """Return a loss, and add to :data:`advice` if it ignores the count.
 
     Only a trainer's first loss in training and its first in evaluation are watched.
+
+    Args:
+        trainer: Whose loss it is.
+        count: The value of ``num_items_in_batch``.
+        compute: Computes the loss, given the count by that keyword.
+        warns: Whether to give the advice at once, and not only in a script's report.
     """
     global applied_factor
     modes = _watched_modes.setdefault(trainer, set())
-    if type(count) is not torch.Tensor or model.training in modes:
-        return compute(count)
-    modes.add(model.training)
+    if type(count) is not torch.Tensor or trainer.model.training in modes:
+        return compute(num_items_in_batch=count)
+    modes.add(trainer.model.training)
     factor = _find_factor(trainer)
-    # Another type of argument would make PyTorch compile the model twice.
-    if factor == 1 or trainer.args.torch_compile or any(map(is_compiled, model.modules())):
-        return compute(count)
+    if factor == 1:
+        return compute(num_items_in_batch=count)
     usage = _Usage()
-    result = compute(_watch(count, usage))
+    with before_compiling(usage.give_up):  # the compiler cannot trace a watcher
+        result = compute(num_items_in_batch=_watch(count, usage))
     if not usage.is_used:
-        is_applied = trainer.args.average_tokens_across_devices
-        if is_applied:
+        modes.update((True, False))  # the other mode would repeat the advice
+        if trainer.args.average_tokens_across_devices:
             applied_factor = factor
-        advice[_describe(factor, is_applied=is_applied)] = None
+        advice[_describe(factor)] = None
+        if warns:
+            warn(_describe(factor))
     return result
 
 
@@ -173,11 +180,10 @@ def _find_factor(trainer: Any) -> int:
     return int(trainer.accelerator.num_processes // ranks_per_batch)
 
 
-def _describe(factor: int, *, is_applied: bool) -> Advice:
-    this_run = "this run has that factor" if is_applied else "this run has the true loss"
+def _describe(factor: int) -> Advice:
     return Advice(
         "the scale of Trainer's loss depends on the strategy: the loss ignores num_items_in_batch, "
         f"so Transformers multiplies it and its gradients by a factor of {factor} under strategies "
-        f"that average gradients, and {this_run}; to remove the factor, set "
+        "that average gradients, such as ddp, but not under the others; to remove the factor, set "
         "average_tokens_across_devices=False in TrainingArguments"
     )

@@ -15,7 +15,6 @@ import transformers
 
 from dectool import optim
 from dectool._runtime._init import init
-from dectool._utils._warnings import warn
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
@@ -111,18 +110,23 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         inputs: object,
         return_outputs: bool = False,
         num_items_in_batch: object = None,
+        **kwargs: object,
     ) -> Any:
         """Return Trainer's loss, with advice if its scale depends on the strategy."""
-        with_count = partial(super().compute_loss, model, inputs, return_outputs)
-        if self.comm.restarts:  # the rank replays steps without calling the model
-            return with_count(num_items_in_batch)
-        known = len(_loss_scale.advice)
-        result = _loss_scale.watch_loss(self, model, num_items_in_batch, with_count)
+        inherited = super().compute_loss
+        # By keyword, as Trainer calls it: a further base class may have another signature.
+        compute = partial(inherited, model, inputs, return_outputs=return_outputs, **kwargs)
+        if num_items_in_batch is None:
+            return compute()
+        is_overridden = (
+            getattr(inherited, "__func__", None) is not transformers.Trainer.compute_loss
+        )
+        # Such a class need not apply the factor. A restarted rank replays steps without the model.
+        if is_overridden or self.comm.restarts:
+            return compute(num_items_in_batch=num_items_in_batch)
         has_report = _ambient.script is not None and _ambient.script.optimizers is not None
-        if self.comm.rank == 0 and not has_report:  # which would repeat the advice
-            for text in [*_loss_scale.advice][known:]:
-                warn(text)
-        return result
+        warns = self.comm.rank == 0 and not has_report
+        return _loss_scale.watch_loss(self, num_items_in_batch, compute, warns=warns)
 
     def _wrap_model(
         self, model: Any, training: bool = True, *args: object, **kwargs: object

@@ -129,12 +129,13 @@ def watch_trainer_losses(module: ModuleType) -> None:
         inputs: object,
         return_outputs: bool = False,
         num_items_in_batch: object = None,
+        **named: object,
     ) -> Any:
-        with_count = functools.partial(compute, self, model, inputs, return_outputs)
+        with_count = functools.partial(compute, self, model, inputs, return_outputs, **named)
         # A restarted rank replays steps without calling the model.
         if _state.rank is None or _state.rank.comm.restarts:
-            return with_count(num_items_in_batch)
-        return _loss_scale.watch_loss(self, model, num_items_in_batch, with_count)
+            return with_count(num_items_in_batch=num_items_in_batch)
+        return _loss_scale.watch_loss(self, num_items_in_batch, with_count)
 
 
 @final
