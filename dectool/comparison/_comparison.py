@@ -107,13 +107,8 @@ class Comparison:
         notes = [*self.about.get("assumptions", ()), *other.about.get("assumptions", ())]
         about = {**self.about, "assumptions": list(dict.fromkeys(notes))}
         about.pop("tuning", None)  # it describes only the first
-        for name in {
-            "rounds",
-            "links",
-            "exhausted",
-            "arguments",
-            "loss_scales",
-        } & other.about.keys():
+        mappings = {"rounds", "links", "exhausted", "arguments", "loss_scales"}
+        for name in mappings & other.about.keys():
             about[name] = {**other.about[name], **self.about.get(name, {})}
         for name in {"rests_on", "without_network"} & other.about.keys():
             about[name] = [*dict.fromkeys([*self.about.get(name, ()), *other.about[name]])]
@@ -132,7 +127,13 @@ class Comparison:
             return self
         ranking = self.ranking()
         goal = ranking.metric, ranking.target, -1 if ranking.maximize else 1
-        runs = [_run.amend(run, reached=_run.first_reaching(run, *goal)) for run in self]
+        runs = [
+            _run.amend(
+                run,
+                reached=_run.first_reaching(run, *goal) if ranking._is_comparable([run]) else None,
+            )
+            for run in self
+        ]
         return self._with_runs(runs)
 
     def __str__(self) -> str:

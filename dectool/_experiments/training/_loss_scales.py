@@ -30,19 +30,28 @@ class FirstLoss(NamedTuple):
 def find_loss_scales(starts: Sequence[tuple[Run, FirstLoss]]) -> dict[str, int]:
     """Return the entry "loss_scales" of a comparison's metadata.
 
-    A run cannot always see its own factor, as with a compiled model. So a setting also has one if
-    its first loss is that of another times the number of ranks, in every seed that both have.
+    The first losses have the last word. A run with a compiled model cannot see its factor, one
+    that version 0.9 has stored does not tell it, and a subclass of ``Trainer`` may undo it.
     """
-    settings: dict[str, dict[int, FirstLoss]] = {}
+    losses: dict[str, dict[int, FirstLoss]] = {}
     for run, first in starts:
-        settings.setdefault(name_setting(run), {})[run.seed] = first
-    scales = {name_setting(run): first.factor for run, first in starts if first.factor != 1}
+        losses.setdefault(name_setting(run), {})[run.seed] = first
     runs = {name_setting(run): run for run, _ in starts}
-    for name, own in settings.items():
-        others = [settings[other] for other in runs if _are_rivals(runs[name], runs[other])]
-        if name not in scales and any(_is_multiple(own, other) for other in others):
-            scales[name] = next(iter(own.values())).ranks
-    return scales
+    rivals = {
+        name: [other for other in runs if _are_rivals(run, runs[other])]
+        for name, run in runs.items()
+    }
+    scales = {name_setting(run): first.factor for run, first in starts if first.factor != 1}
+    for name, own in losses.items():
+        ranks = max(first.ranks for first in own.values())
+        if ranks > 1 and any(_has_ratio(own, losses[other], ranks) for other in rivals[name]):
+            scales.setdefault(name, ranks)
+
+    def starts_as_unscaled(name: str) -> bool:
+        unscaled = [losses[other] for other in rivals[name] if other not in scales]
+        return any(_has_ratio(losses[name], other, 1) for other in unscaled)
+
+    return {name: scales[name] for name in sorted(scales) if not starts_as_unscaled(name)}
 
 
 def _are_rivals(first: Run, second: Run) -> bool:
@@ -52,11 +61,10 @@ def _are_rivals(first: Run, second: Run) -> bool:
     return is_alike and first.algorithm != second.algorithm
 
 
-def _is_multiple(own: dict[int, FirstLoss], other: dict[int, FirstLoss]) -> bool:
-    pairs = [(own[seed], other[seed]) for seed in own.keys() & other.keys()]
+def _has_ratio(own: dict[int, FirstLoss], other: dict[int, FirstLoss], ratio: int) -> bool:
+    """Return whether the first losses of two settings have a ratio in every seed that both have."""
+    pairs = [(own[seed].value, other[seed].value) for seed in own.keys() & other.keys()]
     return bool(pairs) and all(
-        ours.ranks > 1
-        and 0.0 < abs(theirs.value) < math.inf
-        and math.isclose(ours.value, ours.ranks * theirs.value, rel_tol=_TOLERANCE)
+        0.0 < abs(theirs) < math.inf and math.isclose(ours, ratio * theirs, rel_tol=_TOLERANCE)
         for ours, theirs in pairs
     )

@@ -183,7 +183,7 @@ class StudySession:
         read = self.study.trainer.read_first_loss
         starts = [(self.done[request], read(self._outcomes[request])) for request in self._outcomes]
         if scales := find_loss_scales(starts):
-            about["loss_scales"] = dict(sorted(scales.items()))
+            about["loss_scales"] = scales
         comparison = Comparison(runs, about)
         comparison._other_lengths = tuple(others)
         return comparison

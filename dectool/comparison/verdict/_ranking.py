@@ -59,8 +59,9 @@ class Standing:
         compute: Name of the compute-time model.
         settings: The best swept values; see :meth:`dectool.Comparison.best`.
         finals: Final values of the metric; NaN for a run that diverged or failed.
-        times: Time to the target [s]; infinite unless the run ends there or better.
-        steps: Steps to the target; infinite likewise.
+        times: Time to the target [s]; infinite unless the run ends there or better. NaN if the
+            loss has another scale than the baseline's.
+        steps: Steps to the target; infinite or NaN likewise.
         level: The target, or if most seeds miss it, the worst of ``finals``.
         speedup: The baseline's ``time`` over this strategy's. If a target is given, and for
             algorithms, the same for the median times to ``level``. NaN if unknown, or if the
@@ -371,7 +372,10 @@ class Ranking:
         )
         difference = PairedDifference(0.0, 0.0, "baseline")
         time_verdict = verdict if verdict == UNKNOWN else welch(_logs(ours), _logs(theirs), 1)
+        steps = self._costs(runs, None, "step")
         if not self._is_comparable(runs):
+            times = steps = (math.nan,) * len(runs)  # the target is on the baseline's scale
+            level = math.nan
             difference = PairedDifference(math.nan, math.nan, UNDECIDED)
             verdict = time_verdict = UNDECIDED
             timed = False
@@ -381,7 +385,7 @@ class Ranking:
             *(first.algorithm, first.topology, first.network, first.compute, first.settings),
             finals=finals,
             times=times,
-            steps=self._costs(runs, None, "step"),
+            steps=steps,
             level=self._find_level(first) if level is None else level,
             speedup=median(theirs) / median(ours)
             if timed and self._has_learned(base)

@@ -200,6 +200,8 @@ def _cell(value: float, write: Any) -> str:
 
 
 def _time_cell(standing: Standing) -> str:
+    if math.isnan(standing.time_to_target):
+        return "-"
     reached = len(select_finite(standing.times))
     count = len(standing.times)
     part = f" ({reached} of {count} seeds)" if 0 < reached < count else ""

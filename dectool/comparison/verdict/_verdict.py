@@ -119,8 +119,9 @@ class Judge:
         """Return the verdict if the baseline alone settles it, or nothing can be compared."""
         base = self._base
         name = self._name
-        standings = (base, *self._others, *self._controls)
-        trained = (run for standing in standings for run in standing.runs if run.records)
+        trained = (
+            run for standing in (base, *self._others) for run in standing.runs if run.records
+        )
         if mismatch := _scales.describe_mismatch(trained, self._about):
             return Verdict(UNCLEAR, f"Cannot tell: {mismatch}.", advice=_scales.REMEDY)
         if not math.isfinite(base.final):
