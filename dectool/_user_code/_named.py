@@ -11,7 +11,9 @@ import importlib
 import inspect
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from importlib.util import cache_from_source
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple, final
@@ -248,7 +250,10 @@ def _forget_edited_siblings() -> None:
     """Unload the modules that named files have imported, if one of them is edited or gone."""
     if all(file.is_file() and file.read_bytes() == source for file, source in _siblings.values()):
         return
-    for name in _siblings:
+    for name, (file, _) in _siblings.items():
         sys.modules.pop(name, None)
+        # Python's cache misses an edit within the same second that keeps the size.
+        with suppress(OSError):
+            Path(cache_from_source(str(file))).unlink()
     _siblings.clear()
     _loaded.clear()

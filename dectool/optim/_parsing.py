@@ -12,7 +12,7 @@ from dectool._user_code._named import find_named, names_file
 from dectool._utils import _spec, _units as units
 from dectool._utils._spec import Convert, parse_spec, parse_value, plain
 from dectool._utils._text import nearest
-from dectool._utils._warnings import Advice, warn
+from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError
 from dectool.topology._parsing import parse_topology
 
@@ -90,11 +90,10 @@ def _parse_own(text: str, ranks: int, nodes: int) -> optim.Strategy:
     if isinstance(own, optim.Strategy):
         return own
     strategy = optim.AsOptimizer(own)
-    warn(
-        Advice(
-            f"{named.label} runs as AsOptimizer, in place of the optimizer's step: the optimizer's "
-            "learning rate, momentum, weight decay and scheduler have no effect"
-        )
+    # A simulation's process passes this to its caller at once, and not after the run.
+    advise(
+        f"{named.label} runs as AsOptimizer, in place of the optimizer's step: the optimizer's "
+        "learning rate, momentum, weight decay and scheduler have no effect"
     )
     return strategy
 
