@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, final
 
-from dectool._utils._warnings import get_category
+from dectool._utils._warnings import warn
 
 Job = Callable[[], Any]
 
@@ -23,7 +22,7 @@ class _JobResult(NamedTuple):
     def unwrap(self) -> Any:
         """Repeat the job's warnings, and return its value or raise its exception."""
         for text in self.warned:
-            warnings.warn(text, get_category(text), stacklevel=4)
+            warn(text)
         if self.error is not None:
             raise self.error from self.cause
         return self.value

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from typing import final
+from typing import Any, final
 
 import torch
 
+from dectool._utils._warnings import Advice
 from dectool.algorithms import Algorithm, State
 from dectool.communicator.arrays._devices import brief_work
 from dectool.errors import ArgumentTypeError
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import ByAlgorithm
-from dectool.optim.strategies._vectors import copy_gradient
+from dectool.optim.strategies._vectors import copy_gradient, warn_once
 
 
 @final
@@ -56,6 +57,17 @@ class AsOptimizer(ByAlgorithm):
             s.dialogue.answer(lambda: copy_gradient(r))
         s.dialogue.check_vector()
         return s
+
+    def resharded(self, r: Replica, saved: dict[str, Any]) -> State:
+        """Restart the algorithm from the loaded model, with advice if that loses a state."""
+        if len(saved.get("state") or ()) > 1:
+            advice = Advice(
+                f"{self.name} restarts from the loaded model without the rest of its state, since "
+                "the checkpoint is that of another rank or number of ranks; to resume exactly, let "
+                "each rank save and load its own model and optimizer"
+            )
+            warn_once(r, "resharded", advice)
+        return super().resharded(r, saved)
 
     def __repr__(self) -> str:
         return f"AsOptimizer({self.algorithm!r})"

@@ -179,6 +179,26 @@ def test_a_checkpoint_of_the_bare_algorithm_is_told_apart():
         dectool.run(program, 1, backend="sim")
 
 
+@pytest.mark.costly
+def test_a_checkpoint_of_rank_0_restarts_the_algorithm_with_advice(tmp_path):
+    def program(comm):
+        x = torch.nn.Parameter(torch.ones(1))
+        strategy = optim.AsOptimizer(Tracking(0.1))
+        optimizer = optim.DistributedOptimizer(torch.optim.SGD([x]), comm, strategy)
+        for step in range(3):
+            if step == 2:
+                if comm.rank == 0:
+                    torch.save(optimizer.state_dict(), tmp_path / "optimizer.pt")
+                comm.barrier()
+                optimizer.load_state_dict(torch.load(tmp_path / "optimizer.pt"))
+            x.square().sum().backward()
+            optimizer.step()
+
+    with pytest.warns(AdviceWarning, match="Tracking restarts from the loaded model") as caught:
+        dectool.run(program, 2, backend="sim")
+    assert len(caught) == 1
+
+
 def test_what_it_cannot_serve_is_named():
     with pytest.raises(ArgumentTypeError, match="A strategy needs no AsOptimizer"):
         optim.AsOptimizer(optim.AWC())
