@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -340,6 +341,7 @@ def _build_algorithm(
         name: float(f"{value:.6g}") if isinstance(value, float) else value
         for name, value in kind.suggested(problem, graph).items()
     }
+    build: Callable[..., algorithms.Algorithm]
     build = partial(algorithms.get, kind.__name__) if own is None else own.build
     return build_converging(build, suggested, parameters, problem, graph, batch_size)
 

@@ -53,7 +53,7 @@ class _Usage:
         while self.watchers:
             watcher = self.watchers.pop()
             with suppress(RuntimeError):  # autograd holds it
-                torch.utils.swap_tensors(watcher, watcher.plain.detach())
+                torch.utils.swap_tensors(watcher, watcher.plain.detach())  # type: ignore[no-untyped-call]
 
 
 @final
