@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import typer
 
@@ -335,15 +334,14 @@ def _build_algorithm(
             )
         parameters |= written
         if own.value is not kind:  # an object has all its values
-            complete: algorithms.Algorithm = own.build(**parameters)
-            return complete
+            return cast(algorithms.Algorithm, own.build(**parameters))
     suggested = {
         name: float(f"{value:.6g}") if isinstance(value, float) else value
         for name, value in kind.suggested(problem, graph).items()
     }
-    build: Callable[..., algorithms.Algorithm]
     build = partial(algorithms.get, kind.__name__) if own is None else own.build
-    return build_converging(build, suggested, parameters, problem, graph, batch_size)
+    chosen = build_converging(build, suggested, parameters, problem, graph, batch_size)
+    return cast(algorithms.Algorithm, chosen)
 
 
 def _show(history: dectool.History, title: str, problem: str) -> None:
