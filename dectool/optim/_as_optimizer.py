@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sized
 from typing import Any, final
 
 import torch
@@ -21,8 +22,9 @@ class AsOptimizer(ByAlgorithm):
 
     The algorithm replaces the optimizer's step, so the optimizer's learning rate, momentum, weight
     decay and scheduler have no effect. Clipping, accumulation and a ``GradScaler`` still act on the
-    gradient. Each call of ``grad`` takes one iteration of the training loop. The algorithm computes
-    in at least float32, also for a model in half precision.
+    rank's own gradient. A change of the weights between two steps is lost, with a warning. Each
+    call of ``grad`` takes one iteration of the training loop. The algorithm computes in at least
+    float32, also for a model in half precision.
 
     Args:
         algorithm: An algorithm that uses only gradients. For a schedule, pass a function of the
@@ -53,21 +55,38 @@ class AsOptimizer(ByAlgorithm):
     def step(self, r: Replica, s: State) -> State:
         """Pass the gradient to the algorithm, and run it until it asks again."""
         r.compute()
+        if not r.comm.rank and "edit" not in r.warned and s.dialogue.finds_edit():
+            message = (
+                f"the weights were changed between two steps, but {self.name} continues from its "
+                "own iterate, so the change is lost; apply a clamp, a decay or a mask in "
+                f"{self.name}.step, where grad.layers(x) gives the parameters by name"
+            )
+            warn_once(r, "edit", message)
         with brief_work():
             s.dialogue.answer(lambda: copy_gradient(r))
         s.dialogue.check_vector()
         return s
 
+    def reanchored(self, r: Replica, s: State) -> State:
+        """Restart the algorithm from this rank's model."""
+        reason = "the weights were replaced, or other parameters are trained"
+        self._report_restart(r, s.dialogue.state, reason)
+        return super().reanchored(r, s)
+
     def resharded(self, r: Replica, saved: dict[str, Any]) -> State:
-        """Restart the algorithm from the loaded model, with advice if that loses a state."""
-        if len(saved.get("state") or ()) > 1:
-            advice = Advice(
-                f"{self.name} restarts from the loaded model without the rest of its state, since "
-                "the checkpoint is that of another rank or number of ranks; to resume exactly, let "
-                "each rank save and load its own model and optimizer"
-            )
-            warn_once(r, "resharded", advice)
+        """Restart the algorithm, since copies of one rank's state would break its invariants."""
+        reason = (
+            "the checkpoint is that of another rank or number of ranks; to resume exactly, use "
+            "optim.save, or let each rank save and load its own model and optimizer"
+        )
+        self._report_restart(r, saved.get("state"), reason)
         return super().resharded(r, saved)
+
+    def _report_restart(self, r: Replica, state: Sized | None, reason: str) -> None:
+        """Give advice if a restart loses more than x."""
+        if r.k and state is not None and len(state) > 1:
+            text = f"{self.name} restarts with init at step {r.k}, and loses its state, since "
+            warn_once(r, "restart", Advice(text + reason))
 
     def __repr__(self) -> str:
         return f"AsOptimizer({self.algorithm!r})"

@@ -194,8 +194,39 @@ def test_a_checkpoint_of_rank_0_restarts_the_algorithm_with_advice(tmp_path):
             x.square().sum().backward()
             optimizer.step()
 
-    with pytest.warns(AdviceWarning, match="Tracking restarts from the loaded model") as caught:
+    with pytest.warns(AdviceWarning, match="Tracking restarts with init at step 2") as caught:
         dectool.run(program, 2, backend="sim")
+    assert len(caught) == 1
+
+
+def edit_weights(comm, edit):
+    x = torch.nn.Parameter(torch.ones(3))
+    strategy = optim.AsOptimizer(Tracking(0.01))
+    optimizer = optim.DistributedOptimizer(torch.optim.SGD([x]), comm, strategy)
+    for step in range(6):
+        optimizer.zero_grad()
+        x.square().sum().backward()
+        optimizer.step()
+        if step == 2:
+            edit(x.data)
+
+
+@pytest.mark.costly(fast=["clamp"])
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(
+    ("edit", "category", "text"),
+    [
+        pytest.param(lambda x: x[0].clamp_(max=0.5), RuntimeWarning, "change is lost", id="clamp"),
+        pytest.param(lambda x: x.fill_(-7.0), AdviceWarning, "restarts.*replaced", id="load"),
+        pytest.param(lambda x: x.clamp_(max=2.0), None, "", id="no effect"),
+    ],
+)
+def test_a_change_of_the_weights_is_reported(edit, category, text):
+    if category is None:
+        dectool.run(edit_weights, 2, backend="sim", args=(edit,))
+        return
+    with pytest.warns(category, match=text) as caught:
+        dectool.run(edit_weights, 2, backend="sim", args=(edit,))
     assert len(caught) == 1
 
 

@@ -21,6 +21,7 @@ import torch
 from dectool._device_arrays._placement import current_device, map_arrays, to_host
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._origin import is_builtin
+from dectool._utils._torch_compat import version
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._algorithm import Gradient
 from dectool.algorithms._states import describe_widening
@@ -134,6 +135,8 @@ class AlgorithmCoroutine:
         self._answered = begun.state.x if begun.state and begun.at_iterate else None
         # The point at which the algorithm waits for a gradient.
         self.asked: Any = begun.asked
+        # The sum of the parameters' version counters when the model was moved there.
+        self._versions = 0
         # The optimizer's learning rates in the last step.
         self._rates: list[float] = []
         # The step after which the order of x is checked, unless the algorithm asks for its layers.
@@ -234,6 +237,15 @@ class AlgorithmCoroutine:
     def moved(self) -> bool:
         """Whether the model differs in any bit from the point of the requested gradient."""
         return has_moved(self._replica, self.asked)
+
+    def finds_edit(self) -> bool:
+        """Return whether the model has :attr:`moved`; a GPU is rarely made to wait for that."""
+        # Writes through `.data` leave the versions alone; they are sought at powers of two.
+        is_due = self._replica.trained[0].is_cpu or self._k.bit_count() == 1
+        return (is_due or self._versions != self._sum_versions()) and self.moved
+
+    def _sum_versions(self) -> int:
+        return sum(map(version, self._replica.trained))
 
     @property
     def iterate(self) -> Any:
@@ -337,6 +349,11 @@ class AlgorithmCoroutine:
             self._kept_answers = None
 
     @property
+    def state(self) -> State | None:
+        """The algorithm's state at the start of its step; ``None`` during its ``init``."""
+        return self._state
+
+    @property
     def step(self) -> int:
         """Number of the algorithm's current step."""
         return self._step
@@ -384,6 +401,7 @@ class AlgorithmCoroutine:
             else:
                 self._replica.vector = x
             self.asked = x
+            self._versions = self._sum_versions()
             # Switch to the training loop; answer() switches back with the gradient.
             self._read_answer = self._greenlet.parent.switch()
         assert self._read_answer is not None
