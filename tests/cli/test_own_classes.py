@@ -19,6 +19,8 @@ from tests.integrations.launch import DECTOOL, call
 torch = pytest.importorskip("torch", reason="needs the extra torch")
 
 from dectool import optim  # noqa: E402
+from dectool.integrations.script._state import Options  # noqa: E402
+from dectool.integrations.script.check._verdict import check_script  # noqa: E402
 from dectool.optim._parsing import parse_candidate  # noqa: E402
 
 METHOD = """
@@ -356,6 +358,14 @@ def test_the_check_notes_what_the_algorithm_overrides():
     output = call(*DECTOOL, "train.py", "-n", 2, "--strategy", DESCENT, "--check")
     assert output.count(ADVICE) == 1
     assert "The script is safe." in output
+
+
+@pytest.mark.nightly
+def test_the_check_fails_a_script_whose_edit_is_lost():
+    decay = "    optimizer.step()\n    net.weight.data.mul_(0.9)\n"
+    Path("train.py").write_text(SCRIPT.replace("    optimizer.step()\n", decay))
+    result = check_script(Options("train.py", strategy=DESCENT), 2, {})
+    assert any("the change is lost" in fault for fault in result.faults)
 
 
 STUDIED = """

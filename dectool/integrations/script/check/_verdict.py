@@ -42,9 +42,10 @@ _COPIED = 256 << 20
 """Most bytes of small files that a run gets copies of, for native code and programs to write to."""
 _SHOWN_LINES = 20
 
-_DRIFT = "drift apart"
+_FAULTS = ("drift apart", "so the change is lost")
+"""Parts of the warnings that replicas are not averaged, and that an edit of the weights is lost."""
 _SAME_BATCH = "got the same first batch"
-"""Parts of the warnings that replicas are not averaged, and that averaging them shows nothing."""
+"""Part of the warning that averaging the replicas shows nothing."""
 
 
 @dataclass
@@ -239,11 +240,12 @@ class _Checker:
                 "there is only one worker, so the strategy has nothing to do; pass a larger -n, or "
                 "divide FSDP's ranks with --ranks-per-worker"
             )
-        # A fault fails the check: replicas that drift apart, or a finding of the report that is not
-        # a mere note. A doubt leaves it undecided: with equal batches, averaging shows nothing. A
-        # note only informs.
+        # A fault fails the check: one of `_FAULTS`, or a finding of the report that is not a mere
+        # note. A doubt leaves it undecided: with equal batches, averaging shows nothing. A note
+        # only informs.
         for text in dict.fromkeys(run.warned):
-            if _DRIFT in text or (text in report.warnings and not is_note(text)):
+            is_finding = text in report.warnings and not is_note(text)
+            if is_finding or any(part in text for part in _FAULTS):
                 result.faults.append(text)
             elif _SAME_BATCH in text:
                 result.doubts.append(text)
