@@ -100,7 +100,7 @@ class Mudag(KeptGradient):
         q = rho / (1 + math.sqrt(1 - rho**2))
         # Up to rounding error, rho is 0 if one round averages exactly (W = J), and 1 if gossip does
         # not converge.
-        if q * (1 + self.condition) <= 1.0 or q >= 1.0:
+        if q * (1 + self.condition) <= 1.0 or rho > 1.0 - 1e-12:
             return 1
         return math.ceil(math.log1p(self.condition) / -math.log(q))
 

@@ -96,6 +96,15 @@ def test_steps_of_opapc_grow_with_the_root_of_the_condition():
     assert math.log(rates[0]) / math.log(rates[1]) == pytest.approx(10.0, rel=0.05)
 
 
+def test_mudag_takes_one_round_where_rho_is_1_up_to_rounding():
+    weak = 1e-14
+    graph = topology.Topology(np.array([[1 - weak, weak], [weak, 1 - weak]]))
+    history = dectool.solve(
+        algorithms.Mudag(0.1), quadratic(2), topology=graph, steps=1, check=False
+    )
+    assert history.last["messages"] == 2
+
+
 def test_mudag_with_complete_averaging_is_nesterovs_method():
     problem, graph = quadratic(5), topology.complete(5)
     history = dectool.solve(
