@@ -33,6 +33,9 @@ class NotVectorized(BaseException):
         self.cure: Cure = cure or ("" if keys is None else "groups")
         self.keys = keys
         self.may_index = False
+        # The calls of the code, and the per-sample gradients of all ranks, that a retry repeats.
+        self.calls = 0
+        self.evaluations = 0
         if (stops := STOPS.get()) is not None:
             stops.append(self)
 

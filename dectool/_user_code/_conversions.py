@@ -17,7 +17,7 @@ import numpy as np
 from dectool._batched._functions import call_function
 from dectool._batched._rules import LARGEST_COPY, share
 from dectool._batched._values import RANKS, Batched, for_each_rank
-from dectool._user_code._walk import list_referents
+from dectool._user_code._walk import list_names, list_referents
 
 _CREATING = (
     np.arange, np.array, np.asarray, np.empty, np.eye, np.full, np.identity, np.ones, np.zeros,
@@ -29,6 +29,8 @@ _OF_ONE_ARRAY = (
 )  # fmt: skip
 """They convert a list in their first argument to an array."""
 _OF_NUMBERS = [value for name, value in vars(math).items() if callable(value) and name[0] != "_"]
+_TYPE_OF = frozenset({"type", "__class__", "__annotations__", "fields"})
+"""Names through which code can get the types ``float`` and ``int`` themselves."""
 
 
 @final
@@ -38,7 +40,14 @@ class Conversions:
     def __init__(self, reached: list[Any]) -> None:
         # The code may compare a function that it holds as a value with its name, using `is`.
         holders = [value for value in reached if type(value) is not FunctionType]
-        self._held = {id(value) for holder in holders for value in list_referents(holder)}
+        self._held = {
+            id(value)
+            for holder in holders
+            for value in list_referents(holder)
+            if value is not type(holder)
+        }
+        if any(_TYPE_OF & list_names(value) for value in reached):  # as in `type(x) is float`
+            self._held |= {id(float), id(int)}
 
     def adapt(self, value: Any) -> Any:
         """Return the stand-in of a module or a function, if it has one."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import final
 
-from dectool._batched._stops import Tally
+from dectool._batched._stops import NotVectorized, Tally
 
 FEWEST_ROWS = 8
 """Rows below which one call for a group costs more than a call for each rank."""
@@ -27,6 +27,37 @@ _ELEMENTS = 4000
 """Elements that are copied or multiplied in one unit."""
 _MOST_LOST = 10
 """Steps in lockstep that a long run may lose before it gives up."""
+_BATCHED_CALL = 2.0
+"""A call of the step for all ranks."""
+_PRODUCTS = 100_000
+"""Products of a feature and a variable that gradients compute in one unit."""
+_MOST_FEATURES = 1000
+"""Features of a sample that count; data with more of them are usually sparse."""
+_OBJECT = 2.0
+"""The checks of one object that the code holds, other than a number, in one attempt."""
+_NEGLIGIBLE = 1000.0
+"""What the retries of any run may cost."""
+
+
+@final
+class Retries:
+    """Limits what a run repeats for further plans to a tenth of the calls of lockstep.
+
+    Args:
+        rows: Number of rows.
+        steps: Number of steps, at most.
+        dim: Number of variables.
+    """
+
+    def __init__(self, rows: int, steps: int, dim: int) -> None:
+        self._left = max(_NEGLIGIBLE, 0.1 * rows * steps)
+        self._features = min(dim, _MOST_FEATURES)
+
+    def allow(self, stop: NotVectorized, objects: int) -> bool:
+        """Count an attempt that gets as far as ``stop`` again; return whether to make it."""
+        gradients = stop.evaluations * self._features / _PRODUCTS
+        self._left -= _BATCHED_CALL * stop.calls + gradients + _OBJECT * objects
+        return self._left >= 0
 
 
 @final

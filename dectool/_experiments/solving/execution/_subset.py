@@ -102,10 +102,14 @@ class SubsetOracle(Oracle):
         """Return the sizes of the rows' shards."""
         return self._of_ranks[rows % len(self._of_ranks)]
 
+    def is_whole(self, count: int) -> bool:
+        """Return whether ``count`` rows are all of them, and have made equally many draws."""
+        return count == len(self.numbers) and _are_equal(self.numbers)
+
     def call(self, rows: IndexArray, function: Callable[[Oracle], Any]) -> Any:
         """Return a function of the oracle of some rows, which are in ascending order."""
         numbers = self.numbers
-        if self._whole is not None and len(rows) == len(numbers) and _are_equal(numbers):
+        if self._whole is not None and self.is_whole(len(rows)):
             return self._call_whole(self._whole, function)
         self._select(rows)
         counts = self._counts

@@ -24,6 +24,8 @@ _FEWEST_STEPS = 20
 """Steps from which a rise is more than the first moves of a method."""
 _LATE_SHARE = 0.1
 """Least share of such a rise in the last quarter of the run; growth like a square root has 0.13."""
+_SLOWING = 0.6
+"""Ratio of the last speed to that halfway below which iterates settle; 1 / √k gives 0.71."""
 _SOLVED = 1e-6
 """Ratio of the first error to the last below which a run has started at a solution."""
 
@@ -121,7 +123,8 @@ def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> s
     """Return advice if the objective, or else the user's distance, rises steadily to the end.
 
     A right method may raise the objective too: towards a saddle point, where the gradient and the
-    distance shrink, or from a good start to its bias or to a constraint, where the rise levels off.
+    distance shrink, or from a good start to its bias or to a constraint, where the rise levels off
+    or the iterates slow down.
 
     Args:
         method: Name of the algorithm.
@@ -145,6 +148,9 @@ def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> s
             return None
     by_eighth = np.diff(np.interp(np.linspace(steps[0], steps[-1], 9), steps, values))
     if by_eighth[2:].min() <= 0.0 or by_eighth[-2:].sum() < _LATE_SHARE * rise:
+        return None
+    speeds = columns["change"][1:] / np.maximum(np.diff(steps), 1)
+    if speeds[-1] < _SLOWING * speeds[len(speeds) // 2]:
         return None
     return Advice(
         f"the {name} of {method} has risen steadily from {values[0]:.3g} to {values[-1]:.3g} at "
