@@ -118,6 +118,8 @@ UNKNOWN = np.full(41, np.nan)
         pytest.param({"objective": 1 + 4 * np.sqrt(STEPS)}, {}, True, id="shrinking steps"),
         pytest.param({"grad_norm": UNKNOWN}, {}, True, id="no gradient"),
         pytest.param({"distance": 1 + STEPS}, {"replaced": ["distance"]}, True, id="own distance"),
+        pytest.param({"change": 0.9**STEPS}, {}, False, id="settles"),
+        pytest.param({"change": (1 + STEPS) ** -0.5}, {}, True, id="falling step size"),
         pytest.param({"objective": STEPS - 40}, {}, False, id="up to zero"),
         pytest.param({"objective": -1 - STEPS}, {}, False, id="falls below zero"),
         pytest.param({"objective": 50 - 49 * 0.8**STEPS}, {}, False, id="levels off"),
@@ -135,6 +137,7 @@ def test_which_rises_get_advice(
     columns: dict[str, Any], about: dict[str, Any], is_advised: bool
 ) -> None:
     usual = {"step": STEPS, "objective": 1 + STEPS, "grad_norm": np.ones(41), "distance": UNKNOWN}
+    usual["change"] = np.ones(41)
     assert (describe_rise("DGD", usual | columns, about) is not None) == is_advised
 
 

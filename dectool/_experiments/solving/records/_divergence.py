@@ -120,7 +120,7 @@ def find_growth(columns: _Columns, first: float, early: float, last: float) -> s
 
 
 def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> str | None:
-    """Return advice if the objective, or else the user's distance, rises steadily to the end.
+    """Return advice if the objective rises steadily to the end.
 
     A right method may raise the objective too: towards a saddle point, where the gradient and the
     distance shrink, or from a good start to its bias or to a constraint, where the rise levels off
@@ -131,12 +131,10 @@ def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> s
         columns: All records of a run that has not diverged.
         about: Its "replaced" and "channel", if it has them.
     """
-    replaced = about.get("replaced", ())
-    name = "distance" if "distance" in replaced else "objective"
     # An own objective may be one to maximize, and an attack is meant to do harm.
-    if (name == "objective" and name in replaced) or "channel" in about:
+    if "objective" in about.get("replaced", ()) or "channel" in about:
         return None
-    values, steps = columns[name], columns["step"]
+    values, steps = columns["objective"], columns["step"]
     if len(values) < 3 or steps[-1] < _FEWEST_STEPS or not np.isfinite(values).all():
         return None
     rise = values[-1] - values[0]
@@ -153,6 +151,6 @@ def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> s
     if speeds[-1] < _SLOWING * speeds[len(speeds) // 2]:
         return None
     return Advice(
-        f"the {name} of {method} has risen steadily from {values[0]:.3g} to {values[-1]:.3g} at "
+        f"the objective of {method} has risen steadily from {values[0]:.3g} to {values[-1]:.3g} at "
         f"step {steps[-1]:.0f}; check the sign of its step, or use a smaller lr"
     )
