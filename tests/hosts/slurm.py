@@ -95,6 +95,8 @@ class Slurm:
             "LANG": "C.UTF-8",
             "TMPDIR": "/run/tmp",
             "OMP_NUM_THREADS": "1",
+            # They select the kernels of BLAS, whose rounding must be that of the test's process.
+            **{name: value for name, value in os.environ.items() if name.startswith("OPENBLAS_")},
         }
         self._files = {
             "munge.key": os.urandom(64).hex(),
