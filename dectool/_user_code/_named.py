@@ -27,7 +27,6 @@ from dectool._utils import _spec
 from dectool._utils._spec import Convert
 from dectool._utils._system import split_path
 from dectool._utils._text import listing, nearest
-from dectool.compression._registry import get as get_compressor
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 _NUMBERS = (int, float, "int", "float")
@@ -202,7 +201,9 @@ def _choose_converter(parameter: inspect.Parameter) -> Convert:
         if text.lower() == "none":
             return None
         if parameter.name == "compressor":
-            return get_compressor(text.replace(";", ","))
+            from dectool.compression._registry import get  # `import dectool` stays light
+
+            return get(text.replace(";", ","))
         value = _spec.parse_value(text)
         if isinstance(value, str) and parameter.annotation in _NUMBERS:
             raise ArgumentError(f"{parameter.name}={text!r} must be a number")

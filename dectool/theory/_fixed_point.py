@@ -89,7 +89,7 @@ def fixed_point(
         K. Yuan, Q. Ling & W. Yin, On the convergence of decentralized gradient descent, SIAM J.
         Optim. 26(3), 2016 (DGD converges to :math:`\alpha (I - W + \alpha H)^{-1} b`).
     """
-    problem, x0, _ = resolve_setting(problem, topology, x0)
+    problem, x0, _ = resolve_setting(algorithm, problem, topology, x0)
     found, period = probe_algorithm(algorithm, problem, topology, x0, seconds=LONG)
     return solve_fixed_point(algorithm, problem, found, Iteration.of(found, period))
 

@@ -330,7 +330,7 @@ def rate(
         >>> round(rate(algorithms.Gossip(), values, pairs) ** 2, 9)
         0.5
     """
-    task, start, end = resolve_setting(problem, topology, x0, at)
+    task, start, end = resolve_setting(algorithm, problem, topology, x0, at)
 
     def on_period(schedule: Topology | Schedule) -> float:
         found, period = probe_algorithm(algorithm, task, schedule, start, seconds=LONG, end=end)

@@ -194,7 +194,7 @@ def predict(
         >>> found.trajectory([0, 10, 20])["distance"].round(6)
         array([1.414214, 0.470946, 0.471404])
     """
-    problem, x0, end = resolve_setting(problem, topology, x0, at)
+    problem, x0, end = resolve_setting(algorithm, problem, topology, x0, at)
     found, period = probe_algorithm(
         algorithm, problem, topology, x0, within=True, seconds=LONG, end=end
     )

@@ -12,7 +12,7 @@ from dectool._experiments.solving.arguments._no_problem import stand_in
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.history import History
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats, check_problem
+from dectool.theory._arguments import Floats, check_algorithm, check_problem
 from dectool.topology import Schedule, Topology
 
 At = History | Mapping[str, Any] | None
@@ -28,7 +28,11 @@ class RunEnd:
 
 
 def resolve_setting(
-    problem: Problem | None, topology: Topology | Schedule, x0: Any, at: At = None
+    algorithm: object,
+    problem: Problem | None,
+    topology: Topology | Schedule,
+    x0: Any,
+    at: At = None,
 ) -> tuple[Problem, Any, RunEnd | None]:
     """Return the problem or its stand-in, x0, and the end of a run, given the public arguments.
 
@@ -36,6 +40,7 @@ def resolve_setting(
         ArgumentError: There is no problem, and nothing gives the shape of x.
         ArgumentTypeError: ``at`` is neither a history nor a state.
     """
+    check_algorithm(algorithm)
     end = None
     if isinstance(at, History):
         end = RunEnd(at.state, at.step)

@@ -91,7 +91,7 @@ def largest_stable_lr(
         raise ArgumentError(
             f"{algorithm.name} has no step size lr, so there is no largest stable one"
         )
-    problem, x0, _ = resolve_setting(quadratic, topology, x0)
+    problem, x0, _ = resolve_setting(algorithm, quadratic, topology, x0)
     return predict_on(
         "largest_stable_lr",
         algorithm,

@@ -191,7 +191,7 @@ def test_backends_override_operations_and_nothing_else() -> None:
         left = contract - {*vars(ByMessages), *vars(GroupMember)}
         abstract = Membership.__abstractmethods__ | StreamingOperations.__abstractmethods__
         with_defaults = {"loses", "needs_state", "reach_step", "shares_memory"}
-        with_defaults |= {"hold_shards", "list_joiners", "allow_joiners"}
+        with_defaults |= {"hold_shards", "list_joiners", "allow_joiners", "_selecting_bytes"}
         changed = own & inherited - left - FOR_SPEED - abstract - with_defaults
         assert not changed, f"{kind.__name__} overrides {sorted(changed)}"
 

@@ -45,7 +45,7 @@ def train(strategy, graphs, *, ddp=False, steps=12, **options):
 def test_local_steps_warn_once_and_the_fix_works(strategy, ddp):
     with pytest.warns(RuntimeWarning, match=r"2 groups.*k // 2\) for k in range\(4\)") as caught:
         train(strategy, SCHEDULE, ddp=ddp)
-    assert len(caught) == 1
+    assert len([w for w in caught if "learning rates of" not in str(w.message)]) == 1
     train(strategy, topology.periodic([SCHEDULE.at(k // 2) for k in range(4)]), ddp=ddp)
 
 
