@@ -178,9 +178,10 @@ def test_backends_override_operations_and_nothing_else() -> None:
     from dectool.backends.bulk._operations import StreamingOperations
     from dectool.backends.mpi.operations import _operations as mpi
     from dectool.communicator.operations._membership import Membership
+    from dectool.sim.retiming._recording import LoggingOperations
     from dectool.sim.stacked import ByRows
 
-    assert {mpi.MPIOperations, ByRows} <= set(subclasses(Operations))
+    assert {mpi.MPIOperations, ByRows, LoggingOperations} <= set(subclasses(Operations))
     contract = {name for name in vars(Operations) if not name.startswith("_")}
     for kind in subclasses(ByMessages):
         if not kind.__module__.startswith("dectool.") or "_one_rank" in kind.__module__:
@@ -191,7 +192,9 @@ def test_backends_override_operations_and_nothing_else() -> None:
         left = contract - {*vars(ByMessages), *vars(GroupMember)}
         abstract = Membership.__abstractmethods__ | StreamingOperations.__abstractmethods__
         with_defaults = {"loses", "needs_state", "reach_step", "shares_memory"}
-        with_defaults |= {"hold_shards", "list_joiners", "allow_joiners", "_selecting_bytes"}
+        with_defaults |= {"hold_shards", "list_joiners", "allow_joiners"}
+        # The simulator's hooks for a scaled network.
+        with_defaults |= {"_selecting_bytes", "_bookkeeping", "_run_scaled", "_post"}
         changed = own & inherited - left - FOR_SPEED - abstract - with_defaults
         assert not changed, f"{kind.__name__} overrides {sorted(changed)}"
 
