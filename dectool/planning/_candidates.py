@@ -174,7 +174,7 @@ def named(given: Any, ranks: int = 1, nodes: int = 1) -> dict[str, Candidate]:
     """
     check = functools.partial(_check_candidate, ranks=ranks, nodes=nodes)
     if isinstance(given, Mapping):
-        found = {str(name): check(one) for name, one in given.items()}
+        found = {str(name): check(entry) for name, entry in given.items()}
     else:
         found, seen = {}, Counter[str]()
         entries = (
@@ -182,9 +182,10 @@ def named(given: Any, ranks: int = 1, nodes: int = 1) -> dict[str, Candidate]:
         )
         if len(entries) == 2 and isinstance(entries[1], Graph):  # a single pair
             entries = [entries]
-        for one in map(check, entries):
-            seen[one.name] += 1
-            found[one.name if seen[one.name] == 1 else f"{one.name} #{seen[one.name]}"] = one
+        for candidate in map(check, entries):
+            name = candidate.name
+            seen[name] += 1
+            found[name if seen[name] == 1 else f"{name} #{seen[name]}"] = candidate
     if not found:
         raise ArgumentError("candidates is empty; omit it, or pass [optim.AllReduce(), ...]")
     return found

@@ -58,7 +58,9 @@ def test_float_stays_vectorized_beside_a_field_of_that_type():
 
 
 def test_code_that_asks_for_a_type_sees_the_real_float():
-    solve(AsksForTheType(0.1), problems.Quadratic.random(N, 3, seed=0), steps=5)
+    problem = problems.Quadratic.random(N, 3, seed=0)
+    history = solve(AsksForTheType(0.1), problem, steps=5)
+    np.testing.assert_array_equal(history.x, solve(Normalized(0.1), problem, steps=5).x)
 
 
 @pytest.mark.costly

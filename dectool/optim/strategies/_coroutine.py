@@ -181,7 +181,8 @@ class AlgorithmCoroutine:
 
     def check_rates(self) -> None:
         """Warn if the optimizer's learning rate has changed under a state that keeps the old."""
-        name, r = self._algorithm.name, self._replica
+        name = self._algorithm.name
+        r = self._replica
         follows = is_builtin(type(self._algorithm)) and name in _FOLLOW_SCHEDULERS
         follows = follows and not getattr(self._algorithm, "beta", 0)
         if follows or (self._state is not None and len(self._state) == 1):
@@ -198,7 +199,8 @@ class AlgorithmCoroutine:
 
     def check_vector(self) -> None:
         """Warn if x has another dtype than the model, or an order that may be unexpected."""
-        algorithm, r = self._algorithm, self._replica
+        algorithm = self._algorithm
+        r = self._replica
         dtypes = "/".join(_list_dtypes(r)), getattr(self.iterate, "dtype", None)
         warn_once(r, "dtype", describe_widening(algorithm.name, *dtypes))
         if self._checks_order is None or self._step <= self._checks_order:

@@ -134,7 +134,8 @@ def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> s
     # An own objective may be one to maximize, and an attack is meant to do harm.
     if "objective" in about.get("replaced", ()) or "channel" in about:
         return None
-    values, steps = columns["objective"], columns["step"]
+    values = columns["objective"]
+    steps = columns["step"]
     if len(values) < 3 or steps[-1] < _FEWEST_STEPS or not np.isfinite(values).all():
         return None
     rise = values[-1] - values[0]
