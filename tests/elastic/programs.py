@@ -9,12 +9,19 @@ from pathlib import Path
 
 import numpy as np
 
+AWAIT_LOSS = "await loss"
+"""In a plan, waits until another rank is lost, which ranks at their own pace could outrun."""
+
 
 def strike(comm, step, plan):
     """Fail as ``plan`` says: {(rank, step): signal, or a function}; only a slot's first worker."""
     fault = None if comm.restarts or comm.backend == "sim" else plan.get((comm.rank, step))
     if callable(fault):
         fault()
+    elif fault == AWAIT_LOSS:
+        deadline = time.monotonic() + 10  # it may be back already
+        while not comm.gone and time.monotonic() < deadline:
+            time.sleep(0.01)
     elif fault is not None:
         time.sleep(0.2)  # the messages of the last step leave first, as in the simulator
         os.kill(os.getpid(), fault)

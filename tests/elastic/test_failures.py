@@ -81,7 +81,8 @@ def test_ranks_that_gather_sparse_messages_end_equal_after_a_rejoin(elastic):
     ids=repr,
 )
 def test_a_gossiping_rank_rejoins_with_a_trained_model(elastic, strategy):
-    real = run(elastic(), programs.train, strategy, 80, {(1, 30): KILL}, True, "range")
+    plan = {(1, 30): KILL} | {(rank, 31): programs.AWAIT_LOSS for rank in (0, 2, 3)}
+    real = run(elastic(), programs.train, strategy, 80, plan, True, "range")
     assert real.faults.crashed == ()
     weights = np.array([value["weights"] for value in real.values])
     start = run("sim", programs.train, strategy, 0).values[0]["weights"]
