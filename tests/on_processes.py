@@ -147,3 +147,14 @@ class OnDisk(problems.Problem):
 
     def grad(self, x, rank):
         return x - self.read(rank).mean(axis=0)
+
+
+def check_change_of_timed_run(backend, problem, interval, **options):
+    """Check that "change" is the distance between two records, whatever steps lie between."""
+    options |= {"duration": 8 * interval, "record_interval": interval}
+    options |= {"compute": dectool.sim.Constant(0.01), "metrics": {"all": lambda X: X}}
+    history = dectool.solve(algorithms.DGD(0.02), problem, backend=backend, **options)
+    expected = np.linalg.norm(np.diff(history["all"], axis=0), axis=(1, 2))
+    has_moved = np.diff(history["step"]) > 0
+    assert has_moved.any()
+    np.testing.assert_allclose(history["change"][1:][has_moved], expected[has_moved], rtol=1e-12)

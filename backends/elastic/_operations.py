@@ -148,9 +148,12 @@ class ElasticClock(WallClock):
         mailbox = self._worker.mailbox
         with self.paused():
             now = self.now()
-            earliest = self._worker.host.observe(step, value, now, *self.get_sent(step))
+            answer = self._worker.host.observe(step, value, now, *self.get_sent(step))
+        if answer is None:
+            return
+        earliest, self.accepted = answer
         # The clock of a restarted worker includes the pauses before its start.
-        if earliest is not None and not mailbox.survives:
+        if not mailbox.survives:
             self.delay = now - earliest
 
     @contextmanager

@@ -58,3 +58,9 @@ def test_workers_that_restart_within_a_step_join_the_next_together(elastic, tmp_
     values = dectool.run(lose_two_in_one_step, args=(directory,), **options).values
     assert [values[0][step] for step in (1, 2, 3)] == [[0, 1], [0, 1, 2, 3], [0, 1, 2, 3]]
     assert [*values[2]] == [*values[3]] == [2, 3]
+
+
+@pytest.mark.sample(1)
+@pytest.mark.parametrize("interval", [0.05, 0.012])
+def test_the_change_of_a_timed_run_refers_to_its_previous_record(elastic, interval):
+    facts.check_change_of_timed_run(elastic(), create(), interval)

@@ -16,7 +16,7 @@ import dectool
 from dectool import algorithms, metrics, problems
 from dectool.errors import DataError
 from tests.mpi.test_tasks import job  # noqa: F401 (a fixture)
-from tests.on_processes import Signaled, assert_as_simulated, load_own
+from tests.on_processes import Signaled, assert_as_simulated, check_change_of_timed_run, load_own
 from tests.problems import models, rounds
 from tests.problems.test_on_demand import N, create
 
@@ -77,13 +77,7 @@ def test_a_timed_run_ends_with_the_state_of_its_last_record(cluster, method, tmp
 @pytest.mark.parametrize("gather", [False, True])
 @pytest.mark.parametrize("interval", [0.012, 0.05])
 def test_the_change_of_a_timed_run_refers_to_its_previous_record(cluster, gather, interval):
-    options = {"duration": 8 * interval, "record_interval": interval, "gather": gather}
-    options |= {"compute": dectool.sim.Constant(0.01), "metrics": {"all": lambda X: X}}
-    history = dectool.solve(algorithms.DGD(0.02), create(), backend=cluster, **options)
-    expected = np.linalg.norm(np.diff(history["all"], axis=0), axis=(1, 2))
-    has_moved = np.diff(history["step"]) > 0
-    assert has_moved.any()
-    np.testing.assert_allclose(history["change"][1:][has_moved], expected[has_moved], rtol=1e-12)
+    check_change_of_timed_run(cluster, create(), interval, gather=gather)
 
 
 def create_kinds():
