@@ -249,6 +249,39 @@ def test_corrected_times_repeat_their_runs(function, names, affected, reason, tm
     assert list_repeated(result) == [[name] for name in affected]
 
 
+class Own(algorithms.DGD):
+    pass
+
+
+@pytest.mark.costly
+def test_a_resume_of_an_own_algorithm_is_kept_with_advice(tmp_path):
+    cases = [(in_one_job, Own), (in_two_jobs, algorithms.DGD), (in_two_jobs, Own)]
+    for case in cases:
+        study(tmp_path, *case, models={"untimed": {}})
+    age(tmp_path, "0.9")
+    for case in cases[:2]:
+        study(tmp_path, *case, models={"untimed": {}})
+    with pytest.warns(AdviceWarning, match="1 stored run is kept.*own algorithm after a resume"):
+        assert list_repeated(study(tmp_path, *cases[2], models={"untimed": {}})) == []
+
+
+@pytest.mark.slow
+def test_a_timed_run_on_real_processes_is_kept_with_advice(tmp_path):
+    def compare(backend, **length):
+        options = {"compute": sim.Constant(0.001), "directory": tmp_path, "processes": 1}
+        return dectool.compare([algorithms.DGD(0.02)], PROBLEM, backend=backend, **options | length)
+
+    timed = {"duration": 0.4, "record_interval": 0.2}
+    cases = [("sim", timed), ("elastic", {"steps": 4, "record_every": 2}), ("elastic", timed)]
+    for backend, length in cases:
+        compare(backend, **length)
+    age(tmp_path, "0.9")
+    for backend, length in cases[:2]:
+        compare(backend, **length)
+    with pytest.warns(AdviceWarning, match='1 stored run is kept.*"change" of timed runs'):
+        assert list_repeated(compare("elastic", **timed)) == []
+
+
 SCRIPT = """
 import sys, dectool
 from dectool import algorithms, problems, sim

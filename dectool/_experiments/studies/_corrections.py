@@ -234,6 +234,36 @@ def _has_uneven_times(value: Any) -> bool:
     return isinstance(value, ComputeModel) and type(value) is not Constant
 
 
+def _has_resumed_state(run: StoredRun) -> bool | None:
+    # No outcome tells whether two fields were one array.
+    is_resumed = not run.is_training and "resume" in run.names
+    return None if is_resumed and any(map(_is_users_algorithm, run.objects)) else False
+
+
+def _is_users_algorithm(value: Any) -> bool:
+    kind = value if isinstance(value, type) else type(value)
+    return issubclass(kind, Algorithm) and is_users_module(kind.__module__)
+
+
+def _has_timed_change(run: StoredRun) -> bool | None:
+    if run.is_training or not (np.diff(run.records.get("step", [0])) > 1).any():
+        return False
+    is_timed = run.uses(_has_duration, "duration") is not False
+    is_real = run.uses(_has_processes, "mpi", "elastic", "Cluster", "Elastic") is not False
+    # No outcome tells whether the ranks have measured it themselves.
+    return None if is_timed and is_real and any(map(_is_synchronous, run.objects)) else False
+
+
+def _has_duration(value: Any) -> bool:
+    return type(value) is dict and value.get("duration") is not None
+
+
+def _has_processes(value: Any) -> bool:
+    if type(value) is dict:
+        return any(type(item) is str and item in ("mpi", "elastic") for item in value.values())
+    return _is_ours("Cluster", value) or _is_ours("Elastic", value)
+
+
 def _has_scaled_float16(run: StoredRun) -> bool | None:
     if not run.is_training:
         return False
@@ -260,6 +290,8 @@ CORRECTIONS = (
     Correction("0.10.0", "the step at which a restarted or late rank joins", _has_rejoined_steps),
     Correction("0.10.0", "the times of collectives on a scaled network", _has_scaled_network),
     Correction("0.10.0", "the simulated times after a resume", _has_resumed_times),
+    Correction("0.10.0", "the state of your own algorithm after a resume", _has_resumed_state),
+    Correction("0.10.0", 'the "change" of timed runs on real processes', _has_timed_change),
     Correction("0.10.0", "float16 gradients under a falling loss scale", _has_scaled_float16),
 )
 
