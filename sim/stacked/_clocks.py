@@ -150,7 +150,7 @@ class Clocks:
         self._divisor = 1
 
     @contextmanager
-    def divide_sizes(self, divisor: int) -> Iterator[None]:
+    def _divide_sizes(self, divisor: int) -> Iterator[None]:
         """Time and count all sizes in a block as that many times smaller; counts are rounded."""
         sent, outer = self.sent, self._divisor
         self.sent = Sent(len(self.time))

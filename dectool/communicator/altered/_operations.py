@@ -34,7 +34,7 @@ UNCHANGED = frozenset(
         "gone", "has_windows", "lead", "local_size", "missing", "mix", "network",
         "note_solo_collective", "one_by_one", "pack", "pair_plan", "per_rank", "plan", "post",
         "rank", "rejoining", "restarts", "size", "snapshot", "survives", "tolerating",
-        "earlier_steps", "sum_differences",
+        "earlier_steps", "_sum_differences",
     }
 )  # fmt: skip
 """The attributes of :class:`Operations` that return no value of another rank."""
@@ -85,7 +85,7 @@ class AlteredOperations(Altered):
 
     pack_collective = pack_resident
 
-    def pack_message(self, x: Any) -> tuple[tuple[Buffer, ...], Layout]:
+    def _pack_message(self, x: Any) -> tuple[tuple[Buffer, ...], Layout]:
         """Return buffers on the host, where they are altered."""
         return self.honest.pack(x)
 
