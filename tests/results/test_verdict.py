@@ -373,3 +373,9 @@ def test_a_metric_that_hides_the_seeds_is_blamed_instead_of_the_training():
     others = runs("local", [2.0] * 3, 4.0)
     assert "depend on the seed" in rank(others, base=base).verdict
     assert "--metric loss" in rank(map(add_loss, others), base=map(add_loss, base)).verdict
+
+
+def test_a_single_strategy_is_told_to_name_a_baseline():
+    ranking = rank(base=runs("ddp", [2.0, 2.1, 1.9]))
+    assert ranking.verdict.startswith("Cannot tell: there is no strategy to compare with ddp")
+    assert "Next: name at least two strategies" in str(ranking)

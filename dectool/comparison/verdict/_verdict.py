@@ -142,7 +142,11 @@ class Judge:
             )
             return Verdict(STAY, sentence, [*self._state_assumptions()])
         if not self._others:
-            return Verdict(UNCLEAR, f"Cannot tell: there is no strategy to compare with {name}.")
+            return Verdict(
+                UNCLEAR,
+                f"Cannot tell: there is no strategy to compare with {name}.",
+                advice="name at least two strategies; the first is the baseline, such as ddp",
+            )
         if not self._ranking._has_learned(base.runs):
             return Verdict(
                 UNCLEAR,
