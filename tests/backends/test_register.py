@@ -195,6 +195,7 @@ def test_backends_override_operations_and_nothing_else() -> None:
         with_defaults |= {"hold_shards", "list_joiners", "allow_joiners"}
         # The simulator's hooks for a scaled network.
         with_defaults |= {"_selecting_bytes", "_bookkeeping", "_run_scaled", "_post"}
+        with_defaults |= {"_pack_message"}  # its ranks may share a GPU
         changed = own & inherited - left - FOR_SPEED - abstract - with_defaults
         assert not changed, f"{kind.__name__} overrides {sorted(changed)}"
 
