@@ -151,7 +151,8 @@ class OnDisk(problems.Problem):
 
 def check_change_of_timed_run(backend, problem, interval, **options):
     """Check that "change" is the distance between two records, whatever steps lie between."""
-    options |= {"duration": 8 * interval, "record_interval": interval}
+    options |= {"duration": 60.0, "record_interval": interval}
+    options |= {"stop": lambda record: record["step"] >= 20}  # however busy the machine is
     options |= {"compute": dectool.sim.Constant(0.01), "metrics": {"all": lambda X: X}}
     history = dectool.solve(algorithms.DGD(0.02), problem, backend=backend, **options)
     expected = np.linalg.norm(np.diff(history["all"], axis=0), axis=(1, 2))
