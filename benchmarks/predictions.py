@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
-import resource
 import subprocess
 import sys
 import time
@@ -52,6 +51,8 @@ def _create_logistic(n: int, d: int) -> Any:
 
 
 def _run_call(function: str, n: int) -> None:
+    import resource  # tests import this module on Windows, which lacks it
+
     setting = _Tracking(1.0), _create_logistic(n, 123), topology.exponential(n)
     start = time.process_time()
     result = getattr(theory, function)(*setting)
