@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from typing import Any
 
 import numpy as np
@@ -95,7 +96,10 @@ def test_a_rank_that_there_is_not(fault: sim.Fault) -> None:
 def test_other_backends_have_no_faults(backend: str) -> None:
     with pytest.raises(UnsupportedOperation, match=r"faults= is not supported.*use backend='sim'"):
         run(faults=[sim.Crash(1, 1.0)], backend=backend)
-    with pytest.raises(UnsupportedOperation, match="backend='sim'"):
+    refusal = pytest.raises(UnsupportedOperation, match="backend='sim'")
+    if backend == "mpi" and sys.platform == "win32":  # it is refused before the faults are
+        refusal = pytest.raises(dectool.errors.BackendError, match="run it in WSL")
+    with refusal:
         dectool.compare(
             [algorithms.Gossip()], problems.Averaging(np.eye(4)), topologies=[RING], steps=1,
             faults=[sim.Crash(1, 1.0)], processes=1, backend=backend,
