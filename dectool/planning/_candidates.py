@@ -174,9 +174,10 @@ def named(given: Any, ranks: int = 1, nodes: int = 1) -> dict[str, Candidate]:
     """
     check = functools.partial(_check_candidate, ranks=ranks, nodes=nodes)
     if isinstance(given, Mapping):
-        found = {str(name): check(entry) for name, entry in given.items()}
+        by_name = {str(name): check(entry) for name, entry in given.items()}
     else:
-        found, seen = {}, Counter[str]()
+        by_name = {}
+        seen = Counter[str]()
         entries = (
             list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
         )
@@ -185,10 +186,10 @@ def named(given: Any, ranks: int = 1, nodes: int = 1) -> dict[str, Candidate]:
         for candidate in map(check, entries):
             name = candidate.name
             seen[name] += 1
-            found[name if seen[name] == 1 else f"{name} #{seen[name]}"] = candidate
-    if not found:
+            by_name[name if seen[name] == 1 else f"{name} #{seen[name]}"] = candidate
+    if not by_name:
         raise ArgumentError("candidates is empty; omit it, or pass [optim.AllReduce(), ...]")
-    return found
+    return by_name
 
 
 def _check_candidate(entry: Any, ranks: int, nodes: int) -> Candidate:
