@@ -369,8 +369,7 @@ def find_differences(line):
         for source in ["from per_rank"] if plain[2] == "error" else SOURCES:
             *found, path = observe(line, kind, source, "stacked")
             vectorized += path in ("batched", "indexed")
-            is_silent = path not in ("error", "unchecked")
-            if not is_silent or (source in OF_DATA and found == [*plain[:2]]):
+            if path == "error" or (source in OF_DATA and found == [*plain[:2]]):
                 continue
             *expected, _ = observe(line, kind, source, "sim")
             # In a history, an object that the step has created has the attributes of all ranks.
@@ -381,9 +380,7 @@ def find_differences(line):
                 differences.append(f"{kind}, {source}: {path}")
     for source in RECEIVED:
         *found, path = observe(line, "int", source, "stacked")
-        if path not in ("error", "unchecked") and found != [
-            *observe(line, "int", source, "sim")[:2]
-        ]:
+        if path != "error" and found != [*observe(line, "int", source, "sim")[:2]]:
             differences.append(f"{source}: {path}")
     return differences, vectorized
 

@@ -106,13 +106,13 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("name", FOR_A_RANK_AXIS)
-def test_code_for_a_rank_axis_runs_with_a_warning_in_every_run(name):
+def test_code_for_a_rank_axis_raises_until_its_class_declares_it(name):
     method = descent(FOR_A_RANK_AXIS[name])
-    with warnings.catch_warnings(record=True, action="default") as caught:
-        runs = [dectool.solve(method, SHORT, topology=STAR, steps=4) for _ in range(2)]
-    assert sum("fails on a single rank" in str(warning.message) for warning in caught) == 2
+    with pytest.raises((IndexError, TypeError, ValueError), match="set vectorized = True"):
+        dectool.solve(method, SHORT, topology=STAR, steps=4)
     type(method).vectorized = True
-    assert (runs[1].x == dectool.solve(method, SHORT, topology=STAR, steps=4).x).all()
+    history = dectool.solve(method, SHORT, topology=STAR, steps=4)
+    assert history.about["execution"] == "vectorized"
 
 
 @pytest.mark.filterwarnings("ignore:.*cannot do for all ranks at once")
@@ -139,7 +139,7 @@ def test_an_index_that_only_the_whole_graph_has_raises():
 
 
 @pytest.mark.parametrize("matrix", [W, STAR.W], ids=["dense", "sparse"])
-def test_a_product_with_the_mixing_matrix_runs_on_all_ranks_with_a_warning(matrix):
+def test_a_product_with_the_mixing_matrix_needs_the_declaration(matrix):
     class Product(Algorithm):
         def init(self, comm, x, grad):
             return State(x=x)
@@ -148,8 +148,10 @@ def test_a_product_with_the_mixing_matrix_runs_on_all_ranks_with_a_warning(matri
             return State(x=matrix @ (s.x - 0.1 * grad(s.x)))
 
     problem = problems.Quadratic.random(N, N + 1, seed=0)
-    with pytest.warns(RuntimeWarning, match="Set vectorized = True"):
-        history = dectool.solve(Product(), problem, topology=STAR, steps=12)
+    with pytest.raises(ValueError, match="set vectorized = True"):
+        dectool.solve(Product(), problem, topology=STAR, steps=12)
+    Product.vectorized = True
+    history = dectool.solve(Product(), problem, topology=STAR, steps=12)
     expected = dectool.solve(descent(lambda g, *_: g), problem, topology=STAR, steps=12)
     np.testing.assert_allclose(history.x, expected.x, atol=1e-14)
 

@@ -37,8 +37,6 @@ def test_a_history_names_its_path() -> None:
     }
     with pytest.warns(RuntimeWarning, match="rank by rank"):
         runs["lockstep"] = call(lambda comm, x: -x if comm.rank else x, None, backend="stacked")
-    with pytest.warns(RuntimeWarning, match="matrix of all ranks"):
-        runs["unchecked"] = call(lambda comm, x: np.eye(N) @ x, None, backend="stacked")
     for path, history in runs.items():
         assert history.about["execution"] == path
         assert history.about["backend"] == PATHS[path].reported

@@ -120,11 +120,13 @@ def test_the_largest_stable_learning_rate_sees_all_coordinates():
     assert found == pytest.approx(2 * theory.largest_stable_lr(DGD, QUADRATIC, PATH))
 
 
-def test_code_for_a_rank_axis_is_predicted_with_a_warning():
+def test_code_for_a_rank_axis_is_predicted_once_its_class_declares_it():
     W = PATH.to_dense()
     algorithm = define(lambda comm, s, grad: {"x": W @ s.x - 0.1 * grad(s.x)})
-    with pytest.warns(RuntimeWarning, match="fails on a single rank"):
-        found = theory.rate(algorithm, QUADRATIC, PATH)
+    with pytest.raises(ValueError, match="set vectorized = True"):
+        theory.rate(algorithm, QUADRATIC, PATH)
+    type(algorithm).vectorized = True
+    found = theory.rate(algorithm, QUADRATIC, PATH)
     assert found == pytest.approx(theory.rate(DGD, QUADRATIC, PATH))
 
 

@@ -1,7 +1,7 @@
 """Recognizes a step that is written for one row per rank, but lacks ``vectorized = True``.
 
-Such a step fails on a single rank, and runs again on the arrays of all ranks. That would also hide
-some mistakes, such as an index of a third neighbor on a ring, so the error must be about shapes.
+Such a step fails on a single rank, and its error gets a note. Following the note would hide some
+mistakes, such as an index of a third neighbor on a ring, so the error must be about shapes.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from dectool._user_code._walk import find_reachable, list_names
-from dectool._utils._warnings import warn
 from dectool.errors import ArgumentTypeError, DectoolError
 
 if TYPE_CHECKING:
@@ -29,7 +28,7 @@ _ABOUT_SHAPES = re.compile(
 _OUT_OF_BOUNDS = re.compile(r"index (\d+) is out of bounds for axis 0")
 
 
-def may_lack_rank_axis(error: Exception, algorithm: Algorithm) -> bool:
+def _may_lack_rank_axis(error: Exception, algorithm: Algorithm) -> bool:
     """Return whether arrays without a rank axis can explain the error of a single rank."""
     kinds = AttributeError, IndexError, TypeError, ValueError
     if not isinstance(error, kinds) or isinstance(error, ArgumentTypeError):
@@ -70,20 +69,8 @@ def _advise_reshape(shape: tuple[int, ...]) -> str:
 
 def note_rank_axis(error: Exception, algorithm: Algorithm, shape: tuple[int, ...]) -> None:
     """Add to an error of one rank that its code may have been written for all ranks' arrays."""
-    if not isinstance(error, DectoolError) and may_lack_rank_axis(error, algorithm):
+    if not isinstance(error, DectoolError) and _may_lack_rank_axis(error, algorithm):
         error.add_note(
             f"{_advise_reshape(shape)}init and step get the arrays of one rank, such as x of shape "
             "(d,). If they are written for one row per rank, set vectorized = True in the class"
         )
-
-
-def warn_of_rank_axis(error: Exception, algorithm: Algorithm, shape: tuple[int, ...]) -> None:
-    """Warn that a step has run unchecked; unlike ``warnings.warn``, also at a repeated call."""
-    warn(
-        f"{_advise_reshape(shape)}"
-        f"{algorithm.name} fails on a single rank ({error!r}), so it ran with x as a matrix of all "
-        "ranks, and nothing checked that it keeps the ranks apart. Set vectorized = True in the "
-        "class if it is meant for 'stacked' only, or write it for x of shape (d,) with "
-        "comm.neighbor_allreduce(x)",
-        always=True,
-    )
