@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import doctest
-import re
 import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import matplotlib as mpl
 import pytest
-from matplotlib import pyplot
 
 from docs._ext import snippets as reader
 from docs._ext.refresh_pages import find_figures
-
-mpl.use("Agg")
+from tests.docs.blocks import check_blocks, choose_marks
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PAGES = [
@@ -30,39 +25,18 @@ SNIPPETS = {page: reader.snippets(page.read_text(encoding="utf-8")) for page in 
 
 
 def marked(page: Path) -> Any:
-    """Return a page as a parameter; one that starts processes runs alone."""
-    mpi = re.compile("""backend="mpi"|'--backend', 'mpi'""")
-    marks = [pytest.mark.manual] if find_figures(page) else []
-    if any(mpi.search(s.code) for s in SNIPPETS[page] if not s.not_run):
-        marks.append(pytest.mark.processes)
-    if page.name in ("quickstart.md", "scripts.md"):  # test_readme.py runs the quick start in CI
-        marks.append(pytest.mark.nightly)
+    """Return a page as a parameter."""
+    marks = choose_marks(page.name, SNIPPETS[page])
+    if find_figures(page):
+        marks.append(pytest.mark.manual)
     return pytest.param(page, id=page.relative_to(ROOT).as_posix(), marks=marks)
-
-
-def collect_outputs(page: Path) -> dict[int, str]:
-    """Return what each block prints, by its line."""
-    module = ModuleType("__main__")
-    try:
-        with reader.script(module):
-            return {s.line: reader.run(s, page, module) for s in SNIPPETS[page] if not s.not_run}
-    finally:
-        pyplot.close("all")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [marked(page) for page in PAGES if SNIPPETS[page]])
 def test_blocks_print_what_the_page_shows(page, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    outputs = collect_outputs(page)
-    for snippet in SNIPPETS[page]:
-        if snippet.not_run:
-            continue
-        printed = outputs[snippet.line]
-        if snippet.output is not None:
-            same = doctest.OutputChecker().check_output(snippet.output, printed, doctest.ELLIPSIS)
-            where = f"{page.name}, line {snippet.line}"
-            assert same, f"{where} prints\n{printed}\nand the page shows\n{snippet.output}"
+    check_blocks(page, SNIPPETS[page])
 
 
 TRAINING = tuple(

@@ -1,14 +1,18 @@
-"""The public surface as text: one line for each name, with its arguments, and for each flag.
+"""What the manual shows, as text: one line for each name, with its arguments, and for each flag.
 
-``python -m tests.released.surface`` prints that of the installed dectool.
+After ``make docs``, ``python -m tests.released.surface docs/_build/html`` prints it.
 """
 
 from __future__ import annotations
 
+import html
 import importlib
 import inspect
 import pkgutil
+import re
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 from typer.main import get_command
@@ -16,6 +20,42 @@ from typer.main import get_command
 import dectool
 
 PROGRAMS = ("dectool.__main__", "dectool.testing.__main__")
+OTHER_PAGES = ("_modules", "architecture.html", "changelog.html", "contributing.html")
+"""Parts of the site that describe the source or the past, and so promise nothing."""
+
+
+class Manual:
+    """The names that the HTML pages of a manual show."""
+
+    def __init__(self, folder: Path) -> None:
+        pages = [p for p in folder.rglob("*.html") if set(p.parts).isdisjoint(OTHER_PAGES)]
+        markup = "\n".join(page.read_text(encoding="utf-8") for page in pages)
+        spans = re.findall(r"<(code|pre|dt)\b[^>]*>(.*?)</\1>", markup, re.DOTALL)
+        self._entries = set(re.findall(r'<dt [^>]*id="(dectool[\w.]+)"', markup))
+        self._code = html.unescape(re.sub(r"<[^>]+>", "", "\n".join(text for _, text in spans)))
+        self._words = set(re.findall(r"\w+", self._code))
+
+    def list_names(self, module: Any) -> list[str]:
+        """Return the names of a module that the API reference has, or that some code uses."""
+        path = module.__name__
+        if _is_compatibility_layer(path):
+            return names_of(module)
+        entries = {name for name in dir(module) if f"{path}.{name}" in self._entries}
+        return sorted(entries | {name for name in names_of(module) if self._uses(path, name)})
+
+    def _uses(self, module: str, name: str) -> bool:
+        attribute = rf"\b{re.escape(module.removeprefix('dectool.'))}\.{name}\b"
+        imported = rf"from {re.escape(module)} import .*\b{name}\b"
+        return name in self._words and bool(re.search(f"{attribute}|{imported}", self._code))
+
+    def shows_member(self, module: str, member: str) -> bool:
+        """Return whether some code or signature has the name of a method or property."""
+        return _is_compatibility_layer(module) or member in self._words
+
+
+def _is_compatibility_layer(module: str) -> bool:
+    """The manual promises the interfaces of BlueFog and BAGUA without listing them."""
+    return module.startswith("dectool.compat.")
 
 
 def modules() -> Iterator[Any]:
@@ -70,12 +110,12 @@ def members(owner: type) -> Iterator[tuple[str, str]]:
         yield name, arguments(value) if inspect.isroutine(value) else ""
 
 
-def surface() -> dict[str, str]:
-    """Return the arguments of every public name, or nothing for what is not called."""
+def surface(manual: Manual) -> dict[str, str]:
+    """Return the arguments of every name that a manual shows, or nothing for what is not called."""
     found = {}
     seen = set()
     for module in modules():
-        for name in names_of(module):
+        for name in manual.list_names(module):
             value = getattr(module, name)
             path = f"{module.__name__}:{name}"
             found[path] = arguments(value) if callable(value) else ""
@@ -86,14 +126,22 @@ def surface() -> dict[str, str]:
                 if base.__module__.partition(".")[0] == "dectool" and base not in seen:
                     seen.add(base)
                     for member, given in members(base):
-                        found[f"{path}.{member}"] = given
-    command: Any = get_command(importlib.import_module("dectool.cli._app").app)
-    for name, one in sorted(command.commands.items()):
-        for flag in sorted({flag for option in one.params for flag in option.opts}):
-            found[f"dectool.cli:{name} {flag}"] = ""
+                        if manual.shows_member(module.__name__, member):
+                            found[f"{path}.{member}"] = given
     return found
 
 
+def flags() -> set[str]:
+    """Return the flags of every command, all of which the manual lists."""
+    app: Any = get_command(importlib.import_module("dectool.cli._app").app)
+    return {
+        f"dectool.cli:{name} {flag}"
+        for name, command in app.commands.items()
+        for option in command.params
+        for flag in option.opts
+    }
+
+
 if __name__ == "__main__":
-    for path, given in surface().items():
-        print(path + given)
+    names = [path + given for path, given in surface(Manual(Path(sys.argv[1]))).items()]
+    print(*sorted([*names, *flags()]), sep="\n")

@@ -1,4 +1,4 @@
-"""Compatibility with the release: every released name and argument still exists."""
+"""Compatibility with the release: every name and argument of its manual still exists."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.surface import arguments, surface
+from tests.released.surface import Manual, arguments, flags, surface
 
 RELEASED = Path(__file__).with_name("surface.txt").read_text().splitlines()
-"""The public surface of every release; see ``surface.py``."""
+"""What the manual of the last release shows; see ``surface.py``."""
 
 
 def lost(then: str, now: str, *, named: bool = False) -> str:
@@ -72,9 +72,19 @@ def test_released_names_and_arguments_are_there(module: str) -> None:
 
 
 def test_released_flags_are_there() -> None:
-    flags = {line for line in RELEASED if re.match(r"dectool\.cli:\w+ ", line)}
-    assert len(flags) == 236
-    assert not flags - surface().keys()
+    released = {line for line in RELEASED if re.match(r"dectool\.cli:\w+ ", line)}
+    assert len(released) == 236
+    assert not released - flags()
+
+
+@pytest.mark.slow
+def test_the_surface_has_only_what_a_manual_shows(tmp_path: Path) -> None:
+    entry = '<dt class="sig" id="dectool.History"><span>History</span></dt>'
+    code = "<pre><span>topology</span>.<span>ring</span>(8)</pre> <code>history.rate()</code>"
+    (tmp_path / "guide.html").write_text(f"{entry} {code} <p>topology.star, save</p>")
+    (tmp_path / "architecture.html").write_text("<code>topology.torus</code>")
+    shown = [path for path in surface(Manual(tmp_path)) if not path.startswith("dectool.compat.")]
+    assert shown == ["dectool:History", "dectool:History.rate", "dectool.topology:ring"]
 
 
 def test_what_counts_as_lost() -> None:
