@@ -18,6 +18,7 @@ def calibrate(
     *logs: FilePath | Sequence[FilePath],
     ranks_per_node: int | None = None,
     nics_per_node: int | None = None,
+    encoding: str | None = None,
     max_size: int | str | None = None,
     progress: bool = False,
     **options: Any,
@@ -33,6 +34,7 @@ def calibrate(
             Without any, the cluster is measured, which takes up to a minute.
         ranks_per_node: Ranks on each node, if the logs do not say; default: the most in any log.
         nics_per_node: NICs of each node, which logs never state; default: inferred from the rates.
+        encoding: Text encoding of the logs, such as "utf-16"; default: UTF-8.
         max_size: Largest message to measure [byte]; default: 64 MiB, or 256 MiB on GPUs. Slow
             links stop earlier, once a message takes a quarter of a second.
         progress: Whether to report the stages of a measurement on standard error.
@@ -75,11 +77,11 @@ def calibrate(
             values.count(key, value)
     check_combination(
         bool(paths),
-        {"ranks_per_node": ranks_per_node, "nics_per_node": nics_per_node},
+        {"ranks_per_node": ranks_per_node, "nics_per_node": nics_per_node, "encoding": encoding},
         {"max_size": max_size, **options},
     )
     if paths:
-        return fit(_logs.read_all(paths, ranks_per_node), ranks_per_node, nics_per_node)
+        return fit(_logs.read_all(paths, ranks_per_node, encoding), ranks_per_node, nics_per_node)
     arguments = check_max_size("max_size", max_size), progress
     return fit(run(measure, args=arguments, **{"backend": "mpi", **options}).values[0])
 

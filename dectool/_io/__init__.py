@@ -1,3 +1,3 @@
-"""File input and output: encoding detection, atomic writes and CSV."""
+"""File input and output: decoding, atomic writes and CSV."""
 
 __all__: list[str] = []

@@ -1,9 +1,8 @@
-"""Input files: detection of compression and encoding, and pipes."""
+"""Input files: decompression, decoding, and pipes."""
 
 from __future__ import annotations
 
 import bz2
-import codecs
 import gzip
 import io
 import lzma
@@ -12,8 +11,8 @@ import stat
 import sys
 import zipfile
 import zlib
-from collections.abc import Callable
-from functools import cached_property
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import PurePath
 from typing import IO, Any, TypeAlias, cast
 
@@ -23,7 +22,8 @@ from dectool.errors import ArgumentError, DataError
 
 FilePath: TypeAlias = str | os.PathLike[str]
 
-_BLOCK = 1 << 20
+_HEAD = 1 << 16
+"""Number of characters that are searched for NUL, the sign of binary data and of UTF-16."""
 _COMPRESSED: dict[bytes, tuple[str, Callable[..., Any]]] = {
     b"\x1f\x8b": ("gzip", gzip.open),
     b"BZh": ("bzip2", bz2.open),
@@ -39,13 +39,6 @@ _NO_TEXT = {
     b"\x28\xb5\x2f\xfd": ("compressed with Zstandard", "decompress it first, with zstd -d"),
 }
 _SHEETS = ("xl/workbook.xml", "content.xml", "xl/workbook.bin")
-_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 
 
 class Source:
@@ -55,10 +48,12 @@ class Source:
 
     Args:
         path: The file; "-" for the standard input.
-        encoding: Encoding of the text; ``None`` to detect it.
+        encoding: Encoding of the text; ``None`` for UTF-8.
+        flag: How the command line specifies the encoding of this file, for messages.
 
     Attributes:
         name: Name of the file in messages.
+        encoding: Encoding of the text.
         compression: "gzip", "bzip2", "xz" or "zip"; ``None`` for a plain file.
 
     Raises:
@@ -69,13 +64,17 @@ class Source:
         >>> import gzip, pathlib, tempfile
         >>> path = pathlib.Path(tempfile.mkdtemp()) / "note.txt"
         >>> _ = path.write_bytes(gzip.compress("größe".encode("latin-1")))
-        >>> source = Source(path)
+        >>> source = Source(path, "latin-1")
         >>> with source.text() as stream:
-        ...     source.compression, source.encoding, stream.read()
-        ('gzip', 'cp1252', 'größe')
+        ...     source.compression, stream.read()
+        ('gzip', 'größe')
     """
 
-    def __init__(self, path: FilePath, encoding: str | None = None) -> None:
+    def __init__(
+        self, path: FilePath, encoding: str | None = None, flag: str = "--encoding"
+    ) -> None:
+        self.encoding = encoding or "utf-8"
+        self._flag = flag
         self._path = os.fspath(expand_home(path))
         self._content: bytes | None = None
         self.name = self._path
@@ -99,7 +98,6 @@ class Source:
                 raise DataError(f"{self.name} is {kind}; {fix}")
         if first.startswith(b"PK\x03\x04"):
             self.compression, self._member = "zip", self._only_member()
-        self._given = encoding
 
     @property
     def plain(self) -> str | None:
@@ -153,35 +151,25 @@ class Source:
                 return archive.open(self._member)
         return self._raw() if self._open is None else cast(IO[bytes], self._open(place))
 
-    @cached_property
-    def encoding(self) -> str:
-        """Encoding of the text: by its byte order mark, else UTF-8 if valid, else Windows' own.
+    @contextmanager
+    def text(self) -> Iterator[IO[str]]:
+        """Open the content as text, without a byte order mark and with newlines as line ends.
 
         Raises:
-            DataError: It is no text.
+            DataError: What is read is not text in this encoding, or cannot be decompressed.
+            ArgumentError: The encoding is unknown.
         """
         try:
-            with self.binary() as stream:
-                block = stream.read(_BLOCK)
-                name = self._given or self._detect_bom(block) or "utf-8"
-                decoder = codecs.getincrementaldecoder(name)()
-                plain = name == "utf-8"
-                while block:
-                    if not plain or not block.isascii() or decoder.getstate()[0]:
-                        decoder.decode(block)
-                    block = stream.read(_BLOCK)
-                decoder.decode(b"", final=True)
-        except LookupError:
-            raise ArgumentError(
-                f"encoding={self._given!r} is unknown; use a codec name such as 'latin-1'"
-            ) from None
-        except UnicodeDecodeError as error:
-            if self._given is None and name == "utf-8":
-                return self._of_one_byte()
-            fix = "omit encoding" if self._given else "it may be truncated: write it again"
-            raise DataError(
-                f"{self.name} is not valid {name} text ({error.reason}); {fix}"
-            ) from None
+            with self.binary() as content, self._decode(content) as stream:
+                head = stream.read(_HEAD)
+                if "\0" in head:
+                    raise self._not_text("it contains NUL bytes, as UTF-16 and binary data do")
+                stream.seek(0)
+                if head.startswith("\ufeff"):
+                    stream.read(1)
+                yield stream
+        except UnicodeError as error:
+            raise self._not_text(getattr(error, "reason", str(error))) from None
         except (EOFError, OSError, lzma.LZMAError, zlib.error, zipfile.BadZipFile) as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise DataError(f"{self.name} cannot be read: {error}") from error
@@ -189,43 +177,18 @@ class Source:
                 f"{self.name} cannot be decompressed ({error}); it may be truncated: download it "
                 "again"
             ) from None
-        return name
 
-    def _detect_bom(self, block: bytes) -> str | None:
-        for mark, name in _MARKS:
-            if block.startswith(mark):
-                return name
-        return self._guess_utf16(block) if b"\x00" in block else None
-
-    def _guess_utf16(self, block: bytes) -> str:
-        """Return the variant of UTF-16, in which half of the bytes of plain text are 0."""
-        even, odd = block[0:4096:2].count(0), block[1:4096:2].count(0)
-        half = len(block[:4096]) // 2
-        if odd > 0.4 * half and even < 0.1 * half:
-            return "utf-16-le"
-        if even > 0.4 * half and odd < 0.1 * half:
-            return "utf-16-be"
-        raise self._no_text()
-
-    def _of_one_byte(self) -> str:
-        with self.binary() as stream:
-            block = stream.read(_BLOCK)
-        if sum(block.count(bytes([code])) for code in (*range(9), *range(14, 32), 127)):
-            raise self._no_text()
+    def _decode(self, content: Any) -> IO[str]:
         try:
-            block.decode("cp1252")
-        except UnicodeDecodeError:
-            return "latin-1"
-        return "cp1252"
+            return io.TextIOWrapper(content, self.encoding)
+        except (LookupError, TypeError):
+            raise ArgumentError(
+                f"encoding={self.encoding!r} is unknown; use a codec name such as 'cp1252'"
+            ) from None
 
-    def _no_text(self) -> DataError:
-        return DataError(f"{self.name} contains binary data; convert it to a text file first")
-
-    def text(self) -> IO[str]:
-        """Open the content as text with newlines as line ends.
-
-        Raises:
-            DataError: It is no text.
-        """
-        encoding = self.encoding
-        return io.TextIOWrapper(cast(Any, self.binary()), encoding=encoding, newline=None)
+    def _not_text(self, reason: str) -> DataError:
+        return DataError(
+            f"{self.name} is not {self.encoding} text ({reason}); pass its encoding with encoding= "
+            f"({self._flag} on the command line), such as 'cp1252', 'cp1251', 'gbk' or 'utf-16', "
+            "or save it as UTF-8"
+        )

@@ -49,6 +49,9 @@ Gaps = Annotated[
 Categories = Annotated[
     str, make_option("error|one-hot", "How to handle categorical (string) features.")
 ]
+Encoding = Annotated[
+    str | None, make_option("NAME", "Text encoding, such as cp1252 or utf-16; default: UTF-8.")
+]
 
 
 class FileOptions(NamedTuple):
@@ -61,6 +64,7 @@ class FileOptions(NamedTuple):
     header: str | None = None
     gaps: str = "error"
     categories: str = "error"
+    encoding: str | None = None
 
     def arguments(self) -> dict[str, Any]:
         r"""Return the options as arguments of :func:`dectool.problems.load_data`.
@@ -99,6 +103,7 @@ class FileOptions(NamedTuple):
             "header": None if self.header is None else _ANSWERS[self.header.lower()],
             "missing": gaps,
             "categories": self.categories,
+            "encoding": self.encoding,
         }
 
 

@@ -104,7 +104,11 @@ def parse_network(
             name, text = text, "file"
         if os.path.isfile(name) or name.lower().endswith(".toml") or has_directory(name):
             load = partial(_load_cluster_file, name, n, ranks_per_node)
-            forms = {plain(split_path(text)[0]): Form(load, _SHAPE, f"{name}:nodes=4")}
+            forms = {
+                plain(split_path(text)[0]): Form(
+                    load, _SHAPE | {"encoding": str}, f"{name}:nodes=4"
+                )
+            }
     model: sim.NetworkModel = parse_spec("network", text, forms)
     return model
 

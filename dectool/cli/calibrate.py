@@ -10,7 +10,7 @@ import typer
 import dectool
 from dectool._experiments._calibrate import check_combination
 from dectool._utils._text import format_size
-from dectool.cli import _options as options
+from dectool.cli import _data_options as data_options, _options as options
 from dectool.cli._job import run_on_cluster
 from dectool.cli._options import make_option
 from dectool.cli._output import check_distinct_files, check_target, console
@@ -44,6 +44,7 @@ def calibrate(
     nics_per_node: Annotated[
         int | None, make_option("N", "NICs per node; logs do not say.", min=1)
     ] = None,
+    encoding: data_options.Encoding = None,
     as_json: options.Json = False,
     debug: options.Debug = False,
 ) -> None:
@@ -57,14 +58,20 @@ def calibrate(
 
     check_combination(
         bool(logs),
-        {"--ranks-per-node": ranks_per_node, "--nics-per-node": nics_per_node},
+        {
+            "--ranks-per-node": ranks_per_node,
+            "--nics-per-node": nics_per_node,
+            "--encoding": encoding,
+        },
         {"-n": n, "--hosts": hosts, "--launcher": launcher, "--max-size": max_size},
     )
     check_target("--output", output)
     for log in logs or ():
         check_distinct_files(("LOG", log), ("--output", output))
     if logs:
-        fabric = dectool.calibrate(logs, ranks_per_node=ranks_per_node, nics_per_node=nics_per_node)
+        fabric = dectool.calibrate(
+            logs, ranks_per_node=ranks_per_node, nics_per_node=nics_per_node, encoding=encoding
+        )
     else:
         arguments = check_max_size("--max-size", max_size), True
         result, reports = run_on_cluster(measure, arguments, n=n, hosts=hosts, launcher=launcher)

@@ -32,11 +32,14 @@ def data(
     header: data_options.Header = None,
     gaps: data_options.Gaps = "error",
     categories: data_options.Categories = "error",
+    encoding: data_options.Encoding = None,
     as_json: options.Json = False,
     debug: options.Debug = False,
 ) -> None:
     """Show how a data FILE is parsed: its format, label and features."""
-    form = data_options.FileOptions(label, features, delimiter, decimal, header, gaps, categories)
+    form = data_options.FileOptions(
+        label, features, delimiter, decimal, header, gaps, categories, encoding
+    )
     found = load(file, form)
     about = _summarize_dataset(found)
     if as_json:

@@ -81,6 +81,7 @@ def solve(
     header: data_options.Header = None,
     gaps: data_options.Gaps = "error",
     categories: data_options.Categories = "error",
+    encoding: data_options.Encoding = None,
     topology: options.Graph = "ring",
     weights: options.Weights = None,
     n: options.Ranks = None,
@@ -225,7 +226,9 @@ def solve(
         backend = "sim" if kind.asynchronous or fault else default_backend(network_model)
     names, ranks = options.split_hosts(hosts, specs.count_ranks(network_model, _RANKS))
     graph = specs.parse_topology(topology, n, weights=weights, default=ranks)
-    form = data_options.FileOptions(label, features, delimiter, decimal, header, gaps, categories)
+    form = data_options.FileOptions(
+        label, features, delimiter, decimal, header, gaps, categories, encoding
+    )
     choices = _problems.Choices(loss, l2, partition, objective, bias, standardize, seed, form)
     name = problem or ("breast_cancer" if kind.uses_gradient else "averaging")
     task = _problems.build(name, graph.size, choices)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, compress
+from itertools import chain
 from typing import NamedTuple
 
-from dectool._utils._warnings import warn
 from dectool.errors import DataError
 from dectool.tables._cells import is_missing, is_number
 from dectool.tables._lines import Record
@@ -157,7 +156,7 @@ def _is_header(
     if counted[0] == "1" and (not named or len(rest) == 1):
         # "1,2,3" is an ordinary sample, and in two samples of two classes no name can recur.
         if fractions and len(counted) >= _LONG_COUNT:
-            _warn_of_guess(name, line, len(counted), is_header=False)
+            raise _ambiguous(name, line, first)
         return False
     if named:
         for j in named:
@@ -166,42 +165,23 @@ def _is_header(
             later = (cells for at, cells in chain(found, search(word)) if at > line)
             if not below[j] or any(j < len(cells) and cells[j].strip() == word for cells in later):
                 return False
-        if counted[0] == "1" and not _guess_from_count(name, line, numbers, named, below):
-            return False
+        # The name may also be a class with one sample, or the sample's own name.
+        has_classes = any(len(set(below[j])) < len(below[j]) for j in named)
+        if counted[0] == "1" and not (has_classes and len(counted) >= _LONG_COUNT):
+            raise _ambiguous(name, line, first)
     elif len(first) < 3:
         return False
     elif not fractions and len(first) < _LONG_COUNT:
-        raise DataError(
-            f"{name}, line {line}: {', '.join(first)} may be a header or data; specify which with "
-            "header=True or header=False (--header yes or no)"
-        )
+        raise _ambiguous(name, line, first)
     notes.append(f"line {line} is the header, with numeric column names")
     return True
 
 
-def _guess_from_count(
-    name: str, line: int, numbers: list[bool], named: list[int], below: list[list[str]]
-) -> bool:
-    """Return whether a count from 1 beside a unique name is a header; warn if that is in doubt.
-
-    The name may also be a class with one sample, or the sample's own name.
-    """
-    columns = [*compress(below, numbers)]
-    is_long = len(columns) >= _LONG_COUNT
-    has_classes = any(len(set(below[j])) < len(below[j]) for j in named)
-    if is_long and has_classes:
-        return True
-    has_integers = any(cell.strip().isdigit() for column in columns for cell in column)
-    is_header = is_long or not has_integers
-    _warn_of_guess(name, line, len(columns), is_header=is_header)
-    return is_header
-
-
-def _warn_of_guess(name: str, line: int, last: int, *, is_header: bool) -> None:
-    reading, other = ("header", "sample") if is_header else ("sample", "header")
-    warn(
-        f"{name}, line {line} counts from 1 to {last}, and is read as a {reading}; "
-        f"pass header={not is_header} if it is a {other}, or header={is_header} to confirm that"
+def _ambiguous(name: str, line: int, cells: Sequence[str]) -> DataError:
+    shown = ", ".join(cells[:_LONG_COUNT]) + (", ..." if len(cells) > _LONG_COUNT else "")
+    return DataError(
+        f"{name}, line {line}: {shown} may be a header or data; specify which with "
+        "header=True or header=False (--header yes or no)"
     )
 
 

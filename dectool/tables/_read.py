@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import os
 import unicodedata
-import warnings
 from collections.abc import Sequence
-from contextlib import ExitStack
-from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,7 +21,8 @@ from dectool.tables._shape import Shape
 
 _BLOCK = 4096
 _LARGE = 4_000_000
-"""File size [byte] above which importing pandas pays off."""
+"""File size [byte] from which a table is read in bulk."""
+_SWAPPED_MARKS = str.maketrans(",.", ".,")
 
 
 class Columns(NamedTuple):
@@ -55,8 +54,7 @@ def read(
             missing. The message gives the file, the line, the offending value and the fix.
     """
     if _size(source) >= _LARGE and shape.delimiter != " " and len(texts) <= 1:
-        at_once = _read_with_pandas if find_spec("pandas") else _read_with_numpy
-        columns = at_once(source, shape, numbers, texts)
+        columns = _read_in_bulk(source, shape, numbers, texts)
         if columns is not None:
             return columns
     return _read_by_line(source, shape, numbers, texts, gaps)
@@ -66,85 +64,39 @@ def _size(source: Source) -> int:
     return os.path.getsize(source.plain) if source.plain else _LARGE
 
 
-def _read_with_pandas(
-    source: Source, shape: Shape, numbers: Sequence[int], texts: Sequence[int]
-) -> Columns | None:
-    """Read with pandas; ``None`` if a cell needs the line-by-line parser."""
-    import pandas as pd
-
-    kinds: dict[int, Any] = dict.fromkeys(numbers, np.float64)
-    kinds.update(dict.fromkeys(texts, "category"))
-    # Since pandas 3.1, floats are always parsed exactly, and the argument is deprecated.
-    early = tuple(map(int, pd.__version__.split(".")[:2])) < (3, 1)
-    exact: Any = {"float_precision": "round_trip"} if early else {}
-    try:
-        with ExitStack() as stack:
-            stack.enter_context(warnings.catch_warnings())
-            warnings.simplefilter("ignore")
-            warnings.simplefilter("error", pd.errors.ParserWarning)
-            frame = pd.read_csv(
-                source.plain or stack.enter_context(source.text()),
-                encoding=source.encoding,
-                sep=shape.delimiter,
-                decimal=shape.decimal,
-                header=None,
-                names=range(shape.width),
-                index_col=False,
-                dtype={place: kinds.get(place, "category") for place in range(shape.width)},
-                skiprows=shape.skip,
-                skipinitialspace=True,
-                keep_default_na=False,
-                na_values=[""],
-                **exact,
-            )
-    except (ValueError, Warning):
-        return None
-    table = frame[list(numbers)].to_numpy(dtype=np.float64)
-    if not np.isfinite(table).all():
-        return None
-    named = []
-    for place in texts:
-        words = frame[place]
-        names = [unicodedata.normalize("NFC", str(word).strip()) for word in words.cat.categories]
-        if (words.cat.codes < 0).any() or any(map(is_missing, names)):
-            return None
-        named.append([names[code] for code in words.cat.codes])
-    return Columns(table, named)
-
-
-def _read_with_numpy(
+def _read_in_bulk(
     source: Source, shape: Shape, numbers: Sequence[int], texts: Sequence[int]
 ) -> Columns | None:
     """Read with NumPy; ``None`` if a cell needs the line-by-line parser."""
-    if shape.decimal != "." or len(numbers) + len(texts) + (shape.index is not None) < shape.width:
-        return None
+    # NumPy knows only the decimal point, so commas and points are swapped, and back in names.
+    swap = _SWAPPED_MARKS if shape.decimal == "," else {}
     names: dict[str, int] = {}
 
+    @functools.cache
     def code(cell: str) -> float:
-        name = unicodedata.normalize("NFC", cell.strip())
-        if is_missing(name):
+        name = unicodedata.normalize("NFC", cell.translate(swap).strip())
+        if is_missing(name) or name.startswith('"'):  # NumPy keeps quotes that follow a space
             raise ValueError(name)
         return float(names.setdefault(name, len(names)))
 
-    codes: dict[int, Any] = dict.fromkeys(texts, code)
-    if shape.index is not None and shape.index not in numbers:
-        codes[shape.index] = lambda cell: 0.0
-    options: dict[str, Any] = {
-        "delimiter": shape.delimiter,
-        "skiprows": shape.skip,
-        "ndmin": 2,
-        "comments": None,
-        "quotechar": '"',
-        "converters": codes or None,
-    }
-    try:
-        if source.plain:
-            table = np.loadtxt(source.plain, encoding=source.encoding, **options)
-        else:
-            with source.text() as stream:
-                table = np.loadtxt(stream, **options)
-    except ValueError:
-        return None
+    # With usecols, NumPy would not check the width of each line; len accepts any cell.
+    converters: dict[int, Any] = dict.fromkeys(set(range(shape.width)) - set(numbers), len)
+    converters.update(dict.fromkeys(texts, code))
+    with source.text() as stream:
+        try:
+            table = np.loadtxt(
+                (line.translate(swap) for line in stream) if swap else stream,
+                delimiter=shape.delimiter.translate(swap),
+                skiprows=shape.skip,
+                ndmin=2,
+                comments=None,
+                quotechar='"',
+                converters=converters,
+            )
+        except UnicodeError:
+            raise
+        except ValueError:
+            return None
     if not np.isfinite(table).all():
         return None
     known = list(names)

@@ -41,7 +41,8 @@ def parse_topology(
 
     Args:
         text: A name such as "ring", "torus:4x4" or "erdos_renyi:0.3,seed=1", or the path of a file;
-            a file with several matrices takes a colon and the name of one.
+            a file with several matrices takes a colon and the name of one, and a text file may take
+            one such as ":encoding=cp1252".
         n: Number of ranks, or ``None``.
         weights: Weight rule; ``weights=`` in ``text`` takes precedence.
         default: Number of ranks if neither ``n`` nor ``text`` sets it.
@@ -56,7 +57,7 @@ def parse_topology(
     """
     file = _find_file(text)
     if file is not None:
-        graph: Graph = graphs.load(file.path, weights=weights, key=file.key)
+        graph: Graph = graphs.load(file.path, weights=weights, key=file.key, encoding=file.encoding)
         return _check_size(text, graph, n)
     if weights is not None and _has_own_weights(text):
         raise ArgumentError(
@@ -79,6 +80,7 @@ def _check_size(text: str, graph: Graph, n: int | None) -> Graph:
 class _GraphFile(NamedTuple):
     path: str
     key: str | None
+    encoding: str | None = None
 
 
 def _find_file(text: str) -> _GraphFile | None:
@@ -94,6 +96,8 @@ def _find_file(text: str) -> _GraphFile | None:
         return _GraphFile(text, None)
     path, colon, key = text.rpartition(":")
     if colon and not form and _is_file_or_pipe(path):
+        if key.startswith("encoding="):
+            return _GraphFile(path, None, key.removeprefix("encoding="))
         return _GraphFile(path, key)
     if not form and (ending in _ENDINGS or has_directory(text)):
         raise ArgumentError(f"topology {text!r}: there is no such file")

@@ -242,12 +242,14 @@ class Fabric(NetworkModel):
         return tuple(_presets.PRESETS)
 
     @classmethod
-    def load(cls, path: str | os.PathLike[str], **changes: Any) -> Fabric:
+    def load(
+        cls, path: str | os.PathLike[str], *, encoding: str | None = None, **changes: Any
+    ) -> Fabric:
         """Read a cluster file (TOML), with the arguments in ``changes`` replaced.
 
         Raises:
             ArgumentError: The file or a change is invalid; the message names the file and the key.
-            DataError: The file is not text.
+            DataError: The file is not text in ``encoding``, by default UTF-8.
             FileNotFoundError: There is no such file.
 
         Warns:
@@ -255,7 +257,7 @@ class Fabric(NetworkModel):
         """
         path = expand_home(path)
         try:
-            arguments, doubts = _file.read(path, _DEFAULTS)
+            arguments, doubts = _file.read(path, _DEFAULTS, encoding)
             fabric = cls(**_apply_changes(arguments, changes))
         except (ArgumentError, ArgumentTypeError) as error:
             raise ArgumentError(f"{os.fspath(path)}: {error}") from None

@@ -33,9 +33,11 @@ _DELAYS = {"latency", "switch_latency", "overhead", "bucket_overhead", "launch"}
 _HEADER = "# dectool cluster file. Numbers without a unit are bytes, seconds and bytes per second."
 
 
-def read(path: str | os.PathLike[str], keys: Collection[str]) -> tuple[dict[str, Any], list[str]]:
+def read(
+    path: str | os.PathLike[str], keys: Collection[str], encoding: str | None
+) -> tuple[dict[str, Any], list[str]]:
     """Return the arguments of ``Fabric`` in a file with these top-level keys, and any warnings."""
-    with Source(path).text() as stream:
+    with Source(path, encoding, "FILE:encoding=NAME").text() as stream:
         text = stream.read(MAX_CHARACTERS + 1)
     if len(text) > MAX_CHARACTERS:
         raise ArgumentError(f"the file is larger than {MAX_CHARACTERS >> 20} MiB, the limit")

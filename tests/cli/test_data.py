@@ -29,3 +29,14 @@ def test_options_of_files(refused, tmp_path):
     assert "--gaps fill must be error, drop" in refused("data --gaps fill", path)
     text = refused("solve EXTRA --problem digits --label last")
     assert "--label last applies" in text
+
+
+def test_a_file_in_another_encoding(cli, refused, tmp_path):
+    path = tmp_path / "pets.csv"
+    path.write_text("a,y\n" + "1.5,кот\n2.5,пёс\n" * 4, "cp1251")
+    assert "--encoding" in refused("data", path)
+    found = json.loads(cli("data --json --encoding cp1251", path).stdout)
+    assert found["classes"] == {"кот": 4, "пёс": 4}
+    assert (
+        cli("solve extra -n 2 --steps 2 --lr 0.1 --encoding cp1251 --problem", path).exit_code == 0
+    )

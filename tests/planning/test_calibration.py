@@ -106,7 +106,6 @@ FORMS: dict[str, Callable[[str], str | bytes]] = {
     "kubectl": prefixed("2025-01-02T03:04:05.678Z "),
     "pasted": lambda text: text.replace("# ", "").replace("  ", "\xa0 "),
     "windows": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
-    "powershell": lambda text: text.encode("utf-16"),
     "gzip": lambda text: gzip.compress(text.encode()),
     "debug in rows": lambda text: text.replace(" -1 ", f" -1{INFO}{INFO} "),
     "debug, prefixed": lambda text: prefixed("0: ")(text.replace("float ", f"float{INFO} ")),
@@ -122,6 +121,13 @@ FORMS: dict[str, Callable[[str], str | bytes]] = {
 @pytest.mark.parametrize("form", FORMS)
 def test_logs_are_read_as_users_have_them(write: Write, form: str) -> None:
     assert_is_the_allreduce(calibrate(write(FORMS[form](log()))))
+
+
+def test_a_log_from_powershell_needs_its_encoding(write: Write) -> None:
+    path = write(log().encode("utf-16"))
+    with pytest.raises(DataError, match=r"encoding= \(--encoding"):
+        calibrate(path)
+    assert_is_the_allreduce(calibrate(path, encoding="utf-16"))
 
 
 def test_json_of_nccl_tests(write: Write) -> None:

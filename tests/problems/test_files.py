@@ -140,13 +140,11 @@ PLAIN = "+1 1:0.5 3:2\n-1 2:1\n"
 
 FORMS = {
     "BOM": PLAIN.encode("utf-8-sig"),
-    "UTF-16": PLAIN.encode("utf-16"),
-    "UTF-16 without a BOM": PLAIN.encode("utf-16-le"),
     "Windows lines": PLAIN.replace("\n", "\r\n").encode(),
     "old Mac lines": PLAIN.replace("\n", "\r").encode(),
     "tabs": PLAIN.replace(" ", "\t").encode(),
     "qid": PLAIN.replace("1 ", "1 qid:7 ").encode(),
-    "comments in Latin-1": ("# größe\n\n" + PLAIN.replace("\n", " # note 9:9\n")).encode("latin-1"),
+    "comments": ("# größe\n\n" + PLAIN.replace("\n", " # note 9:9\n")).encode(),
     "columns from 0": b"+1 0:0.5 2:2\n-1 1:1\n",
     "gzip": gzip.compress(PLAIN.encode()),
     "bzip2": bz2.compress(PLAIN.encode()),
@@ -162,6 +160,17 @@ def test_libsvm_files_as_people_have_them(tmp_path, form):
     assert data.X.tolist() == [[0.5, 0, 2], [0, 1, 0]]
     assert data.y.tolist() == [1, -1]
     assert (data.name, data.reading.format) == ("a9a", "libsvm")
+
+
+@pytest.mark.parametrize("read", [problems.load_libsvm, problems.load_data])
+@pytest.mark.parametrize("encoding", ["cp1251", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("before", [0, 1000])
+def test_libsvm_files_in_another_encoding(tmp_path, read, encoding, before):
+    path = tmp_path / "pets"
+    path.write_text(f"dog 1:1 # {'x' * 99}\n" * before + "dog 1:2\nкот 2:1\n", encoding)
+    with pytest.raises(DataError, match=r"pets is not utf-8 text.*encoding="):
+        read(path)
+    assert read(path, encoding=encoding).classes == ("dog", "кот")
 
 
 def test_libsvm_from_a_zip_and_a_pipe(tmp_path):

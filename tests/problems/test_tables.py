@@ -68,11 +68,49 @@ def test_the_same_table(tmp_path, text):
     assert (data.X.tolist(), data.y.tolist()) == (X, Y)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "latin-1", "cp1252"])
-def test_encodings(tmp_path, encoding):
-    data = load(tmp_path, PLAIN.replace("a", "größe"), encoding=encoding)
-    assert data.features == ("größe", "b")
-    assert data.X.tolist() == X
+@pytest.mark.parametrize("read", [problems.load_data, problems.load_csv])
+@pytest.mark.parametrize(
+    ("encoding", "name"),
+    [
+        ("cp1252", "größe"),
+        ("cp1251", "размер"),
+        ("gbk", "尺寸"),
+        ("utf-16", "尺寸"),
+        ("utf-16-le", "size"),
+        ("utf-16-be", "size"),
+        ("utf-32", "size"),
+    ],
+)
+def test_another_encoding_than_utf_8_must_be_named(tmp_path, read, encoding, name):
+    path = tmp_path / "table.csv"
+    path.write_text(PLAIN.replace("a", name), encoding)
+    with pytest.raises(DataError, match=r"table.csv is not utf-8 text.*encoding= \(--encoding"):
+        read(path)
+    data = read(path, encoding=encoding)
+    assert (data.features, data.X.tolist()) == ((name, "b"), X)
+
+
+@pytest.mark.parametrize(
+    ("written", "given"), [("utf-8", None), ("utf-8",) * 2, ("utf-16-le",) * 2]
+)
+def test_a_byte_order_mark_is_no_part_of_a_name(tmp_path, written, given):
+    path = tmp_path / "table.csv.gz"
+    path.write_bytes(gzip.compress(f"\ufeff{PLAIN}".encode(written)))
+    assert problems.load_data(path, encoding=given).features == ("a", "b")
+
+
+@pytest.mark.parametrize("large", [0, 10**9])
+def test_another_encoding_is_noticed_at_the_end_of_a_file(tmp_path, monkeypatch, large):
+    monkeypatch.setattr("dectool.tables._read._LARGE", large)
+    with pytest.raises(DataError, match="encoding="):
+        load(tmp_path, "a,y\n" + f"1.5,{'u' * 99}\n" * 4000 + "2.5,кот\n", encoding="cp1251")
+
+
+@pytest.mark.parametrize("encoding", ["klingon", "hex", 8])
+def test_an_unknown_encoding(tmp_path, encoding):
+    (tmp_path / "table.csv").write_text(PLAIN)
+    with pytest.raises(ArgumentError, match=f"encoding={encoding!r} is unknown"):
+        problems.load_data(tmp_path / "table.csv", encoding=encoding)
 
 
 def test_compression_is_found_whatever_the_name(tmp_path):
@@ -118,12 +156,13 @@ def test_columns_are_chosen_by_name_or_number(tmp_path):
         load(tmp_path, PLAIN, features=["1-3"])
 
 
-def test_a_word_alone_is_the_label_where_there_are_no_names(tmp_path):
-    with pytest.warns(RuntimeWarning, match=r"column 1 is taken as the label.*label_column=0"):
-        data = load(tmp_path, "T,2,8\nI,5,12\nT,4,11\n")
-    assert load(tmp_path, "2,8,T\n5,12,I\n4,11,T\n").X.tolist() == data.X.tolist()
-    assert (data.classes, data.X.tolist()) == (("I", "T"), [[2, 8], [5, 12], [4, 11]])
-    assert data.reading.notes == ("the label is column 1, the only non-numeric one",)
+def test_a_word_before_the_last_column_may_be_the_label_or_a_category(tmp_path):
+    text = "T,2,8\nI,5,12\nT,4,11\n"
+    with pytest.raises(DataError, match=r"label_column=0 or label_column=2 \(--label 1 or 3\)"):
+        load(tmp_path, text)
+    assert load(tmp_path, text, 2, categories="one-hot").y.tolist() == [8, 12, 11]
+    for data in (load(tmp_path, text, 0), load(tmp_path, "2,8,T\n5,12,I\n4,11,T\n")):
+        assert (data.classes, data.X.tolist()) == (("I", "T"), [[2, 8], [5, 12], [4, 11]])
 
 
 def test_classes_that_look_alike_are_told(tmp_path):
@@ -214,37 +253,43 @@ def test_random_bytes_are_refused_in_words(tmp_path_factory, content):
     assert "data.csv" in message
 
 
-@pytest.mark.parametrize("module", ["pandas", None])
-def test_large_tables_have_the_same_bits_however_they_are_read(tmp_path, monkeypatch, module):
+@pytest.mark.parametrize("marks", [",.", ";,"])
+def test_large_tables_have_the_same_bits_however_they_are_read(tmp_path, monkeypatch, marks):
     rng = np.random.default_rng(0)
     table = rng.normal(size=(200, 5)) * 10.0 ** rng.integers(-8, 8, size=(200, 1))
     text = "a,b,c,d,e,y\n" + "".join(
         ",".join(map(repr, map(float, row))) + f",{'uv'[k % 2]}\n" for k, row in enumerate(table)
     )
     monkeypatch.setattr("dectool.tables._read._LARGE", 0)
-    monkeypatch.setattr("dectool.tables._read.find_spec", lambda name: module)
     monkeypatch.setattr("dectool.tables._read._read_by_line", None)
+    text = text.translate(str.maketrans(",.", marks)).replace("v", '"v, jr."')
     data = load(tmp_path, text)
     assert (table == data.X).all()
-    assert data.y.tolist() == [0, 1] * 100
+    assert (data.classes, data.y.tolist()) == (("u", "v, jr."), [0, 1] * 100)
+    assert (table[:, [3, 1]] == load(tmp_path, text, features=["d", "b"]).X).all()
 
 
-@pytest.mark.parametrize("module", ["pandas", None])
-def test_the_numeric_label_of_a_large_table_may_come_first(tmp_path, monkeypatch, module):
+@pytest.mark.parametrize(
+    "text", ['a, y\n1234, "u"\n0.5, v\n', "a;y\n1.234;u\n0,5;v\n", 'a,y\n"1234,0",u\n"0,5",v\n']
+)
+def test_large_tables_have_the_same_quotes_and_digit_groups(tmp_path, monkeypatch, text):
     monkeypatch.setattr("dectool.tables._read._LARGE", 0)
-    monkeypatch.setattr("dectool.tables._read.find_spec", lambda name: module)
+    data = load(tmp_path, text)
+    assert (data.X.tolist(), data.classes) == ([[1234], [0.5]], ("u", "v"))
+
+
+def test_the_numeric_label_of_a_large_table_may_come_first(tmp_path, monkeypatch):
+    monkeypatch.setattr("dectool.tables._read._LARGE", 0)
     data = load(tmp_path, "label,a,b\n0,1.5,2.5\n1,3.5,4.5\n", "label")
     assert (data.X.tolist(), data.y.tolist()) == ([[1.5, 2.5], [3.5, 4.5]], [0, 1])
 
 
-@pytest.mark.parametrize("module", ["pandas", None])
 @pytest.mark.parametrize(
     ("line", "what"),
     [("1,2,0,9", "4 values"), ("1,0", "2 values"), ("1,,0", "column 2 is empty"), ("1,x,0", "'x'")],
 )
-def test_large_tables_have_the_same_faults(tmp_path, monkeypatch, module, line, what):
+def test_large_tables_have_the_same_faults(tmp_path, monkeypatch, line, what):
     monkeypatch.setattr("dectool.tables._read._LARGE", 0)
-    monkeypatch.setattr("dectool.tables._read.find_spec", lambda name: module)
     with pytest.raises(DataError, match=f"line 302: .*{what}"):
         load(tmp_path, "a,b,y\n" + "1.5,2.5,0\n" * 300 + line + "\n" + "1.5,2.5,0\n" * 5)
 
@@ -277,11 +322,9 @@ def test_a_line_that_counts_from_1_is_a_header_beside_a_unique_name(tmp_path, te
         ("gene,1,2,3,4,5,6\na,5,3,0,0,1,2\nb,4,4,1,1,0,0\n", "header", 2),
     ],
 )
-def test_a_doubtful_line_that_counts_from_1_is_read_with_a_warning(
-    tmp_path, text, reading, samples
-):
-    with pytest.warns(RuntimeWarning, match=f"line 1 .* read as a {reading}; .*header="):
-        assert len(load(tmp_path, text, 0).y) == samples
+def test_a_doubtful_line_that_counts_from_1_is_refused(tmp_path, text, reading, samples):
+    with pytest.raises(DataError, match=r"line 1: .* may be a header or data; .*header="):
+        load(tmp_path, text, 0)
     assert len(load(tmp_path, text, 0, header=reading == "header").y) == samples
 
 
@@ -323,11 +366,11 @@ def test_an_encoding_beyond_memory_names_its_cause(tmp_path, monkeypatch):
         problems.SoftmaxRegression.from_data(data, n=2)
 
 
-def test_a_long_first_line_that_only_counts_stays_a_sample_with_a_warning(tmp_path):
+def test_a_long_first_line_that_only_counts_is_refused(tmp_path):
     file = tmp_path / "numbered.csv"
     file.write_text("1,2,3,4,5,6\n" + "0.5,0.1,0.2,0.3,0.4,1\n" * 3)
-    with pytest.warns(RuntimeWarning, match=r"counts from 1 to 6.*header=True"):
-        assert len(problems.load_csv(file).y) == 4
+    with pytest.raises(DataError, match=r"1, 2, 3, 4, 5, 6 may be a header.*header=True"):
+        problems.load_csv(file)
     assert len(problems.load_csv(file, header=False).y) == 4
 
 

@@ -9,7 +9,8 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from dectool.errors import ArgumentError, DectoolError
+from dectool.cli._specs import parse_network
+from dectool.errors import ArgumentError, DataError, DectoolError
 from dectool.sim import Codec, Fabric, Link
 
 SAMPLES = Path(__file__).parent / "clusters"
@@ -61,7 +62,12 @@ def test_round_trip(fabric, tmp_path):
 def test_files_saved_on_windows(encoding, tmp_path):
     text = (SAMPLES / "v1_nodes.toml").read_text("utf-8").replace(' "50us', '\xa0"50 µs')
     (tmp_path / "c.toml").write_text(text, encoding, newline="\r\n")
-    assert Fabric.load(tmp_path / "c.toml") == STORED["v1_nodes"]
+    given = None if encoding == "utf-8-sig" else encoding
+    assert Fabric.load(tmp_path / "c.toml", encoding=given) == STORED["v1_nodes"]
+    if given:
+        with pytest.raises(DataError, match="FILE:encoding=NAME"):
+            Fabric.load(tmp_path / "c.toml")
+        assert parse_network(f"{tmp_path / 'c.toml'}:encoding={given}") == STORED["v1_nodes"]
 
 
 def test_the_examples_of_the_manual_load(tmp_path):

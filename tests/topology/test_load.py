@@ -2,6 +2,7 @@
 
 import bz2
 import gzip
+import html
 import io
 
 import networkx as nx
@@ -52,7 +53,6 @@ FILES = {
     "4,1,Undirected,3\n1,3,Undirected,4\n",
     "data frame": ",from,to\n0,1,2\n1,2,3\n2,3,4\n3,4,1\n4,1,3\n",
     "networkx": "\n".join(nx.generate_edgelist(SQUARE)),
-    "UTF-16": EDGES.encode("utf-16"),
     "BOM": EDGES.encode("utf-8-sig"),
     "gzip": gzip.compress(EDGES.encode()),
     "bzip2": bz2.compress(EDGES.encode()),
@@ -85,6 +85,31 @@ def test_each_form_gives_the_graph(form, tmp_path):
     assert t.is_symmetric
     assert t.is_doubly_stochastic
     assert t.name == "square"
+
+
+CITIES = nx.path_graph(["Омск", "Уфа", "Тверь"])
+CITY_FILES = {
+    "edges": "Омск,Уфа\nУфа,Тверь\n",
+    "matrix": nx.to_pandas_adjacency(CITIES).to_csv(),
+    "Pajek": "\n".join(nx.generate_pajek(CITIES)),
+    "GraphML": html.unescape("\n".join(nx.generate_graphml(CITIES))),
+}
+
+
+@pytest.mark.parametrize("encoding", ["cp1251", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("form", CITY_FILES)
+def test_another_encoding_than_utf_8_must_be_named(form, encoding, tmp_path):
+    file = written(tmp_path / "cities.txt", CITY_FILES[form].encode(encoding))
+    with pytest.raises(DataError, match=r"not utf-8 text.*encoding= \(FILE:encoding=NAME"):
+        topology.load(file)
+    assert topology.load(file, encoding=encoding).labels == tuple(CITIES)
+    assert texts.parse_topology(f"{file}:encoding={encoding}", None).labels == tuple(CITIES)
+
+
+@pytest.mark.parametrize("encoding", ["windows-1251", "GBK"])
+def test_graphml_declares_its_own_encoding(encoding, tmp_path):
+    text = f"<?xml version='1.0' encoding='{encoding}'?>\n{CITY_FILES['GraphML']}"
+    assert topology.load(written(tmp_path / "g.xml", text.encode(encoding))).labels == tuple(CITIES)
 
 
 def test_small_tables_are_what_they_can_be(tmp_path):

@@ -17,12 +17,14 @@ MAX_CHARACTERS = 256 << 20
 _OPENING = re.compile(r'^[ \t]*\{\s*"(start|event|version|start_time|args|results)"', re.MULTILINE)
 
 
-def read_all(paths: Sequence[FilePath], ranks_per_node: int | None) -> list[Record]:
+def read_all(
+    paths: Sequence[FilePath], ranks_per_node: int | None, encoding: str | None
+) -> list[Record]:
     """Return the records in all logs; one of another operation is skipped, if others remain."""
     records, skipped = list[Record](), []
     for path in paths:
         try:
-            records += read(path, ranks_per_node)
+            records += read(path, ranks_per_node, encoding)
         except _nccl.UnusableError as error:
             skipped.append(str(error))
     if not records:
@@ -32,13 +34,15 @@ def read_all(paths: Sequence[FilePath], ranks_per_node: int | None) -> list[Reco
     return records
 
 
-def read(path: FilePath, ranks_per_node: int | None = None) -> Sequence[Record]:
+def read(
+    path: FilePath, ranks_per_node: int | None = None, encoding: str | None = None
+) -> Sequence[Record]:
     """Return the records in a log.
 
     Raises:
         DataError: The log is truncated, contradictory or unrelated; names the file and the line.
     """
-    source = Source(path)
+    source = Source(path, encoding)
     with source.text() as stream:
         file, text = source.name, stream.read(MAX_CHARACTERS + 1).replace("\xa0", " ")
     if len(text) > MAX_CHARACTERS:

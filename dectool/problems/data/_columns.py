@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from dectool._io._source import Source
 from dectool._utils._text import nearest
-from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, DataError
 from dectool.problems.data._reading import Column
 from dectool.tables import Shape
@@ -58,7 +57,7 @@ def find_label(source: Source, shape: Shape, wanted: int | str | None, notes: li
 
     Raises:
         ArgumentError: There is no such column.
-        DataError: The guessed column is empty.
+        DataError: The guessed column is empty, or two columns may be the label.
     """
     if wanted is not None:
         return _select_columns(source, shape, "label_column", wanted)[0]
@@ -74,18 +73,13 @@ def find_label(source: Source, shape: Shape, wanted: int | str | None, notes: li
     words = [j for j in data if shape.kinds[j] == "text"]
     if data[-1] in called:
         return data[-1]
-    if not (called or (not shape.names and len(words) == 1)):
-        label, why = data[-1], "the last one"
-    elif called:
-        label, why = called[0], "by its name"
-    else:
-        label, why = words[0], "the only non-numeric one"
-        if label != data[-1]:
-            warn(
-                f"{source.name} has no header, and {shape.column(label)} is taken as the label "
-                f"because it is {why}; pass label_column={label} to confirm that, or "
-                "label_column='last' (--label)"
-            )
+    if not shape.names and len(words) == 1 and words[0] != data[-1]:
+        raise DataError(
+            f"{source.name} has no header, and the label may be {shape.column(words[0])}, the only "
+            f"non-numeric one, or the last; specify which with label_column={words[0]} or "
+            f"label_column={data[-1]} (--label {words[0] + 1} or {data[-1] + 1})"
+        )
+    label, why = (called[0], "by its name") if called else (data[-1], "the last one")
     notes.append(f"the label is {shape.column(label)}, {why}")
     return label
 

@@ -52,15 +52,12 @@ def load_csv(
         label_column: Index of the label column, negative from the end; or its name in the header,
             "first", "last", or its 1-based number as a string. ``None`` selects a column with a
             common label name ("label", "target", "class", "y" and the like), and otherwise the last
-            column. In a file without a header and with one column of text, it selects that column,
-            and warns unless it is the last.
+            column. A file without a header needs it if its only column of text is not the last.
         header: Whether the first line contains column names; ``None`` to detect it. A line that
-            counts from 1, such as ``kind,1,2,3``, is a header only if it has a name that does not
-            recur in its column, and if it counts to 6 or more or the columns have no integers. A
-            doubtful line warns.
+            may be either, such as ``kind,1,2,3``, raises an error.
         delimiter: The character between values; " " for any number of spaces and tabs.
         decimal: The decimal mark, "." or ",".
-        encoding: Text encoding, such as "latin-1"; ``None`` to detect it.
+        encoding: Text encoding, such as "cp1252" or "utf-16"; ``None`` for UTF-8.
         features: The feature columns, specified like ``label_column`` or as ranges such as "2-5";
             ``None`` for all others.
         missing: How to handle missing values: "error", "drop" to skip the line, "mean" to impute
@@ -74,7 +71,7 @@ def load_csv(
     Raises:
         DataError: The file is empty, or a line is malformed (missing, extra or non-numeric value,
             NaN or infinity). The message gives the file, the line number, the offending value and
-            the fix.
+            the fix. Also if the file has another encoding, or its header or label is ambiguous.
         ArgumentError: There is no such label column, or the one-hot encoding exceeds the memory.
         FileNotFoundError: There is no such file.
 

@@ -39,7 +39,7 @@ def load_data(
         header: Whether the first line of a table contains column names.
         delimiter: Character between the cells of a table.
         decimal: Decimal mark of a table, "." or ",".
-        encoding: Text encoding; ``None`` to detect it.
+        encoding: Text encoding, such as "cp1252" or "utf-16"; ``None`` for UTF-8.
         features: For a table, the feature columns; for sparse data, the number of features.
         missing: How to handle missing values in a table.
         categories: How to handle categorical features in a table.

@@ -49,7 +49,7 @@ def load_libsvm(
             of the sparse matrix.
         zero_based: Whether feature indices start at 0, as scikit-learn writes them, instead of 1.
             ``None`` assumes so if the file contains an index 0.
-        encoding: Text encoding, such as "latin-1"; ``None`` to detect it.
+        encoding: Text encoding, such as "cp1252" or "utf-16"; ``None`` for UTF-8.
 
     Raises:
         DataError: The file is empty, or a line is malformed. The message gives the file, the line

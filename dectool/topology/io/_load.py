@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import warnings
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 GIVEN = "given"
 """The value of ``weights`` that uses the file's weights as W."""
+_XML_ENCODING = re.compile(rb"""\s*<\?xml[^>]*\sencoding *= *["']([\w.-]+)""")
 
 
 def load(
@@ -36,6 +38,7 @@ def load(
     weights: Weights | None = None,
     directed: bool | None = None,
     key: str | None = None,
+    encoding: str | None = None,
     name: str | None = None,
     require_connected: bool = True,
 ) -> Topology:
@@ -53,7 +56,7 @@ def load(
     Parallel edges are merged. Other formats, such as adjacency lists, DOT and GEXF, raise an error
     that names them.
 
-    Text files may be compressed, use any common encoding, and have decimal commas. A matrix of 0
+    Text files may be compressed, and have decimal commas. A matrix of 0
     and 1 is an adjacency matrix, where A[u, v] = 1 means that u sends to v. A matrix whose rows or
     columns sum to 1 is the mixing matrix W itself, and is passed to ``from_matrix``. Nodes become
     ranks as in ``from_graph``; matrix rows keep their order.
@@ -68,6 +71,8 @@ def load(
             stay so, with a warning. Default: as the file declares; if it does not, edges and
             triangular adjacency matrices are undirected.
         key: Name of the array in a ``.npz`` or ``.mat`` file with several square ones.
+        encoding: Text encoding, such as "cp1252" or "utf-16". Default: UTF-8, or what GraphML
+            declares.
         name: Name for messages; default: the file name without extensions.
         require_connected: Whether to reject a graph that is not (strongly) connected.
 
@@ -86,7 +91,7 @@ def load(
     """
     path = expand_home(path)
     directed = None if directed is None else bool(directed)
-    found, title = _read(os.fspath(path), key)
+    found, title = _read(os.fspath(path), key, encoding)
     name = note_file_title(title) if name is None else name
     options: dict[str, Any] = {"name": name, "require_connected": require_connected}
     if isinstance(found, Listed):
@@ -113,7 +118,7 @@ def load(
     return from_graph(found, weights=DEFAULT if weights is None else weights, **options)
 
 
-def _read(path: str, key: str | None) -> tuple[Listed | Named, str]:
+def _read(path: str, key: str | None, encoding: str | None) -> tuple[Listed | Named, str]:
     """Return the content of a file, and its title."""
     # Imported lazily to cut startup time, since most programs read no file.
     from dectool.topology.io._array_files import read_archive, read_binary
@@ -122,12 +127,14 @@ def _read(path: str, key: str | None) -> tuple[Listed | Named, str]:
         matrix = read_archive(path, key)
         if matrix is not None:
             return Named(matrix, None), os.path.splitext(os.path.basename(path))[0]
-    source = Source(path)
+    source = Source(path, encoding, "FILE:encoding=NAME")
     with source.binary() as stream:
         first = stream.read(512)
     matrix = read_binary(source, first, key)
     if matrix is not None:
         return Named(matrix, None), source.title
+    if encoding is None and (declared := _XML_ENCODING.match(first)):
+        source.encoding = declared[1].decode()
     return _parse(source), source.title
 
 
@@ -144,7 +151,7 @@ def _parse(source: Source) -> Listed | Named:
     if (matrix := read_market(name, text)) is not None:
         return Named(matrix, None)
     if text.lstrip().startswith("<"):
-        return read_graphml(source)
+        return read_graphml(name, text)
     check_signature(name, text)  # before GML, since DOT has lines "graph [" too
     if is_gml(text):
         return read_gml(name, text)

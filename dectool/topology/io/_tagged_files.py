@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import html
-import io
 import re
 from typing import Any
 
-from dectool._io._source import Source
 from dectool.errors import DataError
 from dectool.topology.io._listed import Link, Listed, rename_nodes
 
@@ -107,7 +105,7 @@ def _gml_error(name: str, line: int, fault: str) -> DataError:
     return DataError(f"{name}, line {line}, is not valid GML: {fault}")
 
 
-def read_graphml(source: Source) -> Listed:
+def read_graphml(name: str, text: str) -> Listed:
     """Parse GraphML. Nodes are named by their ids.
 
     Raises:
@@ -117,16 +115,15 @@ def read_graphml(source: Source) -> Listed:
 
     import networkx as nx
 
-    with source.binary() as stream:
-        content = stream.read().lstrip()
+    content = text.lstrip()
     try:
-        _check_one_graph(source.name, ElementTree.fromstring(content))
-        graph = nx.read_graphml(io.BytesIO(content), force_multigraph=True)
+        _check_one_graph(name, ElementTree.fromstring(content))
+        graph = nx.parse_graphml(content, force_multigraph=True)
     except DataError:
         raise
     except (nx.NetworkXError, ElementTree.ParseError, LookupError, TypeError, ValueError) as error:
         raise DataError(
-            f"{source.name} is XML, but not GraphML that networkx can read: {error}; write it "
+            f"{name} is XML, but not GraphML that networkx can read: {error}; write it "
             "with networkx.write_graphml"
         ) from None
     default = graph.graph["edge_default"].get("weight")
