@@ -80,7 +80,7 @@ def _read_in_bulk(
         return float(names.setdefault(name, len(names)))
 
     # With usecols, NumPy would not check the width of each line; len accepts any cell.
-    converters: dict[int, Any] = dict.fromkeys(set(range(shape.width)) - set(numbers), len)
+    converters: dict[Any, Any] = dict.fromkeys(set(range(shape.width)) - set(numbers), len)
     converters.update(dict.fromkeys(texts, code))
     with source.text() as stream:
         try:
