@@ -94,7 +94,7 @@ class GPU(ComputeModel):
     jitter: float = 0.02
     source: str = ""
 
-    _revision: ClassVar[int] = 2  # studies repeat the runs that another one has stored
+    _revision: ClassVar[int] = 2  # a part of the keys of stored runs, so it never changes
 
     def __post_init__(self) -> None:
         """Check the arguments, and convert units."""

@@ -1,6 +1,6 @@
-"""Stored runs stay valid: results and defaults change only with the number in their keys.
+"""Stored runs stay valid: results and defaults change only in a version that repeats old runs.
 
-``python -m tests.released.test_results`` records them, once that number has risen.
+``python -m tests.released.test_results`` records them, once ``OLDEST_VALID`` has risen.
 """
 
 import importlib
@@ -13,7 +13,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.studies._storage import RESULTS
+from dectool._experiments.studies._versions import OLDEST_VALID, parse_release
 from dectool._user_code.hashing._hashing import list_defaults
 
 torch = pytest.importorskip("torch")
@@ -21,7 +21,7 @@ from dectool import optim  # noqa: E402
 from dectool.optim._params._spans import auto_bytes  # noqa: E402
 
 FILE = Path(__file__).with_name("results.json")
-ADVICE = "raise RESULTS and record the results again; see tests/released/README.md"
+ADVICE = "raise OLDEST_VALID and record the results again; see tests/released/README.md"
 LINK = {"network": sim.AlphaBeta(1e-4, 1e6), "compute": sim.Exponential(0.01), "processes": 1}
 
 
@@ -83,15 +83,19 @@ def list_changes(recorded):
 
 def test_results_change_only_with_their_number():
     recorded = json.loads(FILE.read_text())
-    assert recorded["number"] == RESULTS, ADVICE
+    assert recorded["version"] == OLDEST_VALID, ADVICE
     assert list_changes(recorded) == [], ADVICE
 
 
 def record():
-    """Write the file, unless results have changed under the same number."""
-    if FILE.exists() and (recorded := json.loads(FILE.read_text()))["number"] == RESULTS:
-        assert list_changes(recorded) == [], ADVICE
-    content = {"number": RESULTS, "results": compute_results(), "defaults": collect_defaults()}
+    """Write the file, unless results have changed since a release that stores valid runs."""
+    if parse_release(dectool.__version__) != parse_release(OLDEST_VALID):
+        assert list_changes(json.loads(FILE.read_text())) == [], ADVICE
+    content = {
+        "version": OLDEST_VALID,
+        "results": compute_results(),
+        "defaults": collect_defaults(),
+    }
     FILE.write_text(json.dumps(content, indent=1) + "\n")
 
 

@@ -4,6 +4,7 @@ import dataclasses
 import importlib.util
 import json
 import linecache
+import shutil
 import sys
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.studies import _earlier_runs, _execution, _storage
+from dectool._experiments.studies import _earlier_runs, _execution, _storage, _versions
 from dectool._user_code import _modules
 from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool._user_code.hashing._hashing import Hasher
@@ -101,14 +102,14 @@ def solve(directory, **options):
     return run
 
 
-def test_only_the_number_of_the_results_repeats_a_run(tmp_path, monkeypatch, capsys):
+def test_only_a_version_that_corrects_results_repeats_a_run(tmp_path, monkeypatch):
     file = tmp_path / solve(tmp_path).directory / "result.json"
     file.write_text(file.read_text().replace("completed", "stored"))
-    monkeypatch.setattr("importlib.metadata.version", lambda name: "9.0.0")
+    monkeypatch.setattr(dectool, "__version__", "9.0.0")
     assert solve(tmp_path).status == "stored"
-    monkeypatch.setattr(_storage, "RESULTS", _storage.RESULTS + 1)
-    assert solve(tmp_path, progress=True).status == "completed"
-    assert "repeated: this version of dectool computes other results" in capsys.readouterr().err
+    monkeypatch.setattr(_versions, "OLDEST_VALID", "9.0.0")
+    with pytest.warns(dectool.errors.AdviceWarning, match="computed again"):
+        assert solve(tmp_path).status == "completed"
 
 
 def store_earlier(directory, name, outcome):
@@ -118,24 +119,22 @@ def store_earlier(directory, name, outcome):
 
 # The released versions give the run these keys on Python 3.11.
 @pytest.mark.parametrize("key", ["626211fbac18", "5306ba688112"], ids=["0.3", "0.4"])
-def test_an_earlier_run_of_an_algorithm_is_judged_by_the_present_tolerance(tmp_path, key):
+def test_an_earlier_run_of_an_algorithm_is_judged_by_the_present_tolerance(
+    tmp_path, monkeypatch, key
+):
     records = {"step": [0, 1, 2], "gap": [1.0, 0.0, 0.0], "consensus_error": [1.0, 0.5, 0.0]}
     outcome = {"status": "completed", "rate": 0.5, "reached": {"step": 1}, "records": records}
     store_earlier(tmp_path, f"Gossip-seed-0-{key}", outcome)
+    with pytest.warns(dectool.errors.AdviceWarning, match="computed again"):
+        repeated = solve(tmp_path)
+    assert len(repeated.records["step"]) == 21
+    shutil.rmtree(tmp_path / repeated.directory)
+    monkeypatch.setenv("DECTOOL_REUSE_OLD_RUNS", "1")
     for _ in range(2):
         run = solve(tmp_path)
         assert (run.rate, run.reached["step"]) == (0.5, 2)
     assert [*tmp_path.glob("runs/G*")] == [tmp_path / run.directory]
     assert len(solve(tmp_path, steps=21).records["step"]) == 22
-
-
-def test_an_earlier_run_with_minibatches_needs_its_sampler():
-    def judge(sampler):
-        job = partial(print, dectool.comparison.Run("", "", "", "", 0, ""), {"sampler": sampler})
-        match = _earlier_runs.Match("", "0.4", job, [])
-        return _earlier_runs._judge_solve(match, {"status": "completed"})
-
-    assert (judge("legacy"), judge("philox")) == ("", "the generator of minibatches has changed")
 
 
 def train(comm, strategy, steps, size):
@@ -149,8 +148,9 @@ def train(comm, strategy, steps, size):
 
 
 @pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
-def test_an_earlier_run_of_training_holds_if_its_buckets_do(tmp_path, monkeypatch, capsys, version):
+def test_an_earlier_run_of_training_is_reused_on_request(tmp_path, monkeypatch, version):
     pytest.importorskip("torch")
+    monkeypatch.setenv("DECTOOL_REUSE_OLD_RUNS", "1")
 
     def store_instead(root, trial):
         """Store the run as that version did; the key of a function depends on Python's."""
@@ -164,12 +164,10 @@ def test_an_earlier_run_of_training_holds_if_its_buckets_do(tmp_path, monkeypatc
         return _storage.find_place(root, trial)
 
     monkeypatch.setattr(_execution, "find_place", store_instead)
-    options = {"n": 2, "seeds": 1, "steps": 1, "equal": "steps", "processes": 1, "progress": True}
+    options = {"n": 2, "seeds": 1, "steps": 1, "equal": "steps", "processes": 1}
     options["sweep"] = {"size": [1 << 20, 2 << 20]}
     runs = dectool.compare(["awc"], train, directory=tmp_path, **options)
-    assert [run.records["loss"][-1] for run in runs] == [7.0, 1.0]
-    reason = f"of a model of 2.1 MB have changed since dectool {version[:3]}"
-    assert reason in capsys.readouterr().err
+    assert [run.records["loss"][-1] for run in runs] == [7.0, 7.0]
 
 
 def test_a_script_has_the_key_of_version_0_4():

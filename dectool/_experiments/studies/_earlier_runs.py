@@ -1,4 +1,4 @@
-"""Finds the runs that versions 0.3 and 0.4 have stored, and decides which of them still hold.
+"""Finds the runs that versions 0.3 and 0.4 have stored, for a user who reuses old runs.
 
 Their keys are hashes of the version and the job, with functions by their bytecode and objects by
 the order of their fields.
@@ -10,7 +10,6 @@ import dataclasses
 import itertools
 import json
 import os
-import random
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -31,7 +30,6 @@ from dectool._user_code.hashing._hashing import (
 from dectool._utils._fields import list_fields
 from dectool._utils._origin import is_dectool
 from dectool.comparison._run import Run
-from dectool.problems._samplers import LEGACY
 
 if TYPE_CHECKING:
     from dectool._experiments.studies._execution import Execution
@@ -57,12 +55,6 @@ _TOLERANCE = {"gap": 1e-6}
 """The default of both versions."""
 
 _BOOKKEEPING = ("__doc__", "__firstlineno__", "__slotnames__", "__dataclass_fields__", "_abc_impl")
-_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
-
-_SCRIPT_WARNING = (
-    "some runs of the script were stored by dectool 0.3 or 0.4; use a new directory if it uses "
-    "FSDP, reduces gradients itself or divides the optimizer's step among ranks"
-)
 
 
 def fingerprint_earlier(value: Any) -> str:
@@ -75,15 +67,11 @@ class Match(NamedTuple):
 
     Attributes:
         key: The digits in the name of its directory.
-        version: "0.3" or "0.4".
         job: The job, as this version has it.
-        objects: All that the job refers to.
     """
 
     key: str
-    version: str
     job: partial[Any]
-    objects: list[Any]
 
 
 @final
@@ -107,41 +95,17 @@ class EarlierRuns:
             hasher = Hasher(partial(_list_parts, version), root)
             for earlier in _list_forms(job, version, hasher):
                 if (key := hasher.digest((f"{version}.0", earlier)).hex()[:12]) in keys:
-                    return Match(key, version, job, [value for value, _ in hasher.known.values()])
+                    return Match(key, job)
         return None
 
-    def update(self, match: Match, trial: Trial, outcome: Outcome) -> Outcome | str:
-        """Return a stored outcome as this version would have it, or why it may be another."""
-        settings = match.job.args[-1]
-        if settings["backend"] not in ("stacked", "sim", "sim-processes"):
-            reason = "communication between processes has changed"
-        elif any(getattr(value, "collectives", None) for value in _list_own(match)):
-            reason = "the times of calibrated collectives have changed"
-        elif _is_solve(match.job):
-            reason = _judge_solve(match, outcome)
-        else:
-            reason = self._judge_training(match, trial)
-        if reason:
-            return f"{reason} since dectool {match.version}"
+    def update(self, match: Match, trial: Trial, outcome: Outcome) -> Outcome:
+        """Return a stored outcome with the entries that this version has."""
         if _is_solve(match.job):
             return _update_solve(outcome, tolerance=match.job.args[-2])
-        if "logs" not in outcome:
+        if "logs" not in outcome or not (model := self._measure_model(match, trial)):
             return outcome
-        model = self._measure_model(match, trial)
         facts = {"shapes": json.loads(model["shapes"]), "model_bytes": model["bytes"]}
-        # Nothing in the outcome of a script shows whether a correction concerns it.
-        warnings = f"{outcome['warnings']}\n{_SCRIPT_WARNING}".strip()
-        return {**outcome, "warnings": warnings, "facts": json.dumps(facts)}
-
-    def _judge_training(self, match: Match, trial: Trial) -> str:
-        if match.job.args[-1]["faults"]:
-            return "the recovery from faults has changed"
-        if (size := self._measure_model(match, trial).get("bytes")) is None:
-            return "the buckets of some models have changed"
-        # Smaller models are one bucket in all versions, and those in between have the same ones.
-        if size <= 1 << 20 or 64 << 20 <= size <= 800 << 20:
-            return ""
-        return f"the buckets, and so the times, of a model of {size / 1e6:.3g} MB have changed"
+        return {**outcome, "facts": json.dumps(facts)}
 
     def _measure_model(self, match: Match, trial: Trial) -> Outcome:
         """Return the "bytes" and "shapes" of a model from the start of a run, or nothing."""
@@ -167,10 +131,6 @@ def _is_solve(job: partial[Any]) -> bool:
     return bool(job.args) and isinstance(job.args[0], Run)
 
 
-def _list_own(match: Match) -> list[Any]:
-    return [value for value in match.objects if is_dectool(type(value).__module__)]
-
-
 def _list_forms(job: partial[Any], version: str, hasher: Hasher) -> Iterator[partial[Any]]:
     """Yield the jobs that a version may have had in place of one."""
     if not _is_solve(job):
@@ -185,26 +145,6 @@ def _list_forms(job: partial[Any], version: str, hasher: Hasher) -> Iterator[par
 
         hasher.known[id(solve)] = solve, bytes.fromhex(text)
         yield partial(solve, *solved, limits, options)
-
-
-def _judge_solve(match: Match, outcome: Outcome) -> str:
-    """Return what has changed in the results of an algorithm, or nothing."""
-    has_users_code = any(map(is_users, match.objects))
-    # Version 0.3 also charged less time for minibatch gradients at several points.
-    samplers = (None, LEGACY) if match.version == "0.4" else (None,)
-    if match.job.args[-1].get("sampler") not in samplers:
-        return "the generator of minibatches has changed"
-    if "duration" in match.job.args[-1]:
-        return "the steps of a run with a duration have changed"
-    if has_users_code and match.version == "0.3":
-        return "the results of custom algorithms and problems have changed"
-    if has_users_code and any(isinstance(value, _GENERATORS) for value in match.objects):
-        return "the random numbers of a generator that your code holds have changed"
-    if outcome["status"] == "refused":
-        return "the checks of a run have changed"
-    if outcome["status"] == "diverged" and np.isnan(outcome["records"]["gap"]).all():
-        return "the test for divergence has changed"
-    return ""
 
 
 def _update_solve(outcome: Outcome, tolerance: Mapping[str, float]) -> Outcome:

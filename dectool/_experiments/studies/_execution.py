@@ -21,9 +21,11 @@ from dectool._experiments.studies._in_job import TaskStudy
 from dectool._experiments.studies._progress import StudyProgress
 from dectool._experiments.studies._storage import Reader, find_place, lock_directory
 from dectool._experiments.studies._trial import Group, Outcome, Stored, Trial
+from dectool._experiments.studies._versions import TOO_OLD
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._runtime._pool import TIMEOUT
 from dectool._utils._cores import simulation_cores
+from dectool._utils._warnings import warn
 from dectool.backends._jobs._worker_messages import Job
 from dectool.backends._jobs._workers import Results, WorkerPool
 from dectool.comparison._run import Run
@@ -48,6 +50,7 @@ class Execution:
     shares_runs: bool = False
     _shared: StudyProgress | None = field(default=None, repr=False, compare=False)
     _models: dict[str, Outcome] = field(default_factory=dict, repr=False, compare=False)
+    _said: set[str] = field(default_factory=set, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         """Check the number of processes."""
@@ -158,6 +161,9 @@ class Execution:
 
         ``made`` has outcomes by number that only need to be stored; new ones are added to it.
         """
+        if TOO_OLD in found and TOO_OLD not in self._said:  # a study may have many batches
+            self._said.add(TOO_OLD)
+            warn(TOO_OLD, always=True)
         with ExitStack() as stack:
             progress = self._shared
             if progress is None or self.progress is False:

@@ -14,16 +14,17 @@ import numpy as np
 from dectool._experiments.solving._inputs import Sources
 from dectool._experiments.solving.records._interrupt import attach_comparison, expect_errors
 from dectool._experiments.studies._cached_results import describe_conflict, find_conflict
-from dectool._experiments.studies._corrections import (
-    FAULTS,
-    RESUMED,
-    describe_resumed,
-    parse_release,
-)
 from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._review import SCHEDULES, Evidence, collect_evidence, review_runs
 from dectool._experiments.studies._storage import CACHED, FOREIGN, UNCHECKED
 from dectool._experiments.studies._trial import Outcome, Trial
+from dectool._experiments.studies._versions import (
+    RESUMED,
+    RESUMES_OLD,
+    is_old,
+    parse_release,
+    reuses_old_runs,
+)
 from dectool._utils._columns import select_numbers
 from dectool._utils._origin import get_version
 from dectool._utils._text import listing
@@ -71,8 +72,7 @@ def summarize(history: History, limits: Mapping[str, float], warned: Sequence[st
 
 def describe_sources(sources: Sources) -> Outcome:
     """Return the entries of an outcome that decide whether it is stored, and how long it holds."""
-    faults = {"classes": sorted(sources.faults), "events": sorted(sources.events)}
-    entries: dict[str, Any] = {FAULTS: json.dumps(faults)}
+    entries: dict[str, Any] = {}
     if resumed := sources.versions - {get_version()}:
         entries[RESUMED] = min(resumed, key=parse_release)
     if sources.inputs.digests or sources.inputs.unchecked:
@@ -124,7 +124,9 @@ def run_solves(
 
     def finish(run: Run, outcome: Outcome) -> Run:
         name = _identify(run)
-        texts = [*read_warnings(outcome), *describe_resumed(outcome, trials_by_name[name])]
+        texts = read_warnings(outcome)
+        if RESUMED in outcome and is_old(outcome[RESUMED]) and not reuses_old_runs():
+            texts.append(RESUMES_OLD)
         if function := find_conflict(outcome.get(CACHED, {}), cached):
             texts.append(describe_conflict(function))
         cached.update(outcome.get(CACHED, {}))

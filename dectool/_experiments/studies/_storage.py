@@ -16,11 +16,15 @@ from typing import IO, TYPE_CHECKING, final
 
 import numpy as np
 
-from dectool._experiments.studies._corrections import (
-    UNCORRECTED,
+from dectool._experiments.studies._versions import (
+    OLD_RUNS,
+    TOO_OLD,
     VERSION,
-    apply_corrections,
-    infer_version,
+    is_old,
+    keep_old_run,
+    locate_old_run,
+    read_version,
+    reuses_old_runs,
 )
 from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
@@ -48,9 +52,6 @@ from dectool.errors import ArgumentError, DataError
 if TYPE_CHECKING:
     from dectool._experiments.studies._earlier_runs import EarlierRuns
     from dectool._experiments.studies._trial import Outcome, Trial
-
-RESULTS = 1
-"""Rises when most runs would give another result; see tests/released/README.md."""
 
 MARKER = ".dectool-runs"
 """Name of the file that marks, and locks, a directory of runs."""
@@ -125,7 +126,9 @@ def find_place(root: Path, trial: Trial) -> Path:
     Paths in the key are relative to the working directory.
     """
     key = fingerprint(trial.job, os.getcwd())[:_KEY]
-    return root / f"{_name(trial.run, trial.detail)}-{key}"
+    place = root / f"{_name(trial.run, trial.detail)}-{key}"
+    old = locate_old_run(place)
+    return old if reuses_old_runs() and exists(old) else place
 
 
 def _name(run: Run, detail: str) -> str:
@@ -135,15 +138,22 @@ def _name(run: Run, detail: str) -> str:
 
 def name_run(run: Run, place: Path | None) -> Run:
     """Return a run with the name of its directory, if it has one."""
-    return run if place is None else replace(run, directory=f"runs/{place.name}")
+    return run if place is None else replace(run, directory=_name_directory(place))
+
+
+def _name_directory(place: Path) -> str:
+    """Return the path of a run's directory within that of its study."""
+    folder = f"runs/{OLD_RUNS}" if place.parent.name == OLD_RUNS else "runs"
+    return f"{folder}/{place.name}"
 
 
 def start_job(job: Callable[[Path | None], Outcome], place: Path | None) -> Outcome:
     """Return the outcome of a job that writes files, into an empty directory."""
     if place is not None:
-        # What an interrupted attempt has left, such as a checkpoint, must not be resumed from.
-        shutil.rmtree(place, ignore_errors=True)
         try:
+            keep_old_run(place)
+            # What an interrupted attempt has left, such as a checkpoint, must not be resumed from.
+            shutil.rmtree(place, ignore_errors=True)
             place.mkdir(parents=True)
         except OSError:  # the study goes on, and the save reports a disk that still fails
             place = None
@@ -183,16 +193,17 @@ def save(place: Path, outcome: Outcome, origin: str = "") -> Outcome:
         return outcome
     outcome = {VERSION: get_version(), **drop_unreadable(outcome)}
     content = {
-        "results": RESULTS,
+        "results": 1,  # without it, versions up to 0.11 would overwrite the run
         "origin": origin or os.getcwd(),
         "is_verified": True,  # the process that ran it had the code of its key
     }
     try:
+        if not is_old(outcome[VERSION]):  # else it is the old run itself, under its present key
+            keep_old_run(place)
         create_directory(place)
         x = _store_iterates(place, outcome.get("x"))
         entry = {"x": {"file": x.path.name, "dtype": x.dtype}} if x else {}
-        stored = {name: value for name, value in outcome.items() if name != UNCORRECTED} | entry
-        content |= {"format": _FORMAT if x else 1, "outcome": to_json(stored)}
+        content |= {"format": _FORMAT if x else 1, "outcome": to_json({**outcome, **entry})}
         with written_whole(place / "result.json") as temporary:
             temporary.write_text(json.dumps(content), encoding="utf-8")
     except OSError as error:
@@ -310,7 +321,7 @@ class Reader:
         }
         if stored and (match := earlier.match(trial.job, stored)) is not None:
             old = stored[match.key]
-            outcome = self.load(old, trial, is_earlier=True)
+            outcome = self.load(old, trial)
             outcome = outcome if isinstance(outcome, str) else earlier.update(match, trial, outcome)
             return _move(old, place, outcome)
         if has_namesakes:
@@ -325,7 +336,6 @@ class Reader:
         trial: Trial | None = None,
         *,
         unkeyed: Outcome | None = None,
-        is_earlier: bool = False,
     ) -> Outcome | str:
         """Return the outcome in a directory, or the reason why it cannot be used.
 
@@ -333,8 +343,11 @@ class Reader:
         error of the file system is raised, since repeating a run replaces it.
         """
         is_solve = unkeyed is not None or (trial is not None and not trial.run.training)
-        with suppress(*ABSENT, ValueError, KeyError, TypeError):
+        with suppress(*ABSENT, AttributeError, ValueError, KeyError, TypeError):
             content = json.loads((place / "result.json").read_bytes())
+            version = read_version(content["outcome"])
+            if is_old(version) and not reuses_old_runs():
+                return TOO_OLD
             here = self.origin
             origin = content.get("origin", here)
             inputs = content["outcome"].get("inputs", {})
@@ -346,8 +359,6 @@ class Reader:
                     with suppress(ValueError):  # it is on another drive
                         path = os.path.relpath(path)
                     return f"{path} has changed"
-            if not is_earlier and content["results"] != RESULTS:
-                return "this version of dectool computes other results; see its changelog"
             if trial and not content.get("is_verified"):
                 for name in find_used(trial.job).changes:
                     return f"workers of dectool 0.5 and earlier ignored your {'.'.join(name)}"
@@ -368,16 +379,15 @@ class Reader:
                         return "the file of the final iterates is missing"
                     outcome = {**outcome, "x": x}
                 check_stored(outcome)
-                outcome = {**outcome, VERSION: infer_version(outcome)}
-                outcome = {**outcome, "inputs": inputs} if inputs else outcome
-                return apply_corrections(outcome, trial)
+                outcome = {**outcome, VERSION: version}
+                return {**outcome, "inputs": inputs} if inputs else outcome
         return "the result is unreadable, or of a newer version"
 
     def load_namesakes(self, place: Path, trial: Trial) -> Iterator[tuple[Outcome, str]]:
         """Yield the valid outcome and the directory of each run with the same label."""
         for file in sorted(self._list_namesakes(place)):
             if isinstance(stored := self.load(file.parent, trial), Mapping):
-                yield stored, f"runs/{file.parent.name}"
+                yield stored, _name_directory(file.parent)
 
 
 def _compare_unkeyed(stored: Outcome, unkeyed: Outcome) -> str:

@@ -261,7 +261,7 @@ def _is_generated(kind: type, name: str, member: Any) -> bool:
 
 
 def list_revision(kind: type) -> list[tuple[str, int]]:
-    """Return the part of a key that marks one of dectool's classes whose results have changed."""
+    """Return the number that the stored keys of a few of dectool's classes include."""
     return [("revision", kind._revision)] if hasattr(kind, "_revision") else []
 
 

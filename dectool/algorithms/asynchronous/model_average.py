@@ -76,7 +76,7 @@ class AsynchronousModelAverage(CompressingWindowAlgorithm):
 
     needs: ClassVar[Needs] = EVERYBODY
     exact: ClassVar[bool] = False
-    _revision: ClassVar[int] = 2  # studies repeat the runs that another one has stored
+    _revision: ClassVar[int] = 2  # a part of the keys of stored runs, so it never changes
 
     def __post_init__(self) -> None:
         """Check the parameters."""

@@ -44,7 +44,7 @@ class FrozenAdam(Strategy[AdamState]):
     overlap: bool = field(default=True, repr=False, kw_only=True, metadata=OPTIONAL)
 
     _spans_per_bucket: ClassVar[int] = 1  # the size of its buckets, in those of a replica
-    _revision: ClassVar[int] = 2  # studies repeat the runs that another one has stored
+    _revision: ClassVar[int] = 2  # a part of the keys of stored runs, so it never changes
     tolerance = NEEDS_ALL_RANKS
     """It needs every rank."""
 
