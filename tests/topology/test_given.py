@@ -9,7 +9,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool.errors import ArgumentError, TopologyError
+from dectool.errors import AdviceWarning, ArgumentError, TopologyError
 
 W = topology.erdos_renyi(20, 0.3, seed=1).to_dense()
 SINKHORN = topology.random_digraph(9, 0.5, seed=2, weights="sinkhorn").to_dense()
@@ -76,12 +76,23 @@ def test_a_history_goes_on_with_its_order_of_ranks_or_not_at_all():
 # Weights of edges
 
 
+@pytest.mark.parametrize("weight", [7, 0.6, -0.1, "fast"])
+def test_weights_that_cannot_be_w_leave_one_reading(weight):
+    graph = nx.cycle_graph(5)
+    nx.set_edge_attributes(graph, weight, "weight")
+    with pytest.warns(AdviceWarning, match=f"such as {weight}, that cannot be mixing weights"):
+        W = topology.from_graph(graph).to_dense()
+    np.testing.assert_array_equal(W, topology.ring(5).to_dense())
+
+
 def test_weights_of_edges_are_used_when_asked_and_never_lost_in_silence():
     graph = nx.Graph()
     graph.add_weighted_edges_from([(1, 2, 0.3), (2, 3, 0.2), (3, 3, 0.8)])
-    with pytest.warns(RuntimeWarning, match=r"such as 0.3, which are not used.*weight='weight'"):
-        plain = topology.from_graph(graph)
-    assert plain.weights == "metropolis_hastings"
+    with pytest.raises(TopologyError, match=r"such as 0.3, that may be mixing.*weight='weight'"):
+        topology.from_graph(graph)
+    with pytest.raises(TopologyError, match=r"may be mixing.*from_graph"):
+        topology.as_schedule(graph)
+    assert topology.from_graph(graph, weights="metropolis_hastings").weight(0, 1) == 1 / 3
     given = topology.from_graph(graph, weight="weight")
     expected = [[0.7, 0.3, 0], [0.3, 0.5, 0.2], [0, 0.2, 0.8]]
     np.testing.assert_allclose(given.to_dense(), expected, rtol=1e-15)
@@ -189,8 +200,10 @@ def test_a_graph_given_as_a_matrix_of_weights_says_so():
     with pytest.raises(TopologyError, match=r"only 0 and 1.*topology.from_graph\(W\)"):
         topology.from_matrix(ones)
     np.testing.assert_array_equal(topology.from_graph(ones).to_dense(), topology.ring(5).to_dense())
-    with pytest.warns(RuntimeWarning, match=r"such as 3.0.*from_matrix"):
+    with pytest.warns(AdviceWarning, match=r"such as 3.0, that cannot be mixing weights"):
         topology.from_graph(3 * ones)
+    with pytest.raises(TopologyError, match=r"such as 0.5.*from_matrix"):
+        topology.from_graph(ones / 2)
     one_way = nx.to_numpy_array(nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)]))
     with pytest.raises(TopologyError, match=r'from_graph\(W, weights="uniform"\)'):
         topology.from_matrix(one_way)

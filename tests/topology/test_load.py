@@ -125,8 +125,8 @@ def test_small_tables_are_what_they_can_be(tmp_path):
 
 def test_weights_are_explained_by_their_user(tmp_path):
     listed = written(tmp_path / "edges.csv", "source,target,weight\n7,9,0.25\n9,8,0.5\n")
-    with pytest.warns(RuntimeWarning, match=r"such as 0.25.*weights='given'"):
-        assert topology.load(listed).weights == "metropolis_hastings"
+    with pytest.raises(TopologyError, match=r"such as 0.25.*weights='given'"):
+        topology.load(listed)
     given = topology.load(listed, weights="given")
     assert given.labels == (7, 8, 9)
     assert given.to_dense().tolist() == [[0.75, 0, 0.25], [0, 0.5, 0.5], [0.25, 0.5, 0.25]]

@@ -97,10 +97,10 @@ def test_a_count_includes_nodes_without_edges(load):
 
 
 def test_the_counts_of_a_tree_may_be_an_edge(load):
-    with pytest.warns(RuntimeWarning, match=r"4 3, is read as the node and edge counts; remove"):
-        assert arcs(load("4 3\n1 2\n1 3\n1 4\n")) == both([(0, 1), (0, 2), (0, 3)])
-    with pytest.warns(RuntimeWarning, match=r"5 4, is read as an edge; if it contains the node"):
-        assert arcs(load("5 4\n4 3\n3 2\n2 1\n1 5\n")) == both(RING)
+    for text in ("4 3\n1 2\n1 3\n1 4\n", "5 4\n4 3\n3 2\n2 1\n1 5\n", "3 9\n1 2\n2 3\n"):
+        with pytest.raises(DataError, match=f"line 1: {text[:3]} may be an edge, or the numbers"):
+            load(text)
+    assert arcs(load("5 4 {}\n4 3 {}\n3 2 {}\n2 1 {}\n1 5 {}\n")) == both(RING)
     assert load("source target\n4 3\n1 2\n1 3\n1 4\n").graph.number_of_edges() == 4
     assert load("2 1\n1 2\n", directed=True).size == 2
 
@@ -150,8 +150,8 @@ def test_directed_applies_to_matrices(write, load):
 
 
 def test_directed_cannot_orient_what_has_no_orientation(load):
-    with pytest.warns(RuntimeWarning, match=r"directed=True, but the file declares"):
-        assert arcs(load(saved(nx.write_graphml, nx.Graph(RING)), directed=True)) == both(RING)
+    with pytest.raises(TopologyError, match=r"directed=True, but the file declares"):
+        load(saved(nx.write_graphml, nx.Graph(RING)), directed=True)
     with pytest.raises(TopologyError, match=r"not connected with directed=True"):
         load(lines(RING[:-1]), directed=True, weights="uniform")
 

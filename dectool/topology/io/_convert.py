@@ -14,7 +14,7 @@ from dectool.topology._repair import repair
 from dectool.topology._topology import Topology
 from dectool.topology._validation import as_csr, check_support, is_matrix
 from dectool.topology.graphs._undirected import DEFAULT
-from dectool.topology.io._given_weights import read_adjacency, read_weights, warn_if_weighted
+from dectool.topology.io._given_weights import check_unused_weights, read_adjacency, read_weights
 from dectool.topology.io._labels import Named, as_listed, numbering, omit_default, unpack_table
 from dectool.topology.io._positions import read_positions
 from dectool.topology.weights._fastest import weigh_whole
@@ -49,7 +49,8 @@ def from_graph(
             "fastest_averaging" (see ``Topology.certified_gap``); a function of the graph (relabeled
             to ranks) that returns an (n, n) matrix; or a mapping {(i, j): W_ij} over ranks, i the
             receiver, where a missing self-weight becomes 1 - (row sum). Default:
-            "metropolis_hastings", with a warning if edges have weights, which it ignores.
+            "metropolis_hastings"; edges whose own weights could be W_ij need ``weights`` or
+            ``weight``.
         weight: Edge attribute that holds W_ij, such as "weight", instead of a rule. A self-loop
             gives W_ii; without one, W_ii is 1 minus the other weights of the row.
         name: Name for messages; default the graph's own, or "graph of n".
@@ -59,8 +60,9 @@ def from_graph(
     Raises:
         ArgumentTypeError: ``graph`` or ``weights`` has an unsupported type.
         ArgumentError: The weight rule is unknown; or both ``weights`` and ``weight`` are given.
-        TopologyError: A multigraph; not connected; the rule needs an undirected graph; or the
-            weights are nonzero outside the graph or are not stochastic.
+        TopologyError: A multigraph; not connected; the rule needs an undirected graph; the
+            weights are nonzero outside the graph or are not stochastic; or it is ambiguous whether
+            the edges' weights are W_ij.
 
     Example:
         >>> import networkx as nx
@@ -86,8 +88,7 @@ def from_graph(
         W, bound = read_weights(graph, labels, weight), None
     else:
         if weights is None:
-            values = (value for *_, value in graph.edges(data="weight"))
-            warn_if_weighted(values, "weight='weight' uses them as W_ij", stacklevel=2)
+            check_unused_weights(graph, "Passing weight='weight' uses them as W_ij")
         W, bound = weigh_whole(edges, DEFAULT if weights is None else weights)
     topology = Topology(
         W,
@@ -163,8 +164,7 @@ def _from_adjacency(
         )
     edges, names, matrix = read_adjacency(A)
     if weights is None:
-        settle = "topology.from_matrix(W) takes a mixing matrix"
-        warn_if_weighted(np.unique(matrix.data).tolist(), settle, stacklevel=3)
+        check_unused_weights(matrix, "Calling topology.from_matrix(W) uses them")
     W, bound = weigh_whole(edges, DEFAULT if weights is None else weights)
     return Topology(
         W,

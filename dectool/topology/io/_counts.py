@@ -14,11 +14,10 @@ _LABEL = re.compile(r"\b(?:nodes|vertices|edges|links|arcs)\b[:=]?|\b[nm] *[:=]"
 
 
 class Counted(NamedTuple):
-    """The records below the counts, the nodes that no edge names, and a warning, if any."""
+    """The records below the counts, and the nodes that no edge names."""
 
     records: list[Record]
     isolated: Sequence[int] = ()
-    doubt: str = ""
 
 
 def split_counts(name: str, found: list[Record]) -> Counted:
@@ -28,7 +27,8 @@ def split_counts(name: str, found: list[Record]) -> Counted:
     Market, or the shape of a matrix.
 
     Raises:
-        DataError: The first line can only be a count, and disagrees with the rest.
+        DataError: The first line can only be a count, and disagrees with the rest; or it may be
+            either the counts or an edge.
     """
     counts, start = _parse_counts(found[0][1]), 1
     if len(counts) == 1 and len(found) > 2 and len(second := _parse_counts(found[1][1])) == 1:
@@ -60,7 +60,9 @@ def split_counts(name: str, found: list[Record]) -> Counted:
         isolated = _find_isolated(name, counts[0], nodes, sparse=not alike)
         if isolated is not None:
             counted = Counted(found[start:], isolated)
-            return _choose_reading(found, counted, counts, pairs, both=both) if alike else counted
+            if not alike:
+                return counted
+            return _choose_reading(name, found, counted, counts, pairs, both=both)
     if len(first) == 1 or _LABEL.search(" ".join(first)) or (n == len(nodes) and not alike):
         raise DataError(
             f"{name}, line {found[0][0]}: {' and '.join(map(str, counts))} should count the nodes "
@@ -68,7 +70,7 @@ def split_counts(name: str, found: list[Record]) -> Counted:
             "remove the count, unless the file is truncated"
         )
     if len(first) == 2 and n == len(nodes) and counts[1] not in nodes and counts[1] > n + 1:
-        return Counted(found, doubt=_describe_edge(counts))  # an edge would skip some numbers
+        raise _ambiguous(name, found[0][0], counts)  # an edge would skip some numbers
     return Counted(found)
 
 
@@ -100,6 +102,7 @@ def _find_isolated(name: str, n: int, nodes: set[int | str], *, sparse: bool) ->
 
 
 def _choose_reading(
+    name: str,
     found: list[Record],
     counted: Counted,
     counts: Sequence[int],
@@ -119,17 +122,12 @@ def _choose_reading(
     sure = m >= n or both or len(found[0][1]) > 2 or not numbered
     if (sure or (n, m) in pairs or (m, n) in pairs) and not counted.isolated:
         return counted
-    backwards = sum(u < v for u, v in numbered) <= (len(pairs) > 2)
-    if not sure and (backwards or counted.isolated or max(map(max, numbered)) > n):
-        return Counted(found, doubt=_describe_edge(counts))
-    return counted._replace(
-        doubt=f"the first line, {n} {m}, is read as the node and edge counts; remove it if that is "
-        "right, or else add a header, such as 'source target'"
-    )
+    raise _ambiguous(name, found[0][0], counts)
 
 
-def _describe_edge(counts: Sequence[int]) -> str:
-    return (
-        f"the first line, {counts[0]} {counts[1]}, is read as an edge; if it contains the node and "
-        "edge counts, remove it"
+def _ambiguous(name: str, line: int, counts: Sequence[int]) -> DataError:
+    return DataError(
+        f"{name}, line {line}: {counts[0]} {counts[1]} may be an edge, or the numbers of nodes and "
+        "edges; if it is an edge, name the columns source and target in a line above it, and "
+        "otherwise remove it"
     )

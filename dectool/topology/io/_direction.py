@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from typing import TYPE_CHECKING, Any
 
 from scipy import sparse
@@ -21,19 +20,17 @@ def orient_links(listed: Listed, directed: bool | None, name: str, *, given: boo
     """Return the graph, with parallel edges merged.
 
     Raises:
-        TopologyError: The weights are ``given`` as W, and merged edges have different ones.
+        TopologyError: The edges have no direction to keep; or the weights are ``given`` as W, and
+            merged edges have different ones.
     """
     import networkx as nx
 
     if directed and listed.directed is False:
         # Such a file lists the ends of an edge in any order.
-        warnings.warn(
-            f"{name}: directed=True, but the file declares its edges undirected, so each is used "
-            "in both directions; omit directed, or declare a directed graph in the file",
-            RuntimeWarning,
-            stacklevel=3,
+        raise TopologyError(
+            f"{name}: directed=True, but the file declares its edges undirected; omit directed, "
+            "or declare a directed graph in the file"
         )
-        directed = False
     one_way = listed.directed if directed is None else directed
     graph: nx.Graph[Any] = nx.DiGraph() if one_way else nx.Graph()
     graph.add_nodes_from((node, dict(attributes)) for node, attributes in listed.nodes.items())

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
+from numbers import Real
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from scipy import sparse
 
+from dectool._utils._warnings import advise
 from dectool.errors import ArgumentTypeError, TopologyError
 from dectool.topology._edges import Edges, Matrix, directed
 from dectool.topology._repair import repair
@@ -16,6 +17,9 @@ from dectool.topology.io._labels import unpack_table
 
 if TYPE_CHECKING:
     import networkx as nx
+
+_LARGEST_SUM = 1.02
+"""Largest sum of a row of W whose weights were rounded."""
 
 
 def read_weights(graph: nx.Graph[Any], labels: tuple[Any, ...], attribute: str) -> Matrix:
@@ -66,19 +70,32 @@ def read_weights(graph: nx.Graph[Any], labels: tuple[Any, ...], attribute: str) 
     return W
 
 
-def warn_if_weighted(
-    values: Any, settle: str, stacklevel: int, rule: str = "metropolis_hastings"
-) -> None:
-    """Warn that edge weights are ignored, if any of them differs from 1."""
+def check_unused_weights(graph: Any, fix: str, rule: str = "metropolis_hastings") -> None:
+    """Check the weights of a graph or a sparse matrix, which the default ``rule`` would replace.
+
+    Weights that cannot be those of W, such as distances or capacities, only cause advice.
+
+    Raises:
+        TopologyError: They can be those of W, so that the graph has two readings.
+    """
+    is_matrix = sparse.issparse(graph)
+    values = graph.data.tolist() if is_matrix else [w for *_, w in graph.edges(data="weight")]
     known = next((value for value in values if value is not None and value != 1), None)
-    if known is not None:
-        warnings.warn(
-            f"the edges have weights, such as {known}, which are not used: W is computed from the "
-            f"graph structure by {rule}. {settle}; weights={rule!r} "
-            "silences this warning",
-            RuntimeWarning,
-            stacklevel=stacklevel + 1,
-        )
+    if known is None:
+        return
+    if all(isinstance(value, Real) and 0 <= float(value) <= 1 for value in values):
+        import networkx as nx
+
+        W = graph if is_matrix else nx.to_scipy_sparse_array(graph)
+        if min(W.sum(axis=0).max(), W.sum(axis=1).max()) <= _LARGEST_SUM:
+            raise TopologyError(
+                f"the edges have weights, such as {known}, that may be mixing weights. {fix}, "
+                f"and weights={rule!r} ignores them"
+            )
+    advise(
+        f"the edges have weights, such as {known}, that cannot be mixing weights, so W is computed "
+        f"from the graph structure by {rule}; weights={rule!r} confirms that"
+    )
 
 
 def read_adjacency(A: Any) -> tuple[Edges, tuple[Any, ...] | None, Matrix]:

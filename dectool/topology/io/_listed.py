@@ -31,13 +31,11 @@ class Listed(NamedTuple):
         nodes: The attributes of each node, in the order of the file.
         links: The edges.
         directed: What the file declares; ``None`` if it does not.
-        doubt: A warning, if the file can be read in another way.
     """
 
     nodes: Mapping[Any, Mapping[str, Any]]
     links: Sequence[Link]
     directed: bool | None = None
-    doubt: str = ""
 
 
 def mix_links(arcs: Sequence[Link], edges: Sequence[Link]) -> list[Link]:

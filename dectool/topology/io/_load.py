@@ -19,7 +19,7 @@ from dectool.topology._validation import as_csr, explain_largest_component
 from dectool.topology.graphs._undirected import DEFAULT
 from dectool.topology.io._convert import from_graph, from_matrix
 from dectool.topology.io._direction import orient_links, orient_matrix
-from dectool.topology.io._given_weights import read_adjacency, warn_if_weighted
+from dectool.topology.io._given_weights import check_unused_weights, read_adjacency
 from dectool.topology.io._labels import Named, normalize, numbering
 from dectool.topology.io._listed import Listed
 from dectool.topology.weights._rules import Weights
@@ -65,10 +65,10 @@ def load(
         path: The file.
         weights: As in ``from_graph``: a rule uses only the graph structure and ignores the file's
             weights. "given" uses them as W_ij. Default: W if the file contains a mixing matrix;
-            otherwise "metropolis_hastings", with a warning if edges have weights.
+            otherwise "metropolis_hastings", unless the edges have weights that could be W_ij.
         directed: ``False`` adds the reverse of each edge, with the same weight. ``True`` reads each
-            edge from its first node to its second; if the file declares its edges undirected, they
-            stay so, with a warning. Default: as the file declares; if it does not, edges and
+            edge from its first node to its second, unless the file declares its edges undirected,
+            which is an error. Default: as the file declares; if it does not, edges and
             triangular adjacency matrices are undirected.
         key: Name of the array in a ``.npz`` or ``.mat`` file with several square ones.
         encoding: Text encoding, such as "cp1252" or "utf-16". Default: UTF-8, or what GraphML
@@ -77,9 +77,10 @@ def load(
         require_connected: Whether to reject a graph that is not (strongly) connected.
 
     Raises:
-        DataError: The file cannot be read, or contains no graph.
+        DataError: The file cannot be read, or contains no graph; or its first line may be either
+            an edge or the numbers of nodes and edges.
         TopologyError: The graph is not connected; the file is ambiguous and ``weights`` is
-            omitted; or ``directed=False`` contradicts the weights that are used as W.
+            omitted; or ``directed`` contradicts the file, or the weights that are used as W.
         FileNotFoundError: There is no such file.
 
     Example:
@@ -95,7 +96,7 @@ def load(
     name = note_file_title(title) if name is None else name
     options: dict[str, Any] = {"name": name, "require_connected": require_connected}
     if isinstance(found, Listed):
-        _warn_if_ambiguous(found)
+        _warn_of_similar_nodes(found)
         graph = orient_links(found, directed, name, given=weights == GIVEN)
         if directed and not found.directed and require_connected:
             _check_strongly_connected(graph, name)
@@ -158,10 +159,8 @@ def _parse(source: Source) -> Listed | Named:
     return read_numbered(name, text) or read_text(name, text)
 
 
-def _warn_if_ambiguous(listed: Listed) -> None:
-    """Warn about near-duplicate node names, and about a first line with two readings."""
-    if listed.doubt:
-        warnings.warn(listed.doubt, RuntimeWarning, stacklevel=3)
+def _warn_of_similar_nodes(listed: Listed) -> None:
+    """Warn about near-duplicate node names."""
     seen: dict[str, Any] = {}
     for node in listed.nodes:
         other = seen.setdefault(normalize(node), node)
@@ -183,8 +182,7 @@ def _load_graph(graph: nx.Graph[Any], weights: Weights | None, options: dict[str
             labels = numbering(graph)
             edges = of_graph(graph, {label: rank for rank, label in enumerate(labels)})
             _check_both_ways(edges, labels, options["name"])
-        values = [edge.get("weight") for _, _, edge in graph.edges(data=True)]
-        warn_if_weighted(values, "weights='given' uses them as W_ij", stacklevel=3)
+        check_unused_weights(graph, "Passing weights='given' (--weights) uses them as W_ij")
     return from_graph(graph, weights=DEFAULT if weights is None else weights, **options)
 
 

@@ -9,7 +9,7 @@ from dectool.errors import ArgumentTypeError, TopologyError
 from dectool.topology._topology import Topology
 from dectool.topology._validation import as_csr, is_matrix
 from dectool.topology.io._convert import from_graph, from_matrix
-from dectool.topology.io._given_weights import warn_if_weighted
+from dectool.topology.io._given_weights import check_unused_weights
 from dectool.topology.io._labels import unpack_table
 
 
@@ -41,10 +41,9 @@ def convert_graph(given: Any, what: str = "topology", *, connected: bool = True)
         raise ArgumentTypeError(
             f"{what} must be a Topology, got {type(given).__name__}; {_suggest_fix(given)}"
         )
-    values = nx.get_edge_attributes(given, "weight").values()
     is_directed = not all(given.has_edge(v, u) for u, v in given.edges())
     fix = "In topology.from_graph(graph, ...), weight='weight' uses them as W_ij"
-    warn_if_weighted(values, fix, stacklevel=4, rule=_choose_rule(is_directed))
+    check_unused_weights(given, fix, _choose_rule(is_directed))
     return _weigh(given, str(given.name) or f"graph of {len(given)}", is_directed, connected)
 
 

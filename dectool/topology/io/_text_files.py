@@ -123,7 +123,7 @@ def _strip_comment(line: str) -> str:
     return line.partition(" #")[0].partition("\t#")[0]
 
 
-def _parse_networkx(name: str, lines: Iterable[str]) -> Listed:
+def _parse_networkx(name: str, lines: Sequence[str]) -> Listed:
     """Parse the output of networkx.write_edgelist: "1 2 {'weight': 0.5}". Nodes stay strings."""
     found, weights = [], {}
     for line, text in enumerate(lines, start=1):
@@ -138,13 +138,14 @@ def _parse_networkx(name: str, lines: Iterable[str]) -> Listed:
             found.append((line, [cell.strip() for cell in cells]))
         if weight := _ATTRIBUTE.search(attributes):
             weights[line] = number(weight[1])
-    counted = split_counts(name, found)
+    is_edge = "{" in lines[found[0][0] - 1]  # counts have no attributes
+    counted = Counted(found) if is_edge else split_counts(name, found)
     for line, cells in counted.records:
         if len(cells) != 2:
             raise DataError(f"{name}, line {line}: {len(cells)} values; it must contain two nodes")
     links = [Link(u, v, weights.get(line), line) for line, (u, v) in counted.records]
     nodes = [*(node for link in links for node in link[:2]), *map(str, counted.isolated)]
-    return Listed({node: {} for node in nodes}, links, doubt=counted.doubt)
+    return Listed({node: {} for node in nodes}, links)
 
 
 def _parse_matrix(found: Sequence[Record], decimal: str) -> Named | None:
@@ -276,7 +277,7 @@ def _parse_edges(name: str, counted: Counted, decimal: str) -> Listed:
             "matrix, which is not supported; write a square adjacency matrix, or an edge list"
         )
     named: dict[Any, dict[str, Any]] = {node: {} for node in (*nodes, *counted.isolated)}
-    return Listed(named, mix_links(arcs, edges), True if arcs else None, counted.doubt)
+    return Listed(named, mix_links(arcs, edges), True if arcs else None)
 
 
 def _are_signs(lines: Sequence[Record]) -> bool:
