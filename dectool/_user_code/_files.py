@@ -3,25 +3,31 @@
 A file's *digest* is the hash of its contents, followed by "@" and its size and dates. Equal dates
 spare a check from reading the file, and the hash tells a copied or touched file from an edited one.
 The digest of a missing file is empty, and that of a search is the hash of the names that it finds.
+
+Environment variables (``_environment.py``) and modules (``_imported.py``) count as input files too.
 """
 
 from __future__ import annotations
 
 import functools
 import hashlib
+import importlib
 import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, final
 
 from dectool._user_code._code import is_user_module
+from dectool._user_code._environment import VariableWatch, digest_variable, is_variable
+from dectool._user_code._imported import find_module_inputs, note_execution, note_input
 from dectool._user_code._searches import EVENTS, MOST_NAMES, SEPARATOR, hash_names, read_search
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import is_dectool
+from dectool._utils._patches import NAMED_IMPORTS
 
 MOST_FILES = 2000
 """Most files that are noted as read."""
@@ -43,13 +49,13 @@ _watching: list[ReadFiles] = []  # not a context variable, since a loader may re
 
 @final
 class ReadFiles:
-    """The data files that some blocks have read through Python's ``open``, and not written.
+    """The files, variables and modules that some blocks have read through Python, and not written.
 
     Args:
         only_users: Whether to leave out what dectool and imports read, for a block with a run.
 
     Attributes:
-        digests: The digest that each file or search had at first, by absolute path.
+        digests: The digest that each of them, or a search, had at first, by path.
         is_partial: Whether there were more than :data:`MOST_FILES`, or too many names.
     """
 
@@ -93,7 +99,8 @@ class ReadFiles:
         }
         _watching.append(self)
         try:
-            yield
+            with VariableWatch(self._note_variable, self._skipped):
+                yield
         finally:
             _watching.remove(self)
             self._folder = outer_folder  # a pickle must not have it
@@ -103,14 +110,17 @@ class ReadFiles:
             self._missing.clear()
 
     def find_changed(self) -> str | None:
-        """Return a file that has other contents now; one that is gone or unreadable is no edit."""
+        """Return a file that has other contents now; one that is gone or unreadable is no edit.
+
+        Nor is the file of a module, since this process keeps the code that it has imported.
+        """
         if not self.digests:
             return None
         with suppress(OSError):
             self._follow_working_directory()
         for path, known in [*self.digests.items()]:
             with suppress(OSError):
-                if has_changed(path, known) and is_readable(path):
+                if not path.endswith(".py") and has_changed(path, known) and is_readable(path):
                     return os.path.normpath(path)
         return None
 
@@ -131,6 +141,14 @@ class ReadFiles:
                     if budget >= 0:
                         self.digests[path] = _hash(path, status) + known
         return dict(self.digests)
+
+    def list_assigned(self) -> list[str]:
+        """Return the paths of the environment variables that the blocks have assigned to."""
+        return [*filter(is_variable, self._skipped)]
+
+    def _note_variable(self, path: str, digest: str) -> None:
+        self.digests.setdefault(path, digest)
+        note_input(path, digest)
 
     def _note_read(self, name: str, event: str, caller: FrameType) -> None:
         if self.is_partial and len(self.digests) >= MOST_FILES:
@@ -158,6 +176,8 @@ class ReadFiles:
             self._missing.append(path)
         else:
             self._note_contents(path)
+        if path in self.digests:
+            note_input(path, self.digests[path])
 
     def _note_search(self, search: str) -> None:
         if self._names_left < 0:
@@ -186,9 +206,27 @@ class ReadFiles:
 @functools.cache
 def _install_hook() -> None:
     sys.addaudithook(_audit)
+    bootstrap = importlib._bootstrap  # type: ignore[attr-defined]
+    import_by_name = bootstrap._gcd_import
+
+    # A module that is loaded already raises no audit event.
+    @NAMED_IMPORTS.replace(bootstrap, "_gcd_import")
+    def note_import(name: str, package: str | None = None, level: int = 0) -> Any:
+        module = import_by_name(name, package, level)
+        if _watching:
+            _note_modules(find_module_inputs([getattr(module, "__name__", name)]))
+        return module
+
+
+def _note_modules(digests: Mapping[str, str]) -> None:
+    for path, digest in digests.items():
+        for files in _watching[:]:
+            files.digests.setdefault(path, digest)
 
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
+    if event == "exec" and type(args[0]) is CodeType:  # also a reload between two blocks
+        _note_modules(note_execution(args[0]))
     if not _watching or event not in _EVENTS:
         return
     # A file that is opened with "r+", as by np.memmap, is data; logs and caches are created.
@@ -231,7 +269,14 @@ def _locate(name: str) -> str:
 
 def is_readable(path: str) -> bool:
     """Return whether this process can read a file, or finds any name in a search."""
+    if is_variable(path):
+        return True
     return bool(_search(path)[0]) if SEPARATOR in path else os.access(path, os.R_OK)
+
+
+def is_data_file(path: str) -> bool:
+    """Return whether an input is a file or a search, and no variable or module."""
+    return not (is_variable(path) or path.endswith(".py"))
 
 
 def to_absolute(file: object) -> str | None:
@@ -243,6 +288,8 @@ def to_absolute(file: object) -> str | None:
 
 def digest(path: str) -> str:
     """Return a file's hash, or the size and date of a large one; empty if it cannot be read."""
+    if is_variable(path):
+        return digest_variable(path)
     with suppress(OSError):
         return _read_digest(path)
     return ""
@@ -256,8 +303,8 @@ def has_changed(path: str, known: str) -> bool:
     """
     if SEPARATOR in path:
         return _search(path)[0] != known
-    if not known:
-        return bool(digest(path))
+    if not known or is_variable(path):
+        return digest(path) != known
     content, has_dates, dates = known.partition("@")
     try:
         if not has_dates:

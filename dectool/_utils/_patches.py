@@ -153,6 +153,17 @@ PROCESS_STATE = Patch(
     'a run on `"sim"`',
     undone="when the run ends",
 )
+READ_VARIABLES = Patch(
+    tuple(f"os._Environ.{name}" for name in ("__getitem__", "__setitem__", "keys")),
+    "Notes the environment variables that your code reads, so that a change outdates what was "
+    "computed from them.",
+    "a study; caching a result of your function, such as a shard or an optimum",
+)
+NAMED_IMPORTS = Patch(
+    ("importlib._bootstrap._gcd_import",),
+    "Notes your modules that `importlib.import_module` returns, for the same reason.",
+    "a study; caching a result of your function, such as a shard or an optimum",
+)
 CHILD_PICKLER = Patch(
     ("multiprocessing.reduction.ForkingPickler.reducer_override",),
     "Sends classes and functions by value to a child process that cannot import them, such as a "

@@ -24,6 +24,8 @@ from dectool import algorithms, problems, sim, topology
 
 METHODS = """
 import dataclasses
+import importlib
+import os
 import numpy as np
 from dectool import algorithms
 
@@ -54,6 +56,11 @@ class Mine(algorithms.Algorithm):
 
         g = late.GAIN * self.boost * DAMPING * WEIGHTS * self.clip(scale(grad(s.x))) + _PULL * s.x
         return algorithms.State(x=comm.neighbor_allreduce(s.x) - self.lr * g)
+
+
+def read_skew():
+    named = importlib.import_module("{name}" + "_named")
+    return named.SKEW * float(os.environ.get("GENERATED_SKEW", 1))
 """
 CELL = """
 def spread(X):
@@ -61,12 +68,12 @@ def spread(X):
 
 
 def experiment(method, seed, n, lr):
-    problem = problems.Quadratic.random(n, 2, seed=seed)
+    problem = problems.Quadratic.random(n, 2, heterogeneity=methods.read_skew(), seed=seed)
     return dectool.solve(method(lr), problem, seed=seed, metrics={{"spread": spread}}, **OPTIONS)
 """
 EDITS = [
     *("DAMPING", "WEIGHTS", "_PULL", "OFFSET", "boost", "GAIN", "late file", "cell"),
-    *("constant", "default", "body", "decorated", "reload"),
+    *("constant", "default", "body", "decorated", "reload", "variable", "named file"),
     *("network", "compute", "x0", "steps", "stop", "grid", "nothing"),
 ]
 
@@ -81,6 +88,7 @@ class Session:
         self.texts = dict.fromkeys(("constant", "default", "body", "decorated"), 1.0)
         self.writes = 0
         self.write(f"{self.name}_late", "GAIN = 1.0")
+        self.write(f"{self.name}_named", "SKEW = 1.0")
         self.write(self.name, METHODS.format(name=self.name, **self.texts))
         self.methods = importlib.import_module(self.name)
         self.options = {"steps": 12, "record_every": 2}
@@ -114,6 +122,11 @@ class Session:
             case "late file":
                 self.write(f"{self.name}_late", f"GAIN = {value}")
                 importlib.reload(importlib.import_module(f"{self.name}_late"))
+            case "named file":
+                self.write(f"{self.name}_named", f"SKEW = {value}")
+                importlib.reload(importlib.import_module(f"{self.name}_named"))
+            case "variable":
+                os.environ["GENERATED_SKEW"] = str(value)
             case "cell":
                 exec(CELL.format(factor=value), self.scope)
             case "reload":
@@ -136,9 +149,10 @@ class Session:
         kinds = {"Mine": self.methods.Mine, "NIDS": algorithms.NIDS}
         if way == "resumed":
             saved = self.folder / "checkpoints"
+            skew = self.methods.read_skew()
             result = dectool.compare(
                 [kind(1.0) for kind in kinds.values()],
-                lambda n, seed: problems.Quadratic.random(n, 2, seed=seed),
+                lambda n, seed: problems.Quadratic.random(n, 2, heterogeneity=skew, seed=seed),
                 topologies=[topology.ring],
                 sweep={"n": sizes, "lr": self.rates},
                 seeds=seeds,
@@ -227,7 +241,8 @@ def open_session(seed):
             yield Session(folder, seed)
         finally:
             sys.path.remove(folder)
-            for suffix in ("", "_late"):
+            os.environ.pop("GENERATED_SKEW", None)
+            for suffix in ("", "_late", "_named"):
                 sys.modules.pop(f"generated_methods_{seed}{suffix}", None)
 
 

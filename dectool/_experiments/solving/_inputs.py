@@ -13,7 +13,8 @@ from types import ModuleType
 from typing import Any, final
 
 from dectool._user_code._caches import get_cache_files
-from dectool._user_code._files import MOST_FILES, ReadFiles
+from dectool._user_code._files import MOST_FILES, ReadFiles, is_data_file
+from dectool._user_code._imported import find_function_inputs
 from dectool._user_code._searches import SEPARATOR
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._warnings import warn
@@ -32,9 +33,9 @@ READERS = _NATIVE - {"ctypes", "cffi", "subprocess"}
 _READING = frozenset({
     "open", "load", "loadtxt", "genfromtxt", "fromfile", "loadmat", "load_npz", "read_csv",
     "read_pickle", "read_text", "read_bytes", "load_svmlight_file", "load_libsvm", "load_csv",
-    "load_data",
+    "load_data", "environ", "getenv", "import_module",
 })  # fmt: skip
-"""Common functions that read a file."""
+"""Common names by which code reads a file, an environment variable or a module."""
 CACHED_FUNCTION = type(functools.cache(len))
 
 
@@ -56,7 +57,8 @@ class InputFiles:
         self.unchecked = self.unchecked or other.unchecked
         for path, digest in other.digests.items():
             known = self.digests.setdefault(path, digest)
-            if SEPARATOR not in path and known.partition("@")[0] != digest.partition("@")[0]:
+            is_file = is_data_file(path) and SEPARATOR not in path
+            if is_file and known.partition("@")[0] != digest.partition("@")[0]:
                 self.unchecked = f"{path} differs between ranks or solves"
 
 
@@ -106,6 +108,8 @@ def collect_sources(sources: Sources) -> Iterator[None]:
             for name in [*files.digests]:
                 if Path(name).parent.name == f"{path.name}.parts":
                     del files.digests[name]
+        for path in files.list_assigned():  # its ranks and loaders have read the run's own value
+            sources.inputs.digests.pop(path, None)
         sources.inputs.add(merge_files([files]))
 
 
@@ -142,15 +146,19 @@ def merge_files(blocks: Iterable[ReadFiles]) -> InputFiles:
 
 
 def find_cached_inputs(code: Any, *, is_keyed: bool) -> InputFiles:
-    """Return the files from which the problems and schedules in some code have filled caches."""
+    """Return the inputs of some code's imports, and of the caches of its problems and schedules."""
     blocks: list[ReadFiles] = []
+    inputs = InputFiles()
     with suppress(Exception):  # a check must not fail the run
-        for value in find_reachable(code):
+        reached = [*find_reachable(code)]
+        inputs.digests |= find_function_inputs(reached)
+        for value in reached:
             if issubclass(type(value), Problem | Schedule) and (files := get_cache_files(value)):
                 blocks.append(files)
             if issubclass(type(value), Problem):
                 blocks += list_files(value, with_read_once=not is_keyed)
-    return merge_files(blocks)
+    inputs.add(merge_files(blocks))
+    return inputs
 
 
 def explain_users_caches(problem: Problem, code: Any, *, has_files: bool) -> str:

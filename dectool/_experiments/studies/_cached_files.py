@@ -24,7 +24,8 @@ from dectool._experiments.solving._inputs import (
     reads_files,
 )
 from dectool._user_code._caches import CacheOwner
-from dectool._user_code._files import has_changed, is_readable
+from dectool._user_code._files import has_changed, is_data_file, is_readable
+from dectool._user_code._imported import find_function_inputs
 from dectool._user_code._inputs import Contents, Inputs, is_users_module, read_structure
 from dectool._user_code._uses import MOST_OBJECTS
 from dectool._user_code._walk import list_names
@@ -58,7 +59,7 @@ def follow_cached_files(call: Any, inputs: InputFiles) -> Iterator[None]:
     try:
         yield
     finally:  # a run that is refused may have filled a cache too
-        opened = dict(inputs.digests)
+        opened = find_function_inputs(reached) | inputs.digests  # a module may have been reloaded
         unused = {id(f) for f in functions if f.cache_info() == counts[id(f)]}
         for identity in (before.objects.keys() & _caches.keys()) - unused:
             _inherit(_caches[identity].files, opened, inputs)
@@ -185,10 +186,10 @@ def _explain_unknown_files(value: Any) -> str:
 def _explain_earlier_results(owner: Any) -> str:
     """Return the cached function from which shards, graphs or an optimum have got a file unseen."""
     if type(owner) is Loader:
-        has_files = any(files.digests for files in owner.files.values())
+        paths = [path for files in owner.files.values() for path in files.digests]
     else:
-        has_files = bool(find_cached_inputs(owner, is_keyed=False).digests)
-    if not has_files:
+        paths = [*find_cached_inputs(owner, is_keyed=False).digests]
+    if not any(map(is_data_file, paths)):
         for value, _ in _read_variables(owner).objects.values():
             if _is_cached_function(value) and reads_files(value):
                 return describe_hiding(value.__name__)

@@ -25,6 +25,7 @@ from dectool._experiments.studies._versions import (
     parse_release,
     reuses_old_runs,
 )
+from dectool._user_code._environment import digest_variable, is_variable
 from dectool._utils._columns import select_numbers
 from dectool._utils._origin import get_version
 from dectool._utils._text import listing
@@ -127,13 +128,16 @@ def run_solves(
         texts = read_warnings(outcome)
         if RESUMED in outcome and is_old(outcome[RESUMED]) and not reuses_old_runs():
             texts.append(RESUMES_OLD)
+        if execution.executor is not None:
+            texts += _compare_variables(outcome)
         if function := find_conflict(outcome.get(CACHED, {}), cached):
             texts.append(describe_conflict(function))
         cached.update(outcome.get(CACHED, {}))
         for text in texts:
             is_shown.setdefault(text, False)
         for entry in [entry for entry in unsaid if outcome.get(entry)]:
-            is_shown[unsaid.pop(entry).format(outcome[entry])] = False
+            text = unsaid.pop(entry).format(outcome[entry])
+            is_shown[Advice(text) if entry == UNCHECKED else text] = False
         if not may_have_threads:
             show_warnings()
         fields = {name: outcome[name] for name in outcome.keys() & _FIELDS}
@@ -173,6 +177,18 @@ def run_solves(
         is_shown.setdefault(text, False)
     show_warnings()
     return compare(runs)
+
+
+def _compare_variables(outcome: Outcome) -> list[Advice]:
+    """Return advice for each environment variable that had another value on an executor."""
+    return [
+        Advice(
+            f"a worker of the executor has read another value of {path} than this process has, so "
+            "a later study will not reuse its runs; give both the same value"
+        )
+        for path, known in outcome.get("inputs", {}).items()
+        if is_variable(path) and digest_variable(path) != known
+    ]
 
 
 def _identify(run: Run) -> str:

@@ -342,7 +342,6 @@ class Reader:
         ``unkeyed`` stands for the trial of a solve, in a process that lacks the driver's state. An
         error of the file system is raised, since repeating a run replaces it.
         """
-        is_solve = unkeyed is not None or (trial is not None and not trial.run.training)
         with suppress(*ABSENT, AttributeError, ValueError, KeyError, TypeError):
             content = json.loads((place / "result.json").read_bytes())
             version = read_version(content["outcome"])
@@ -353,8 +352,8 @@ class Reader:
             inputs = content["outcome"].get("inputs", {})
             inputs = {move_path(path, origin, here): known for path, known in inputs.items()}
             for path, expected in inputs.items():
-                # Data may be deleted once a solve is stored; a script's files are its code too.
-                is_gone = is_solve and not is_readable(path)
+                # Data may be deleted once a run is stored; a script's files are its code too.
+                is_gone = "logs" not in content["outcome"] and not is_readable(path)
                 if not is_gone and self._has_changed(path, expected):
                     with suppress(ValueError):  # it is on another drive
                         path = os.path.relpath(path)

@@ -19,6 +19,9 @@ from dectool._experiments.training._retiming import Stamps, evaluate_tapes, stor
 from dectool._experiments.training._training import Trainable
 from dectool._runtime._run import run
 from dectool._user_code._annotations import read_signature
+from dectool._user_code._files import ReadFiles
+from dectool._user_code._imported import find_function_inputs
+from dectool._user_code._walk import find_reachable
 from dectool.backends._jobs._forkserver import preload_libraries
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.communicator import Communicator
@@ -64,10 +67,12 @@ class TrainingFunction(Trainable):
         try:
             is_logged = settings.get("backend", "sim") == "sim"
             with logging_run(has_processes=False) if is_logged else nullcontext() as log:
-                result = run(_follow, args=(self.train, strategy, dict(values)), **settings)
+                result = run(_follow_inputs, args=(self.train, strategy, dict(values)), **settings)
         finally:
             torch.set_num_threads(threads)
-        ranks = [returned for returned in result.values if returned is not None]
+        reports = [*filter(None, result.values)]
+        inputs = {path: known for _, read in reports for path, known in read.items()}
+        ranks = [returned for returned, _ in reports if returned is not None]
         logs = [log for log, _ in ranks]
         curves = next((curves for _, curves in ranks if curves is not None), None)
         if curves is None and any(log.values for log in logs):
@@ -80,12 +85,13 @@ class TrainingFunction(Trainable):
                 f"train returned no losses on {which}; return record.curves() of an optim.Record, "
                 "or yield the loss after each step"
             )
+        outcome = {"records": records, "inputs": inputs}
         if log is None:
-            return {"records": records}
+            return outcome
         tapes = {rank: own.tape for rank, own in enumerate(logs) if own.tape is not None}
         marks = np.array([len(own.marks) for own in logs])
         timing = store_timing(log, tapes, settings)
-        return {"records": records, "timing": timing, "marks": marks, "recorded": bool(curves)}
+        return {**outcome, "timing": timing, "marks": marks, "recorded": bool(curves)}
 
     @staticmethod
     def retime(
@@ -115,6 +121,16 @@ def _with_marks(records: dict[str, Any], logs: list[RankLog]) -> dict[str, Any]:
     exposed = np.mean(exposed_by_rank, axis=0)
     costs = dict(zip(COSTS, (records["step"], time, sent, exposed), strict=True))
     return costs | {name: column for name, column in records.items() if name not in costs}
+
+
+def _follow_inputs(
+    comm: Communicator, train: Callable[..., Any], strategy: Any, values: dict[str, Any]
+) -> tuple[tuple[RankLog, optim.Curves | None] | None, dict[str, str]]:
+    """Return the result of :func:`_follow`, and the digests of what the rank has read."""
+    files = ReadFiles(only_users=True)
+    with files.watch():
+        returned = _follow(comm, train, strategy, values)
+    return returned, find_function_inputs(find_reachable([train, strategy])) | files.digests
 
 
 def _follow(

@@ -17,23 +17,24 @@ from dectool._utils._origin import is_dectool
 
 def add_imported_files(code: CodeType, package: str | None, files: dict[str, bytes]) -> None:
     """Add the source of each module of the user's that code imports, directly or not, by name."""
-    for name in _list_imports(code, package):
+    for name in list_imports(code, package):
         if name in files or (file := _find_file(name)) is None:
             continue
         with suppress(OSError, SyntaxError, ValueError):  # the import itself reports these
             files[name] = file.read_bytes()
             parent = name if file.name == "__init__.py" else name.rpartition(".")[0]
-            add_imported_files(_compile(files[name]), parent, files)
+            add_imported_files(compile_source(files[name]), parent, files)
 
 
 @lru_cache(256)
-def _compile(source: bytes) -> CodeType:
+def compile_source(source: bytes) -> CodeType:
+    """Return the code of a module, without the warnings that its import gives."""
     with warnings.catch_warnings(action="ignore"):
         return compile(source, "<source>", "exec", dont_inherit=True)
 
 
 @lru_cache(4096)
-def _list_imports(code: CodeType, package: str | None) -> tuple[str, ...]:
+def list_imports(code: CodeType, package: str | None) -> tuple[str, ...]:
     """Return the dotted names that import statements mention, which need not all be modules."""
     names: list[str] = []
     steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
@@ -41,15 +42,16 @@ def _list_imports(code: CodeType, package: str | None) -> tuple[str, ...]:
         if step.opname == "IMPORT_NAME":
             with suppress(ImportError):
                 name = importlib.util.resolve_name("." * level.argval + step.argval, package)
-                names += _list_with_parents(name)
+                names += list_with_parents(name)
                 names += [f"{name}.{member}" for member in members.argval or ()]
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            names += _list_imports(constant, package)
+            names += list_imports(constant, package)
     return tuple(names)
 
 
-def _list_with_parents(name: str) -> Iterator[str]:
+def list_with_parents(name: str) -> Iterator[str]:
+    """Yield the name of a module, and those of the packages that contain it."""
     while name:
         yield name
         name = name.rpartition(".")[0]

@@ -19,6 +19,7 @@ from typing import Any, final
 from dectool._display._tracebacks import LIBRARIES
 from dectool._experiments.studies._storage import MARKER
 from dectool._user_code._code import is_user_module
+from dectool._user_code._environment import VariableWatch
 from dectool._user_code._files import MOST_FILES, WRITES, to_absolute
 
 _ENTRIES = 1000
@@ -114,7 +115,7 @@ def _copy_if_small(entry: os.DirEntry[str], target: Path) -> int | None:
 
 @final
 class FileWatch:
-    """Follows the files that this process opens, for the rest of its life.
+    """Follows the files and environment variables that this process uses, until it ends.
 
     Args:
         run: The run's directory, which contains the mirror.
@@ -127,6 +128,8 @@ class FileWatch:
         self._roots = roots
         self._read: set[str] = set()  # real paths of the user's files that were opened to read
         self._written: set[str] = set()  # those that were written, outside the run's directory
+        self._variables: dict[str, str] = {}
+        VariableWatch(self._variables.__setitem__, set()).__enter__()
         sys.addaudithook(self._audit)
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
@@ -190,12 +193,12 @@ class FileWatch:
                 os.close(lock)
 
     def files(self) -> tuple[set[str], set[str]]:
-        """Return the user's files that were read or imported, and those that were written."""
+        """Return the files and variables that were read or imported, and the written files."""
         modules = [module for name, module in [*sys.modules.items()] if _is_users(name, module)]
         code = {os.path.realpath(module.__file__ or "") for module in modules}
         read = {path for path in self._read | code if os.path.isfile(path)}
         inputs = {path for path in read - self._written if not path.startswith(self._run)}
-        return inputs, self._written
+        return inputs | self._variables.keys(), self._written
 
 
 def _is_users(name: str, module: object) -> bool:
