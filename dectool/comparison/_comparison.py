@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Self, final
 
 import numpy as np
 
-from dectool._display._html import display
+from dectool._display._html import display, panel
 from dectool._io._atomic import written_whole
 from dectool._io._csv import write_csv
 from dectool._io._paths import expand_home
@@ -138,7 +138,10 @@ class Comparison:
 
     def __str__(self) -> str:
         if self._is_study:
-            grid = self._tabulate()
+            try:
+                grid = self._tabulate()
+            except ArgumentError as error:  # the metric is ambiguous
+                return f"{self!r}\n{bullet(str(error))}"
             tables = "\n\n".join(one.to_text() for one in [grid, *grid.tabulate_accuracies()])
             return "\n".join([tables, "", *map(bullet, grid.list_notes())]).rstrip()
         if not (self._is_training and any(run.records for run in self)):
@@ -154,7 +157,10 @@ class Comparison:
     @display
     def _repr_html_(self) -> str:
         """Return the notebook view: a row per combination, failures with reasons, curves."""
-        return _notebook.html(self)
+        try:
+            return _notebook.html(self)
+        except ArgumentError as error:  # the metric is ambiguous
+            return panel(repr(self).strip("<>"), "", notes=[str(error)])
 
     def __len__(self) -> int:
         return len(self.runs)
@@ -360,7 +366,8 @@ class Comparison:
             maximize: Whether higher values are better; default: as for :meth:`ranking`.
 
         Raises:
-            ArgumentError: The metric or the cost is unknown.
+            ArgumentError: The metric or the cost is unknown, or the default of ``metric`` or of
+                ``maximize`` is ambiguous.
         """
         tuning = self._tune(metric, target, cost, maximize)
         keys = {group[0].key for group in tuning.best}

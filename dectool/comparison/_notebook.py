@@ -85,7 +85,7 @@ def html(comparison: Comparison) -> str:
         notes.append(f"all runs: {', '.join(shared)}")
     notes += _reasons(failed)
     # The best setting is chosen among all runs, since a diverged seed counts against it.
-    tuning = comparison._tune()
+    tuning = comparison._tune(comparison._column() if groups else None)
     notes += [*tuning.describe_rule(), *tuning.describe_edges()]
     best = [run for group in tuning.best for run in group]
     shown = type(comparison)([run for run in best if run.status not in _FAILED], comparison.about)

@@ -106,6 +106,11 @@ def find_sign(baseline: Sequence[Run], metric: str, maximize: bool | None) -> in
     return -1 if _HIGHER.search(name) or (trained and _HIGHER_IN_TRAINING.search(name)) else 1
 
 
+def names_direction(metric: str) -> bool:
+    """Return whether the name of a metric says if it should rise or fall."""
+    return any(known.search(metric.lower()) for known in (_LOSS, _LOWER_IN_TRAINING, _HIGHER))
+
+
 def derive_margin(baseline: Sequence[Run], metric: str) -> Margin:
     """Return the default margin, with two digits so that the stated one is the one in use."""
     curves = [_run.curve(run, metric)[metric] for run in baseline if run.status != "diverged"]

@@ -7,7 +7,6 @@ setting gets there. A training strategy's has the best final value.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple, final
@@ -16,8 +15,9 @@ import numpy as np
 
 from dectool._utils._columns import ALIASES, COSTS, KNOWN, read_error, select_numbers
 from dectool._utils._text import listing, nearest
+from dectool._utils._warnings import advise
 from dectool.comparison import _run
-from dectool.comparison._quality import list_finals
+from dectool.comparison._quality import list_finals, names_direction
 from dectool.comparison._run import Run
 from dectool.comparison._significance import select_finite
 from dectool.errors import ArgumentError
@@ -295,18 +295,16 @@ class Tuning:
         return own if is_chosen and {*own}.isdisjoint([self.metric, *used]) else []
 
     def check_agreement(self) -> None:
-        """Warn if the consensus error chooses the settings, although the user has other metrics."""
-        if self.metric != "consensus_error" or not self.has_choice:
+        """Raise if the consensus error would choose settings, but the user has other metrics."""
+        if self.metric != "consensus_error" or not self.has_choice or "tuning" in self._about:
             return
         missed = (self.get_target(g[0]) for g in self.best if g[0].records and not self.reaches(g))
         unreached = [name for target in missed for name in target.limits if name not in KNOWN]
         if unused := self._list_unused() or unreached:
-            warnings.warn(
-                "the runs have no problem, so the best setting is the one whose ranks agree "
-                f"best, whatever they agree on. To choose by your metric {unused[0]!r}, pass it "
-                "to this method, or name it 'distance'",
-                RuntimeWarning,
-                stacklevel=4,
+            raise ArgumentError(
+                "the runs have no problem, so the best setting would be the one whose ranks agree "
+                f"best, whatever they agree on; choose the metric with best({unused[0]!r}) or "
+                "best('consensus_error'), pass it to table or plot, or name yours 'distance'"
             )
 
     def describe_limits(self) -> Iterator[str]:
@@ -319,7 +317,10 @@ class Tuning:
         yield from self._about.get("assumptions", ())
 
     def check_direction(self) -> None:
-        """Warn if the runs contradict the direction that the name of a user's metric suggests."""
+        """Raise if the runs contradict the assumed direction of a user's metric.
+
+        If its name states the direction, as with a loss that rises, that only causes advice.
+        """
         runs = [run for run in self._runs if run.status != "diverged" and not run.training]
         curves = [_run.curve(run, self.metric)[self.metric] for run in runs]
         has_target = any(self.metric in target.limits for target in self._targets.values())
@@ -330,12 +331,13 @@ class Tuning:
         moves = [c[-1] - c[0] for c in curves if len(c) and (has_target or abs(c[0]) > 1e-12)]
         if 2 * sum(self.sign * move > 0.0 for move in moves) > len(curves):
             better, move = ("lower", "raise") if self.sign > 0 else ("higher", "lower")
-            warnings.warn(
+            text = (
                 f"{better} {self.metric} counts as better, but most runs {move} it; pass "
-                "maximize=True or maximize=False",
-                RuntimeWarning,
-                stacklevel=4,
+                "maximize=True or maximize=False"
             )
+            if not names_direction(self.metric):
+                raise ArgumentError(text)
+            advise(text)
 
     def describe_edges(self) -> Iterator[str]:
         """Yield a sentence if any best value is at the edge of its grid."""

@@ -5,7 +5,7 @@ import pytest
 
 from dectool import Comparison
 from dectool.comparison import Run
-from dectool.errors import ArgumentError
+from dectool.errors import AdviceWarning, ArgumentError
 from dectool.metrics import COLUMNS
 
 
@@ -82,9 +82,17 @@ def test_a_figure_shows_the_setting_of_its_table():
         assert choose([SLOW, BIASED], metric, target=target) == best
 
 
-def test_a_direction_that_contradicts_the_runs_warns():
+def test_a_loss_that_rises_is_still_minimized():
+    runs = [run(1, [1, 1], test_loss=[1, 2]), run(2, [1, 1], test_loss=[1, 3])]
+    with pytest.warns(AdviceWarning, match="lower test_loss counts as better"):
+        assert choose(runs, "test_loss") == 1
+
+
+def test_a_direction_that_contradicts_the_runs_is_refused():
     comparison = Comparison([run(1, [1, 1], psnr=[-2, -1]), run(2, [1, 1], psnr=[-2, 30])], {})
-    with pytest.warns(RuntimeWarning, match="lower psnr counts as better, but most runs raise it"):
-        comparison.table("psnr")
+    for method in (comparison.table, comparison.best, comparison.ranking):
+        with pytest.raises(ArgumentError, match="lower psnr counts as better, but most runs raise"):
+            method("psnr")
+    assert choose(comparison.runs, "psnr", maximize=False) == 1
     assert choose(comparison.runs, "psnr", target=20, maximize=True) == 2
     assert comparison.best("psnr", target=20, maximize=True).runs[0].row()["steps_to"] == 1

@@ -130,13 +130,16 @@ def test_leaving_a_tiny_start_is_no_divergence(metrics):
     assert history.status == "completed"
 
 
-def test_a_choice_by_agreement_warns_if_the_own_target_is_missed(recipes):
+def test_a_choice_by_agreement_is_refused_if_the_own_target_is_missed(recipes):
     metrics = {"residual": recipes["game"]["distance"]}
     options = {"x0": np.zeros(4), "steps": 5, "metrics": metrics, "stop": {"residual": 1e-9}}
     grid = {"topologies": [RING], "sweep": {"lr": [1e-6, 0.5]}, "processes": 1}
     result = dectool.compare([recipes["GradientPlay"](1.0)], **grid, **options)
-    with pytest.warns(RuntimeWarning, match="whatever they agree on.*'residual'"):
+    with pytest.raises(dectool.errors.ArgumentError, match=r"whatever they agree on.*'residual'"):
         result.table()
+    for metric, lr in (("residual", 0.5), ("consensus_error", 1e-6)):
+        assert f"lr={lr}" in str(result.best(metric).table())
+    assert "gradientplay" in result._repr_html_().lower()
 
 
 @pytest.mark.parametrize(
@@ -197,7 +200,7 @@ def test_a_resume_keeps_own_columns_and_blanks_redefined_ones():
     assert np.isfinite(half["distance"]).all()
 
 
-def test_a_study_says_that_own_metrics_play_no_part_and_warns_of_agreement():
+def test_a_study_says_that_own_metrics_play_no_part_and_refuses_agreement():
     def experiment(method, seed, lr, problem):
         move = descend if problem else lambda comm, x, grad, lr: x + lr * comm.rank
         options = {"x0": np.zeros(3), "steps": 5, "check": False, "topology": RING}
@@ -208,8 +211,10 @@ def test_a_study_says_that_own_metrics_play_no_part_and_warns_of_agreement():
         return dectool.study(experiment, {"own": {"lr": [0.01, 0.1]}}, across=across, processes=1)
 
     assert "play no part" in str(run(QUADRATIC))
-    with pytest.warns(RuntimeWarning, match="agree.*'miss'"):
+    with pytest.raises(dectool.errors.ArgumentError, match=r"agree.*'miss'"):
         run(None).best()
+    assert "best('miss')" in str(run(None))
+    assert "whatever they agree on" in run(None)._repr_html_()
     assert "play no part" not in str(run(None).best("miss", maximize=False))
 
 
@@ -432,7 +437,7 @@ def test_a_step_for_a_matrix_is_told_first_that_x_is_flat():
         u, _, v = np.linalg.svd(comm.neighbor_allreduce(x), full_matrices=False)
         return u @ v
 
-    with pytest.warns(RuntimeWarning, match=r"^x is flat .* s\.x\.reshape\(3, 2\)"):
+    with pytest.raises(np.linalg.LinAlgError, match=r"x is flat .* s\.x\.reshape\(3, 2\)"):
         dectool.solve(Own(move), x0=RNG.normal(size=(4, 3, 2)), steps=2)
 
 
