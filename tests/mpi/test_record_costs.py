@@ -27,11 +27,13 @@ def measure_both_ways(comm):
     measurement = Measurement(problem, Judged(problem, None), False, False, None, False)
     iterates = [*comm.rng("iterates").normal(size=(RECORDS, DIM))]
     are_extra = [record == 3 for record in range(RECORDS)]
-    meter = ShardMeter(comm, None, measurement, None, interrupts=False)
-    single = [meter.measure(x, is_extra=flag) for x, flag in zip(iterates, are_extra, strict=True)]
-    meter = ShardMeter(comm, None, measurement, None, interrupts=False)
+    meter = ShardMeter(comm, None, measurement, None, None, interrupts=False)
+    single = [
+        meter.measure(x, None, is_extra=flag) for x, flag in zip(iterates, are_extra, strict=True)
+    ]
+    meter = ShardMeter(comm, None, measurement, None, None, interrupts=False)
     with mock.patch.object(meter, "_communicate", wraps=meter._communicate) as exchange:
-        block = meter.measure_block(iterates, are_extra)
+        block = meter.measure_block(iterates, [None] * RECORDS, are_extra)
     return single, block, exchange.call_count
 
 

@@ -1,7 +1,6 @@
 """Clients that no rank owns, a server without samples, and the loader of a round."""
 
 import copy
-import warnings
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,7 +13,7 @@ from torch.utils.data import DataLoader, random_split
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool.errors import AdviceWarning, ArgumentError
+from dectool.errors import ArgumentError
 from dectool.problems.torch._pairs import Pairs
 
 N, CLIENTS, ROUNDS = 3, 40, 5
@@ -225,47 +224,6 @@ def test_a_random_dataset_gives_new_samples_that_follow_the_seed():
     first, again = (call(read_twice, problem).state["memory"]["result"] for _ in range(2))
     np.testing.assert_array_equal(first, again)
     assert len(np.unique(first)) == first.size
-
-
-@dataclass(frozen=True)
-class Shifted(algorithms.TorchAlgorithm):
-    """Fits the classes, and then moves the running mean."""
-
-    shift: float
-    is_personal: bool = False
-
-    def train_round(self, comm, local):
-        train(local.model, [(X, Y)] * 50)
-        local.model[1].running_mean += self.shift * local.model[0].weight[:, 0].detach()
-        local.model[0].bias.data += 0.1 * comm.rank * self.is_personal
-
-
-class ShiftedServer(Shifted):
-    measured_rank = 1
-
-
-def solve_with_statistics(algorithm, **options):
-    problem = problems.Network(create_model(nn.BatchNorm1d(5)), (X, Y), n=2, test=(X, Y))
-    return dectool.solve(algorithm, problem, steps=2, **options)
-
-
-@pytest.mark.parametrize(
-    ("algorithm", "metric"),
-    [(Shifted(9.0), "problem.local_accuracy"), (ShiftedServer(9.0), r"\(state, 1\)")],
-)
-def test_other_statistics_of_one_judged_model_get_advice(algorithm, metric):
-    with pytest.warns(AdviceWarning, match=f"is (1.00|0.9.) with BatchNorm.*{metric}") as caught:
-        solve_with_statistics(algorithm)
-    assert len(caught) == 1
-
-
-@pytest.mark.parametrize(
-    ("algorithm", "metrics"),
-    [(Shifted(0.0), {}), (Shifted(9.0, True), {}), (Shifted(9.0), {"accuracy": lambda X: 0.5})],
-)
-def test_statistics_that_make_no_difference_are_quiet(algorithm, metrics):
-    with warnings.catch_warnings(action="error"):
-        solve_with_statistics(algorithm, metrics=metrics)
 
 
 @pytest.mark.parametrize("names", [["accuracy"], ["accuracy", "objective"]])

@@ -292,10 +292,10 @@ class MasksLast(AdaptThenCombine):
 @pytest.mark.parametrize(
     ("metrics", "options", "unmeasured"),
     [
-        ((), {}, "'objective' and 'accuracy' use"),
-        ((), {"steps": 1}, "'objective' and 'accuracy' use"),
-        (("objective",), {}, "but 'accuracy' uses"),
-        (("accuracy",), {}, "but 'objective' uses"),
+        ((), {}, "'objective' and 'accuracy' take"),
+        ((), {"steps": 1}, "'objective' and 'accuracy' take"),
+        (("objective",), {}, "so 'accuracy' takes"),
+        (("accuracy",), {}, "so 'objective' takes"),
         (("objective", "accuracy"), {}, None),
         ((), {"among": [0, 1]}, None),
     ],
@@ -306,11 +306,11 @@ def test_the_mask_of_any_measured_rank_gives_advice(metrics, options, unmeasured
     if unmeasured is None:
         models.solve(problem, MasksLast(), **options)
     else:
-        with pytest.warns(AdviceWarning, match=f"mask on rank 2.*{unmeasured}"):
+        with pytest.warns(AdviceWarning, match=f"differ in .*mask.*on rank 2.*{unmeasured}"):
             models.solve(problem, MasksLast(), **options)
 
 
-def test_a_mask_that_a_hook_applies_gives_advice(problem):
+def test_different_masks_that_a_hook_applies_give_advice(problem):
     class Hooked(AdaptThenCombine):
         def configure_optimizer(self, model):
             model[0].mask = torch.ones(models.WIDTH)
@@ -319,9 +319,9 @@ def test_a_mask_that_a_hook_applies_gives_advice(problem):
 
         def train_round(self, comm, local):
             super().train_round(comm, local)
-            local.model[0].mask[0] = 0.0
+            local.model[0].mask[comm.rank] = 0.0
 
-    with pytest.warns(AdviceWarning, match="mask on rank 0, which affects the loss"):
+    with pytest.warns(AdviceWarning, match="mask, which affects the loss on rank 0"):
         models.solve(problem, Hooked())
 
 

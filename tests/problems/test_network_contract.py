@@ -199,11 +199,11 @@ def test_the_original_model_without_gradients_is_a_constant_with_advice(way, own
 
 
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.bool])
-def test_a_cast_that_changes_the_outputs_warns_and_a_collator_avoids_it(dtype):
+def test_a_cast_that_changes_the_outputs_raises_and_a_collator_avoids_it(dtype):
     data = (INPUTS > 0).to(dtype), LABELS
     Network(nn.Sequential(Apply(torch.Tensor.double), create_model()), data, n=1)
     model = nn.Sequential(Apply(lambda x: (~x).double() / 255), create_model())
-    with pytest.warns(RuntimeWarning, match=f"{dtype}.*int64.*collate_fn.*pass int64 values"):
+    with pytest.raises(ArgumentError, match=f"{dtype}.*int64.*collate_fn.*pass int64 values"):
         Network(model, data, n=1)
     Network(model, (data[0].long(), LABELS), n=1)
     problem = Network(model, data, n=1, collate_fn=default_collate)

@@ -222,11 +222,9 @@ class Pruned(nn.Module):
         lambda local: setattr(local.model[-1].args, "scale", local.model[-1].args.scale / 2),
     ],
 )
-def test_masks_and_settings_are_resumed_and_the_objective_says_that_it_lacks_them(action):
+def test_masks_and_settings_are_resumed(action):
     model = models.create_model("batch norm").append(Pruned())
-    rounds.solve(AdaptThenCombine(), model)
-    with pytest.warns(RuntimeWarning, match="affects the loss, but 'objective'"):
-        rounds.check_resume(extend(action), model)
+    rounds.check_resume(extend(action), model)
 
 
 @pytest.mark.filterwarnings("ignore:.*seed= has no effect")
@@ -262,6 +260,15 @@ def test_an_epoch_has_the_sizes_of_a_data_loader(problem, drop_last):
         assert sizes[rank] == str(
             measure(torch.utils.data.DataLoader(shard, 6, drop_last=drop_last))
         )
+
+
+@pytest.mark.parametrize("options", [{}, {"duration": 0.02, "steps": None}])
+def test_a_write_to_one_element_of_a_large_frozen_weight_is_refused(options):
+    model = models.create_model()
+    model.table = nn.Parameter(torch.ones(100, 100, dtype=torch.float64), requires_grad=False)
+    algorithm = extend(lambda local: local.model.table.data[0, 1].add_(1e-9))
+    with pytest.raises(ArgumentError, match="'table', which is frozen"):
+        models.solve(models.create_problem(model), algorithm, compute=sim.Constant(0.01), **options)
 
 
 def test_frozen_weights_exist_once(problem):

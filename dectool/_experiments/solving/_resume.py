@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
 from dectool._experiments.solving._identity import METRIC, RECORDS
 from dectool._experiments.solving._inputs import current_sources
+from dectool._experiments.solving.arguments._among import create_judge
 from dectool._experiments.solving.arguments._checkpoint import (
     _check_path,
     blank_columns,
@@ -20,6 +22,7 @@ from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, warn
 from dectool.history import History
 from dectool.metrics import measure
+from dectool.problems.torch._judging import use_model
 
 if TYPE_CHECKING:
     from dectool._experiments.solving._request import Request
@@ -102,10 +105,18 @@ class Resumption:
             return None
         judged = request.judged
         X = judged.models(np.asarray(self.history.state["x"], np.float64))
-        return describe_other_objective(
+        describe = partial(
+            describe_other_objective,
             self.history.last["objective"],
             lambda: measure(judged.problem, X, optimum=False)["objective"],
         )
+        other = describe()
+        # The stored objective has the ranks' masks, unless version 0.11 or earlier has written it.
+        if other and (judge := create_judge(request.algorithm, request.problem)):
+            ranks = judged.models(request.problem.ranks).tolist()
+            with use_model(judge.choose_last(self.history.state, ranks)):
+                return describe()
+        return other
 
     def warn(self) -> None:
         """Issue one warning with all differences, if there are any."""

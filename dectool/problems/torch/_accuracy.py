@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Collection
 from typing import Any
 
 import torch
@@ -27,13 +26,11 @@ def _mark_beyond(count: torch.Tensor, labels: torch.Tensor, classes: int) -> tor
     return count.masked_fill(labels.max() >= classes, BEYOND_OUTPUTS)
 
 
-def mask_ignored(labels: torch.Tensor, loss: Any) -> torch.Tensor:
-    """Return labels with -100 in place of the ``ignore_index`` of a loss or a ``partial``."""
-    keywords = loss.keywords if isinstance(loss, partial) else {}
-    ignored = keywords.get("ignore_index", getattr(loss, "ignore_index", IGNORED))
-    if type(ignored) is not int or ignored == IGNORED or labels.is_floating_point():
-        return labels
-    return labels.long().masked_fill(labels == ignored, IGNORED)
+def mask_ignored(labels: torch.Tensor, padding: Collection[int]) -> torch.Tensor:
+    """Return labels with -100 in place of the others that the loss ignores."""
+    for label in () if labels.is_floating_point() else padding:
+        labels = labels.long().masked_fill(labels.long() == label, IGNORED)
+    return labels
 
 
 def count_labeled(targets: torch.Tensor) -> Any:
@@ -69,7 +66,7 @@ def _choose_reading(
 ) -> tuple[Any, Any] | None:
     """Return the logits and the labels, beside which there may be features and sample indices."""
     readings = [
-        (logits, mask_ignored(labels.to(logits.device), forward.loss))
+        (logits, mask_ignored(labels.to(logits.device), forward.padding))
         for labels in list_labels(batch)
         for logits in list_logits(outputs)
         if len(logits) == len(labels)

@@ -17,6 +17,7 @@ from dectool.problems.torch._batches import are_equal, is_pair
 from dectool.problems.torch._copies import Copies
 from dectool.problems.torch._forward import USE_COMPUTE_LOSS, find_logits
 from dectool.problems.torch._model import borrow_model, check_classes, list_trained
+from dectool.problems.torch._padding import find_padding
 from dectool.problems.torch._reader import Samples
 from dectool.problems.torch._replica import Typical, split_inputs
 from dectool.problems.torch._seeding import Seeder
@@ -75,7 +76,7 @@ def check_labels(
 
 
 def check_casts(copies: Copies, batch: Samples, dtypes: Any, name: str) -> None:
-    """Warn if bytes or booleans give other results than the int64 to which a pair is cast."""
+    """Raise if bytes or booleans give other results than the int64 to which a pair is cast."""
     small = [dtype for dtype in dtypes or () if dtype in _SMALL_INTEGERS]
     if not small:
         return
@@ -104,7 +105,7 @@ def check_casts(copies: Copies, batch: Samples, dtypes: Any, name: str) -> None:
     except Exception as error:
         raise ArgumentError(f"{cast}, and then the model or the loss fails; {fix}") from error
     if not all(map(partial(torch.allclose, equal_nan=True), found, expected)):
-        warn(
+        raise ArgumentError(
             f"{cast}, and that changes the outputs or the loss; {fix}, or pass int64 values to "
             "confirm the conversion"
         )
@@ -124,6 +125,7 @@ def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None)
     with _borrow(original, copies, x):
         with translate_errors(copies, batch):
             found = _check_stateless(copies, x, batch)
+        note_padding(copies, batch)
         if original is None or expected is None:
             return
         reached = [name for name, p in original.named_parameters() if p.grad is not None]
@@ -144,6 +146,15 @@ def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None)
             "that model stays constant, since each rank trains a copy; to read the trained one, "
             f"{USE_COMPUTE_LOSS}, or to confirm a frozen teacher, use copy.deepcopy(model)"
         )
+
+
+def note_padding(copies: Copies, batch: Any) -> None:
+    """Find the labels that the loss ignores, and so the accuracy too."""
+    if copies.losses == (None, None) and is_pair(batch):
+        return
+    evaluation = copies.open_replica(copies.create_probe(), repeat_batch(copies, batch))
+    with translate_errors(copies, batch), evaluation as model:
+        copies.findings.padding.update(find_padding(copies.forward, model, batch))
 
 
 def _differentiate_original(model: torch.nn.Module, copies: Copies, batch: Any) -> FloatArray:
@@ -184,11 +195,8 @@ def _check_stateless(copies: Copies, x: FloatArray, batch: Any) -> FloatArray:
             f"model: {changed[0]} changes at each call, but a rank has only the parameters; "
             "remove that operation, or call eval() on its layer"
         )
-    if not are_equal([p.detach() for p in list_trained(model)], [*copies.split_point(x)]):
-        warn(
-            "the model changes its parameters in place, but only the algorithm changes x; the "
-            "change lasts for one pass, so apply it in the algorithm's step"
-        )
+    trained = [p.detach() for p in list_trained(model)]
+    copies.findings.changes_parameters = not are_equal(trained, [*copies.split_point(x)])
     return first
 
 

@@ -17,6 +17,7 @@ import itertools
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, cast, final
 
@@ -29,10 +30,11 @@ from dectool._device_arrays._placement import is_device_array
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems.torch._accuracy import count_correct, count_labeled, mask_ignored
 from dectool.problems.torch._forward import Forward, Loss
+from dectool.problems.torch._judging import judged_model
 from dectool.problems.torch._model import copy_trained
 from dectool.problems.torch._reader import Samples
 from dectool.problems.torch._record import trace
-from dectool.problems.torch._replica import Replica, Typical, uses_batch_statistics
+from dectool.problems.torch._replica import Replica, Typical, keep_statistics, uses_batch_statistics
 from dectool.problems.torch._seeding import Seeder
 
 _REUSED = (32 << 20) - (8 << 10)
@@ -53,6 +55,20 @@ _CALLS = 200
 _FEW_TRACES = 8
 
 _OF_A_PROCESS = ("replica", "forward", "_width", "_is_vectorized", "_calls", "_latest", "_widest")
+
+
+@final
+@dataclass
+class Findings:
+    """What a pass on a real batch has shown.
+
+    Attributes:
+        padding: The labels other than -100 that the loss ignores.
+        changes_parameters: Whether a pass changes the model's parameters in place.
+    """
+
+    padding: set[int] = field(default_factory=set)
+    changes_parameters: bool = False
 
 
 @final
@@ -87,6 +103,7 @@ class Copies:
         self.start = torch.cat([p.detach().reshape(-1) for p in trained.values()]).numpy()
         self.dtype = self.start.dtype
         self._recorded: dict[Any, Any] = {}
+        self.findings = Findings()
         # glibc's malloc reuses blocks only up to the largest size freed so far (its dynamic mmap
         # threshold), so allocate and free one large block.
         np.empty(_REUSED, np.uint8)
@@ -104,7 +121,13 @@ class Copies:
     @cached_property
     def forward(self) -> Forward:
         """The forward pass of a batch."""
-        return Forward(self._loss, self._compute_loss, next(self._model.parameters()).device)
+        device = next(self._model.parameters()).device
+        return Forward(self._loss, self._compute_loss, device, self.findings.padding)
+
+    @cached_property  # fingerprints leave out cached properties
+    def findings(self) -> Findings:
+        """What the checks have found; all copies of this object share it."""
+        return Findings()
 
     @cached_property
     def _calls(self) -> Counter[Any]:
@@ -286,7 +309,7 @@ class Copies:
                     outputs = forward(some.to(factors.device, copy=True))
                     shares = factors[first : first + len(some)]
                     total = total + self.compute_each_loss(outputs, aims).double() @ shares
-                    labels = mask_ignored(aims, self._loss)
+                    labels = mask_ignored(aims, self.findings.padding)
                     right = right + count_correct(outputs, labels, self.compute_each_loss)
                     labeled = labeled + count_labeled(labels)
                     first += len(some)
@@ -323,6 +346,11 @@ class Copies:
         """Return a context that has the function from inputs to the outputs of the model x."""
         if isinstance(typical, torch.nn.Module):
             return nullcontext(typical)
+        judged = judged_model.get()
+        is_own = typical is keep_statistics
+        if is_own or (judged is not None and judged.has_changes):
+            replica: Replica = judged.create_replica(self, with_statistics=is_own)
+            return replica.evaluate(self.split_point(x), typical)
         if self.is_plain:
             return self.replica.evaluate(self.split_point(x), typical)
         parameters = self._unflatten(self._tensor(x))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -23,11 +23,13 @@ class Forward(NamedTuple):
         loss: Function of outputs and targets, if there is one.
         compute_loss: Function of the model and the batch, if there is one.
         device: The device of the model.
+        padding: The labels other than -100 that the loss ignores.
     """
 
     loss: Loss | None
     compute_loss: Loss | None
     device: torch.device
+    padding: Collection[int] = ()
 
     def train(self, batch: Any, model: torch.nn.Module) -> Any:
         """Return the loss of a batch."""

@@ -21,13 +21,14 @@ from dectool.problems.torch._checks import (
     check_casts,
     check_gradient,
     check_samples,
+    note_padding,
     repeat_batch,
     translate_errors,
 )
 from dectool.problems.torch._copies import Copies
 from dectool.problems.torch._model import find_original
 from dectool.problems.torch._reader import KEPT_SAMPLES, Reader
-from dectool.problems.torch._replica import FEWEST_TYPICAL, TYPICAL, Pass
+from dectool.problems.torch._replica import FEWEST_TYPICAL, TYPICAL, Pass, choose_statistics
 from dectool.problems.torch._shard import Score, Shard, compute_accuracy
 from dectool.problems.torch._source import Collate, Source, split_evenly
 
@@ -113,6 +114,8 @@ class Loop:
     def open_data(self, dataset: Any, name: str) -> Shard:
         """Return samples to classify."""
         source = Source(dataset, name, self._copies.dtype, self._collate_fn)
+        if self._loader is not None and not self._loader.single:
+            note_padding(self._copies.create_trial(), source.read(source.select_probe(), 0))
         return Shard(source, np.arange(len(source)))
 
     def add_test(self, dataset: Any) -> None:
@@ -222,12 +225,19 @@ class Loop:
         count = len(jobs)
         if self._test is not None and tested is not None:
             jobs.append(partial(self._test.evaluate, forward, parts=self._test.split(x)[tested]))
+        if tested is not None and (own := choose_statistics()):
+            values = self._run_jobs(x, jobs[:count], None)
+            return [score.loss for score in values], self._run_jobs(x, jobs[count:] or jobs, own)
+        scores = self._run_jobs(x, jobs, None)
+        return [score.loss for score in scores[:count]], scores[count:] or scores
+
+    def _run_jobs(self, x: Any, jobs: list[Callable[..., Score]], typical: Any) -> list[Score]:
         scores = []
-        with self._open_model(x) as model:
+        with self._open_model(x, typical) as model:
             for job in jobs:
                 with self._copies.on_device_of(x).replica.seed(0):  # as in the shard's own process
                     scores.append(job(model))
-        return [score.loss for score in scores[:count]], scores[count:] or scores
+        return scores
 
     def compute_values(self, X: FloatArray, ranks: IndexArray) -> FloatArray:
         """Return the values (k, batch) of some ranks at X (k, batch, dim), in evaluation mode."""
@@ -255,10 +265,6 @@ class Loop:
         shards = self._shards if self._loader is None else self._loader.single.values()
         return sum(len(shard.evaluated) for shard in shards)
 
-    def count_tested(self) -> int:
-        """Return the number of samples that the accuracy reads."""
-        return self.count_evaluated() if self._test is None else len(self._test.evaluated)
-
     def measure_accuracy(self, x: FloatArray, data: Any, rank: Any) -> float:
         """Return the accuracy on a result of :meth:`open_data`, or on the default samples."""
         given = data or self._test
@@ -267,5 +273,5 @@ class Loop:
             reason = "the accuracy on the training samples needs", "pass test= or data="
             shards = [self._open_local_shard(owner, *reason) for owner in range(self._size)]
         forward = self._copies.on_device_of(x).forward
-        with self._open_model(x, rank) as model:
+        with self._open_model(x, choose_statistics() or rank) as model:
             return compute_accuracy([one.evaluate(forward, model, one.split(x)) for one in shards])

@@ -14,6 +14,7 @@ from typing import Any, final
 import torch
 
 from dectool._utils._torch_compat import NormBase
+from dectool.problems.torch._judging import judged_model
 from dectool.problems.torch._model import copy_trained, list_trained
 from dectool.problems.torch._seeding import Seeder
 
@@ -30,9 +31,21 @@ TYPICAL = 256
 FEWEST_TYPICAL = 32
 """Number of samples below which they are too noisy."""
 
-_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
+STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 _CALIBRATION_BATCHES = (32, 8, 3)
 """Batch sizes for running statistics. With 2, a last batch could have a single sample."""
+
+
+def keep_statistics(size: int) -> Iterable[Pass]:
+    """Stand for the `Typical` of a model whose running statistics stay as they are."""
+    del size
+    return ()
+
+
+def choose_statistics() -> Typical | None:
+    """Return `keep_statistics` if the accuracy is now that of a model with its own."""
+    judged = judged_model.get()
+    return keep_statistics if judged is not None and judged.has_statistics else None
 
 
 def uses_batch_statistics(layer: torch.nn.Module) -> bool:
@@ -57,15 +70,16 @@ class Replica:
     Args:
         model: The model, with each layer in the mode in which it is trained.
         loss: Its loss, which may hold generators too.
+        shares_buffers: Whether the copy shares the buffers that no pass changes.
 
     Attributes:
         model: The copy, which shares the frozen weights.
         norms: Its layers whose running statistics have to be computed.
     """
 
-    def __init__(self, model: torch.nn.Module, loss: Any) -> None:
+    def __init__(self, model: torch.nn.Module, loss: Any, *, shares_buffers: bool = True) -> None:
         self._device = next(model.parameters()).device
-        self.model = copy_trained(model, self._device)
+        self.model = copy_trained(model, self._device, shares_buffers=shares_buffers)
         self._trained = list_trained(self.model)
         self._seeder = Seeder((self.model, loss))
         layers: list[Any] = [*self.model.modules()]
@@ -119,7 +133,7 @@ class Replica:
             with self.train(parameters, 0) as model, torch.no_grad():
                 for layer, _ in modes:  # a layer's own eval() may change its weights
                     layer.training = False
-                if self.norms:
+                if self.norms and typical is not keep_statistics:
                     self._calibrate(typical)
                 yield model
         finally:
@@ -153,6 +167,6 @@ class Replica:
 
     def list_other_buffers(self) -> dict[str, torch.Tensor]:
         """Return copies of the buffers that are no running statistics, by name."""
-        statistics = {id(getattr(layer, name)) for layer in self.norms for name in _STATISTICS}
+        statistics = {id(getattr(layer, name)) for layer in self.norms for name in STATISTICS}
         buffers = self.model.named_buffers()
         return {name: buffer.clone() for name, buffer in buffers if id(buffer) not in statistics}

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from dectool._display._html import shorten
 from dectool._utils._checks import is_int
+from dectool.algorithms import TorchAlgorithm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Network, Problem
 from dectool.problems.objectives._among import among as restrict
+from dectool.problems.torch._network import require_network
+
+if TYPE_CHECKING:
+    from dectool.problems.torch.rounds._judged import ModelJudge
 
 _Array = np.ndarray[Any, Any]
 
@@ -46,6 +51,15 @@ def judged_by(problem: Problem, ranks: Collection[int] | None, rank: int | None 
     if isinstance(problem, Network) and problem._shard_of is not None:
         ranks = np.flatnonzero(mask & (problem._count_samples(slice(None)) > 0)).tolist()
     return Judged(restrict(problem, ranks) if len(ranks) else problem, mask, rank)
+
+
+def create_judge(algorithm: Any, problem: Problem) -> ModelJudge | None:
+    """Return what gives the judged model its buffers, if the ranks have models of their own."""
+    if not isinstance(algorithm, TorchAlgorithm):
+        return None
+    from dectool.problems.torch.rounds._judged import ModelJudge  # it imports PyTorch
+
+    return ModelJudge(algorithm, require_network(problem._source)._copies)
 
 
 def check_measured_rank(algorithm: Any, size: int) -> int | None:

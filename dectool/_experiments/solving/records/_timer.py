@@ -97,26 +97,26 @@ class TimedMeter:
     def __init__(self, meter: ShardMeter, duration: Duration) -> None:
         self._meter = meter
         self._duration = duration
-        self._x: Any = None
+        self._model: tuple[Any, Any] | None = None
         self._wall_time = 0.0
         self._due = 1
         self.time = 0.0
 
-    def measure(self, step: int, x: Any, wall_time: float) -> Summary | None:
+    def measure(self, step: int, x: Any, extras: Any, wall_time: float) -> Summary | None:
         """Return the summary of the previous step if a record shows it, or that of step 0.
 
-        It is collective, and gets this rank's iterate and clock [s] after every step.
+        It is collective, and gets this rank's iterate, extras and clock [s] after every step.
         """
         # A rank that has just joined learns from the others when the step began.
         start = self.time
         start, self.time = self._meter.find_latest(start, start + wall_time - self._wall_time)
         self._wall_time = wall_time
-        previous = x if self._x is None else self._x
-        self._x = x
+        previous = self._model or (x, extras)
+        self._model = x, extras
         if step == 0:
-            return self._meter.measure(x)
+            return self._meter.measure(x, extras)
         self._pass_records(start if step > 1 else 0.0)
-        return self._meter.measure(previous) if self._pass_records(self.time) else None
+        return self._meter.measure(*previous) if self._pass_records(self.time) else None
 
     def _pass_records(self, time: float) -> bool:
         """Skip the records before a time [s]; return whether there was one."""
