@@ -141,8 +141,7 @@ class Proof:
                 theorem has only ``zeta0``. ``problem.heterogeneity`` is ζ² at the optimum.
             n: The number of ranks, if the proof is for ``rho``. By default, the result holds for
                 any number.
-            start_norm: :math:`\|x^0\|`, for methods whose replicas start at 0, such as CHOCO. If
-                the theorem needs it and it is missing, a warning says that 0 is assumed.
+            start_norm: :math:`\|x^0\|`, for methods whose replicas start at 0, such as CHOCO.
 
         Returns:
             A bound on the mean over the first K steps of :math:`E \|\nabla f(\bar x^k)\|^2`, or
@@ -151,13 +150,11 @@ class Proof:
 
         Raises:
             ArgumentError: A value is negative, the theorem needs one that is missing, or ``n`` is
-                not the size of the proof's topology.
-
-        Warns:
-            RuntimeWarning: The proof was made with ``problem=``, and ``noise`` or ``heterogeneity``
-                is below that problem's, or ``n`` above. For μ < 0, ζ is measured only at the
-                problem's initial point and its optimum. The noise of minibatches is not checked,
-                nor are ``gap``, ``distance`` and ``start_norm``, which depend on your start.
+                not the size of the proof's topology. Or the proof was made with ``problem=``, and
+                ``noise`` or ``heterogeneity`` is below that problem's, or ``n`` above. For μ < 0,
+                ζ is measured only at the problem's initial point and its optimum. The noise of
+                minibatches is not checked, nor are ``gap``, ``distance`` and ``start_norm``, which
+                depend on your start.
 
         Example:
             >>> from dectool import algorithms, theory

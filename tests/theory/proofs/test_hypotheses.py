@@ -1,4 +1,4 @@
-"""A theorem states what it needs, and warns of arguments and constants that mislead."""
+"""A theorem states what it needs, refuses wrong arguments, and warns of loose constants."""
 
 import pickle
 
@@ -7,7 +7,7 @@ import pytest
 
 from benchmarks.bounds import read_constants
 from dectool import algorithms, compression, problems, theory, topology
-from dectool.errors import AdviceWarning, ArgumentTypeError
+from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from tests.theory.proofs.test_saved import nightly
 from tests.theory.proofs.test_sublinear import VALUES, Own, build_graph, certify
 
@@ -143,18 +143,17 @@ def test_a_compressor_of_the_first_step_is_a_hypothesis():
 
 @pytest.mark.parametrize("least", [0.0, -0.5])
 @pytest.mark.parametrize("kind", [algorithms.ATC, nightly(algorithms.DIGing)])
-def test_a_bound_warns_of_arguments_that_exclude_its_problem(kind, least):
+def test_a_bound_refuses_arguments_that_exclude_its_problem(kind, least):
     # The optimum is 0, with the gradients ±0.1. The noisier rank has sigma = 0.3 sqrt(4).
     h = [[1, 1, 1, 1], [1, 1, 1, least]]
     problem = problems.Quadratic(h=h, b=[[0.1, 0, 0, 0], [-0.1, 0, 0, 0]])
     proof = theory.certify(kind(0.02), rho=0.1, problem=problem.with_noise([[0.1], [0.3]]))
     proof = pickle.loads(pickle.dumps(proof))
     right = VALUES | {"noise": 0.6, "heterogeneity": 0.1, "n": 2}
-    bound = proof.bound(9, **right)
+    assert proof.bound(9, **right) < np.inf
     for name, value in {"noise": 0.5, "heterogeneity": problem.heterogeneity, "n": 3}.items():
-        with pytest.warns(RuntimeWarning, match=f"^{name}=.* problem's {right[name]}") as caught:
-            assert proof.bound(9, **right | {name: value}) < bound
-        assert [(w.category, w.filename) for w in caught] == [(RuntimeWarning, __file__)]
+        with pytest.raises(ArgumentError, match=f"^{name}=.* problem's {right[name]}.* mu= and L="):
+            proof.bound(9, **right | {name: value})
 
 
 def test_the_constants_keep_their_orders_at_a_tiny_step_size():

@@ -174,12 +174,12 @@ def test_a_rank_that_does_not_work_may_send_zeros():
     assert found < math.inf
 
 
-def test_a_bound_says_that_it_assumes_a_start_at_zero():
+def test_a_bound_with_replicas_needs_the_norm_of_the_start():
     proof = certify(*KINDS["replicas"])
-    with pytest.warns(UserWarning, match="only for x0 = 0; pass start_norm="):
-        assumed = proof.bound(100, **VALUES)
+    with pytest.raises(ArgumentError, match="pass start_norm="):
+        proof.bound(100, **VALUES)
     at_zero, elsewhere = (proof.bound(100, start_norm=norm, **VALUES) for norm in (0.0, 10.0))
-    assert assumed == at_zero < elsewhere
+    assert at_zero < elsewhere
 
 
 def test_a_payload_is_no_vector():

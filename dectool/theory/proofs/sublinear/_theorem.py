@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import math
 import re
-import warnings
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import NamedTuple, final
 
-from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError
 from dectool.theory.proofs._exact_recursion import Data
 from dectool.theory.proofs._mixing import DEFINITION_OF_J
@@ -90,13 +88,6 @@ class Theorem:
             )
         if values["noise"] and not self.covers_noise:
             return math.inf
-        if values["start_norm"] is None and self.needs("start_norm"):
-            warnings.warn(
-                "the bound has a term |x0|^2 / K, and this value holds only for x0 = 0; pass "
-                "start_norm=, the norm of x0",
-                stacklevel=3,
-            )
-            values["start_norm"] = 0.0
         divisors = {"K": steps, "n": ranks or n or 1}
         total = 0.0
         for term, constant in self.data["claim"]["bound"].items():
@@ -109,7 +100,7 @@ class Theorem:
         return total
 
     def _compare_with_problem(self, n: int | None, values: dict[str, float | None]) -> None:
-        """Warn of arguments that give a smaller bound than those of the proof's problem."""
+        """Refuse arguments that give a smaller bound than those of the proof's problem."""
         if self.measured is None:
             return
         for name, remedy in _UNITS.items():
@@ -118,12 +109,13 @@ class Theorem:
             if value >= (1.0 - _TOLERANCE) * least:
                 continue
             is_excluded = name == "noise" and not self.covers_noise
-            warn(
+            raise ArgumentError(
                 f"{name}={value:.3g} is below the problem's {least:.3g}, so a run on it may exceed "
-                f"this bound; {'the theorem needs full gradients' if is_excluded else remedy}"
+                f"this bound; {'the theorem needs full gradients' if is_excluded else remedy}. For "
+                "other problems, certify with mu= and L= instead of problem="
             )
         if n is not None and n > self.measured.n and "sigma^2 / n" in self.terms:
-            warn(
+            raise ArgumentError(
                 f"n={n} is above the problem's {self.measured.n} ranks, so a run on it may exceed "
                 "this bound; for other sizes, certify with mu= and L= instead of problem="
             )
