@@ -1,6 +1,5 @@
 """Exact mean-square predictions from a schedule's law and a shared coin, and honest samples."""
 
-import warnings
 from dataclasses import dataclass
 
 import numpy as np
@@ -10,8 +9,9 @@ from scipy.sparse import csr_array
 import dectool
 from dectool import algorithms, problems, theory, topology
 from dectool.algorithms import State
-from dectool.errors import ArgumentError
+from dectool.errors import ArgumentError, TopologyError
 from dectool.theory.random_graphs import _analysis, _distribution, _steps
+from dectool.topology.schedules._independence import score_persistence
 from dectool.topology.schedules._sample import Sample, draw_graphs
 
 slow = pytest.mark.slow
@@ -248,18 +248,27 @@ def test_graphs_that_never_connect_the_ranks_are_not_refused():
 
 @slow
 @pytest.mark.parametrize("persistence", [0.45, 0.5, 0.55])
-def test_weak_markov_dependence_gets_a_warning(persistence):
+def test_weak_markov_dependence_is_refused(persistence):
     graphs = [RING, topology.star(4)]
     for seed in range(3):
         states = np.cumsum(np.random.default_rng(seed).random(4000) > persistence) % 2
         steps = [graphs[state] for state in states]
         schedule = topology.Schedule(steps.__getitem__, size=4, period=None, name="own")
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+        if persistence == 0.5:
             draw_graphs("rate", schedule, 2000)
-        assert ["Markov" in str(warning.message) for warning in caught] == [True] * (
-            persistence != 0.5
-        )
+            continue
+        with pytest.raises(TopologyError, match=r"Markov chain.*pass law="):
+            draw_graphs("rate", schedule, 2000)
+
+
+@slow
+def test_further_steps_clear_an_independent_schedule_of_suspicion():
+    rng = np.random.default_rng(0)
+    states = np.append(np.cumsum(rng.random(2000) > 0.55) % 2, rng.integers(2, size=14_000))
+    graphs = RING, topology.star(4)
+    steps = [graphs[state] for state in states]
+    assert score_persistence(graphs, states[:2000]) > 3.9
+    draw_graphs("rate", topology.Schedule(steps.__getitem__, size=4, period=None, name="own"), 2000)
 
 
 # -- coins -----------------------------------------------------------------------------------------

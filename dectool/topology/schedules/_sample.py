@@ -12,7 +12,6 @@ import numpy as np
 
 from dectool._user_code._caches import check_caches, holds_caches, note_files
 from dectool._utils._origin import is_builtin
-from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Ints
 from dectool.topology._estimate import Estimate, EstimatedArray
@@ -32,7 +31,9 @@ _LEAST_TESTED = 2000
 _SUSPECT = 2.3
 """Score of persistence from which twice as many steps are tested."""
 _PERSISTENT = 3.9
-"""Score that causes a warning; about one IID schedule in 5,000 reaches it."""
+"""Score that is refused if no more steps are tested; one IID sample in 5,000 reaches it."""
+_EVIDENT = 6.0
+"""Score that is refused at once."""
 _FEW_SPLITS = 3.0
 """Widens the deviation from two splits, so that three errors cover 99% of Student's t."""
 
@@ -138,25 +139,26 @@ def draw_graphs(who: str, schedule: Schedule, draws: int) -> Sample:
     if not is_declared and (evidence := find_dependence(graphs, indices)):
         raise _dependence_error(who, schedule, evidence)
     if not is_declared:
-        _warn_of_persistence(who, schedule, graphs, indices)
+        _check_persistence(who, schedule, graphs, indices)
     counts = np.bincount(indices[:draws])
     return Sample(graphs[: len(counts)], counts / draws, indices[:draws])
 
 
-def _warn_of_persistence(
+def _check_persistence(
     who: str, schedule: Schedule, graphs: tuple[Topology, ...], draws: Ints
 ) -> None:
+    """Refuse steps that depend on the previous one; more steps confirm or dispel a suspicion."""
     score = score_persistence(graphs, draws)
-    if _SUSPECT < score < _PERSISTENT:
-        with suppress(Exception):  # the schedule may have no further steps
-            score = score_persistence(*_find_distinct(_make_steps(who, schedule, 2 * len(draws))))
+    with suppress(Exception):  # the schedule may have no further steps
+        for count in (2 * len(draws), 4 * len(draws), 8 * len(draws)):
+            if _SUSPECT < score < _EVIDENT:
+                score = score_persistence(*_find_distinct(_make_steps(who, schedule, count)))
     if score >= _PERSISTENT:
-        warn(
-            f"{who}: each step of {schedule.name} seems to depend on the previous one, as in a "
-            f"Markov chain (their correlation is {score:.1f} standard deviations from 0). The "
-            "result and its standard error assume independent steps; measure the real schedule "
-            "with dectool.solve over several seeds"
+        evidence = (
+            "each step depends on the previous one, as in a Markov chain (their correlation is "
+            f"{score:.1f} standard deviations from 0)"
         )
+        raise _dependence_error(who, schedule, evidence)
 
 
 def find_law(schedule: Schedule) -> Law | None:
