@@ -55,7 +55,8 @@ def tracking_step(problem: Curved, topology: Topology | Schedule, most: float) -
     topology = convert_topology(topology)
     if isinstance(topology, Schedule):
         return most / (2 * problem.L_max)
-    gap = 1.0 - column_stochastic(topology).slem if topology.is_directed else 1.0
+    # An uncertain estimate serves, since a pilot run checks the step size.
+    gap = 1.0 - column_stochastic(topology)._slem.rate if topology.is_directed else 1.0
     return (min(most, 4 * gap**2) if gap > 0.0 else most) / problem.L_max
 
 

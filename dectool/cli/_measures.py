@@ -45,7 +45,7 @@ class Row(NamedTuple):
         edges: Edges used in a round, counted as directed edges if W is directed.
         degree: Largest number of neighbors that a rank sends to, or receives from, in a round.
         rho: Worst-case contraction factor of the consensus error per round.
-        slem: Second-largest eigenvalue modulus.
+        slem: Second-largest eigenvalue modulus; None if it is uncertain.
         gap: 1 - rho.
         lambda_min: Smallest eigenvalue of a symmetric W.
         bytes_per_rank: Largest number of bytes that a rank sends in a round.
@@ -63,7 +63,7 @@ class Row(NamedTuple):
     edges: float
     degree: int
     rho: float
-    slem: float
+    slem: float | None
     gap: float
     lambda_min: float
     bytes_per_rank: float
@@ -109,7 +109,7 @@ def measure(graph: Topology | Schedule, numbers: int, accuracy: float = 1e-6) ->
         edges=_mean([count if directed else count // 2 for count in used]),
         degree=max(member.max_degree for member in members),
         rho=rho,
-        slem=_round_to_zero(first.slem) if alone else math.nan,
+        slem=_find_slem(first) if alone else math.nan,
         gap=1.0 - rho,
         lambda_min=_round_to_zero(first.lambda_min) if alone and first.is_symmetric else math.nan,
         bytes_per_rank=_mean(most) * numbers * ITEM,
@@ -123,6 +123,10 @@ def measure(graph: Topology | Schedule, numbers: int, accuracy: float = 1e-6) ->
 def weights_of(graph: Topology | Schedule) -> str:
     """Return the name of the weight rule; for a schedule, that of its first step."""
     return as_schedule(graph).at(0).weights
+
+
+def _find_slem(graph: Topology) -> float | None:
+    return _round_to_zero(graph.slem) if graph._slem.is_certain else None
 
 
 def _measure_contraction(

@@ -112,7 +112,10 @@ def topology(
         found.sort(key=lambda pair: _sort_key(pair[1], column))
     rows = [row for _, row in found]
     about = {"numbers": numbers, "accuracy": to, "network": network or ""}
-    entries = [{**row._asdict(), **about} for row in rows]
+    entries = [
+        {**row._asdict(), "slem": "unknown" if row.slem is None else row.slem, **about}
+        for row in rows
+    ]
     out = console()
     if as_json:
         print_json(entries)
@@ -186,6 +189,8 @@ def _find_column(name: str, network: str | None) -> str:
 def _sort_key(row: Row, column: str) -> tuple[bool, Any]:
     """Return a sort key with the best value first and missing ones last."""
     value = getattr(row, column)
+    if value is None:
+        return True, math.nan
     if isinstance(value, str):
         return False, value
     return math.isnan(value), -value if column == "gap" else value

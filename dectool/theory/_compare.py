@@ -118,7 +118,7 @@ class Agreement:
         with np.errstate(all="ignore"):
             steps, values = _predict_column(self.history, self.prediction, y)
         above = (values > 0.0) & (values < math.inf)
-        label = f"predicted, rate {self.prediction.rate:.6g}"
+        label = f"predicted, rate {self.prediction.iteration._describe_rate(6)}"
         axes.plot(steps[above], values[above], "k--", linewidth=1.0, label=label)
         draw_legend(axes, [collect_labels(axes)])
         return axes

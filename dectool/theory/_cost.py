@@ -276,8 +276,8 @@ def _explain_failure(prediction: Prediction, eps: float) -> str:
     start = _distances(prediction, prediction.x0[None])[0]
     if start == 0.0:
         return ""
-    if prediction.rate >= 1.0:
-        return f"it does not converge: its rate is {prediction.rate:.6g}"
+    if not prediction.limit.attracts:
+        return f"it does not converge: its rate is {prediction.iteration._describe_rate(6)}"
     if prediction.bias > eps * start:
         return f"it ends at {prediction.bias / start:.3g} of the start"
     return ""

@@ -20,8 +20,9 @@ from dectool.theory._operator import Operator, matrix_fits
 from dectool.theory._period_map import WARM
 from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._setting import find_optimum, resolve_setting
-from dectool.theory._split import LONG, nonconserved_basis
+from dectool.theory._split import LONG
 from dectool.topology import Schedule, Topology
+from dectool.topology.spectra._conserved import nonconserved_basis
 
 
 @final
@@ -108,7 +109,7 @@ def solve_fixed_point(
         bias=math.nan if optimum is None else float(np.linalg.norm(x - optimum)),
         mean_bias=math.nan if optimum is None else float(np.linalg.norm(mean - optimum)),
         consensus_error=float(np.linalg.norm(x - mean)),
-        attracts=iteration.rate < 1.0,
+        attracts=iteration._converges(),
         state=state,
     )
 
@@ -141,7 +142,7 @@ def _solve_by_products(
 ) -> Floats:
     c = found.constant
     has_weights = len(found.first) > WARM * iteration.period + 1
-    is_stable = iteration.rate < 1.0
+    is_stable = iteration._converges()
     s, is_found = find_affine_limit(M, c, found.warm if has_weights and is_stable else found.early)
     # See _conserved_part for the choice between the two states of the warm-up.
     size = float(np.abs(found.warm).max())

@@ -9,11 +9,10 @@ of the algorithm and the schedule. Probing also gives the iterates within this p
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, final
+from typing import Any, TypeVar, final
 
 import numpy as np
 import scipy.linalg
@@ -26,13 +25,11 @@ from dectool.theory._arguments import Floats, Ints
 from dectool.theory._operator import Operator, matrix_fits
 from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._setting import At, resolve_setting
+from dectool.theory._slow_modes import check_graphs, check_matrix
 from dectool.theory._split import (
-    CONSERVED,
     LONG,
     BasisChange,
-    count_near_zero,
     diagonal_blocks,
-    nonconserved_basis,
     split_fields,
     warn_if_slow,
 )
@@ -41,12 +38,14 @@ from dectool.topology import Schedule, Topology
 from dectool.topology.spectra._certainty import (
     EPS,
     Spectrum,
-    advise_uncertain,
     compute_spectrum,
     confirm,
+    refuse_uncertain,
     split_and_scale,
 )
+from dectool.topology.spectra._conserved import CONSERVED, count_near_zero, nonconserved_basis
 
+_Result = TypeVar("_Result")
 _Complex = np.ndarray[Any, np.dtype[np.complex128]]
 
 _EDGE = 1e-6
@@ -76,6 +75,7 @@ class Iteration:
     _turn: BasisChange | None = field(default=None, repr=False)
     _tolerance: float = field(default=CONSERVED, repr=False)
     _units: Floats | float = field(default=1.0, repr=False)
+    _graphs: tuple[Topology, ...] = field(default=(), repr=False)
 
     @classmethod
     def of(cls, found: ProbedMap, period: int) -> Iteration:
@@ -85,7 +85,9 @@ class Iteration:
         tolerance = CONSERVED if found.rest is None else found.rest.tolerance
         matrix = _change_units(found.matrix, 1.0 / found.units)
         constant = found.constant * found.units
-        return cls(matrix, constant, found.fields, period, found.turn, tolerance, found.units)
+        return cls(
+            matrix, constant, found.fields, period, found.turn, tolerance, found.units, found.graphs
+        )
 
     @cached_property
     def blocks(self) -> list[tuple[Ints, Floats]]:
@@ -123,31 +125,50 @@ class Iteration:
         """Number of independent conserved quantities: left null vectors of M - I."""
         return sum(_count_conserved(core, self._tolerance) for core in self._cores)
 
-    @cached_property
+    @property
     def eigenvalues(self) -> _Complex:
         """Eigenvalues of M by decreasing modulus, excluding zeros and conserved quantities.
 
         Arrays of the state that do not affect x are excluded too.
+
+        Raises:
+            TopologyError: The largest one is uncertain, as for ``rate``.
         """
-        spectrum = self._compute_spectrum(0.0)
-        if not spectrum.is_certain:
-            advise_uncertain(f"the rate {spectrum.rate:.6g}")
-        values: _Complex = spectrum.values
+        values: _Complex = self._spectrum.check("the rate").values
         return values
 
     @property
     def rate(self) -> float:
-        """Asymptotic contraction factor per step: the spectral radius to the power 1/period."""
-        if not len(self.eigenvalues):
-            return 0.0
-        return float(np.abs(self.eigenvalues[0]) ** (1.0 / self.period))
+        """Asymptotic contraction factor per step: the spectral radius to the power 1/period.
+
+        Raises:
+            TopologyError: It may be off by more than 1% of 1 - rate; the message has the estimate.
+        """
+        return self._spectrum.check("the rate").rate
+
+    @cached_property
+    def _spectrum(self) -> Spectrum:
+        return self._compute_spectrum(0.0)
+
+    def _converges(self) -> bool:
+        """Return whether the rate is below 1; that is often known of an uncertain rate too."""
+        return (self.rate if _is_undecided(self._spectrum) else self._spectrum.rate) < 1.0
+
+    def _describe_rate(self, digits: int) -> str:
+        """Return the rate for a display, which goes on without a certain one."""
+        return f"{self.rate:.{digits}g}" if self._spectrum.is_certain else "unknown"
 
     def _compute_spectrum(self, margin: float) -> Spectrum:
-        """Return the eigenvalues without advice; an error of the rate up to a margin is certain."""
+        """Return the eigenvalues, even if uncertain; a search accepts an error up to a margin."""
         parts = [
             (self._omit_conserved(core), EPS * float(np.linalg.norm(block)))
             for core, (_, block) in zip(self._cores, self._active_blocks, strict=True)
         ]
+        ones = sum(map(len, self._cores)) - sum(len(part) for part, _ in parts)
+        if ones:
+            check_graphs(self._graphs, is_trial=margin > 0.0)
+        if ones and not margin:
+            check_matrix(self.matrix, ones)
         first = compute_spectrum(parts, self.period, margin)
         return confirm(first, partial(self._compute_rescaled, margin), margin)
 
@@ -209,18 +230,16 @@ class _LargeIteration(Iteration):
     def conserved(self) -> int:
         return self._dense.conserved
 
-    @cached_property
+    @property
     def eigenvalues(self) -> _Complex:
         return self._dense.eigenvalues
 
-    @property
-    def rate(self) -> float:
-        return self._operator.rate.value if self._is_estimated() else self._dense.rate
-
     def _compute_spectrum(self, margin: float) -> Spectrum:
-        if self._is_estimated():
-            return Spectrum((), self._operator.rate.value, True)
-        return self._dense._compute_spectrum(margin)
+        if not self._is_estimated():
+            return self._dense._compute_spectrum(margin)
+        if self._operator.rate.has_conserved:
+            check_graphs(self._found.graphs, is_trial=margin > 0.0)
+        return Spectrum((), self._operator.rate.value, True)
 
     def _is_estimated(self) -> bool:
         """Return whether the products give a certain rate, or else the matrix is needed."""
@@ -242,22 +261,33 @@ class _LargeIteration(Iteration):
 ComputeSpectrum = Callable[[Iteration], Spectrum]
 
 
-@contextmanager
-def search_rates(what: str) -> Iterator[ComputeSpectrum]:
-    """Yield a function for the trials of a search; advise once if an instability is uncertain."""
+def search_rates(search: Callable[[ComputeSpectrum], _Result], what: str) -> _Result:
+    """Run a search, given a function for its trials; refuse it if an instability is uncertain.
+
+    ``what`` formats the result for that error.
+    """
     doubts = []
 
     def compute(iteration: Iteration) -> Spectrum:
         spectrum = iteration._compute_spectrum(_EDGE)
-        # Trials far beyond the edge of stability do not decide where it is.
-        doubts.append(not spectrum.is_certain and 1.0 <= spectrum.rate < 1.5)
+        if _is_undecided(spectrum):
+            doubts.append(spectrum.rate)
         return spectrum
 
     try:
-        yield compute
-    finally:
-        if any(doubts):
-            advise_uncertain(what)
+        result = search(compute)
+    except ArgumentError:
+        if doubts:
+            refuse_uncertain(f"no stable values were found: the rate is about {min(doubts):.6g}")
+        raise
+    if doubts:
+        refuse_uncertain(what.format(result))
+    return result
+
+
+def _is_undecided(spectrum: Spectrum) -> bool:
+    """Return whether rounding errors, which move a rate outward, may have moved it beyond 1."""
+    return not spectrum.is_certain and 1.0 <= spectrum.rate < 1.5
 
 
 def _change_units(matrix: Floats, units: Floats | float) -> Floats:
@@ -362,8 +392,7 @@ def rate(
     for a period p. The unit eigenvalues of conserved quantities are excluded, because the
     algorithm's initialization fixes these quantities. For a step that is not affine, M is the
     Jacobian at the limit of the run; see :func:`iteration`. For a large state, the result is an
-    estimate whose error is at most 1% of 1 - rate; see :doc:`/reference/predictions`. If rounding
-    may have moved any rate by more than that, it comes with an ``AdviceWarning``.
+    estimate whose error is at most 1% of 1 - rate; see :doc:`/reference/predictions`.
 
     On random graphs or with a shared coin, where the step has the matrix :math:`M_k` with
     probability :math:`p_k`, it is the factor of the root mean square distance:
@@ -388,7 +417,9 @@ def rate(
     Raises:
         ArgumentError: :func:`iteration` does not support the algorithm; or, on random graphs, a
             condition above fails, or the sample or memory is too small; or ``at`` is not at rest.
-        TopologyError: The graphs of a schedule without a period are evidently not independent.
+        TopologyError: The rate may be off by more than 1% of 1 - rate, as on some long directed
+            chains; the message has the estimate. Or the graphs of a schedule without a period are
+            evidently not independent.
 
     Example:
         >>> from dectool import algorithms, problems, topology

@@ -17,8 +17,8 @@ import scipy  # it loads its slow submodules at their first use
 
 from dectool._display._progress import progress_bar, refresh_progress
 from dectool.theory._arguments import Floats
-from dectool.theory._arnoldi import POWERS, VECTORS, count_vectors
 from dectool.theory._operator import Operator
+from dectool.topology.spectra._arnoldi import POWERS, VECTORS, count_vectors
 
 _ROUNDS = 16
 _EPSILON = float(np.finfo(np.float64).eps)

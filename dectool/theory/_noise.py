@@ -19,11 +19,12 @@ from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import noise_of
 from dectool.theory._period_map import PeriodMap
 from dectool.theory._probe import ProbedMap, probe_algorithm
-from dectool.theory._split import nonconserved_basis, warn_if_slow
+from dectool.theory._split import warn_if_slow
 from dectool.theory.random_graphs._analysis import RandomGraphs
 from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
 from dectool.topology._estimate import EstimatedArray
+from dectool.topology.spectra._conserved import nonconserved_basis
 
 _SAMPLES = 64
 _NONLINEAR = 0.05
@@ -216,7 +217,8 @@ def build_noisy_map(
     size = problem.size * problem.dim
     scale = check_noise(problem, noise)
     iteration = Iteration.of(found, period)
-    _check_converges(algorithm, iteration.rate)
+    if not iteration._converges():
+        _check_converges(algorithm, iteration.rate)
     warn_if_slow(len(found.entries), times=4)
     basis = nonconserved_basis(found.entries, iteration._tolerance)
     inputs = np.concatenate(

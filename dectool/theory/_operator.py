@@ -16,8 +16,8 @@ import numpy as np
 from dectool._utils._memory import ALWAYS_FITS, memory_limit
 from dectool.problems._memory import check_memory
 from dectool.theory._arguments import Floats
-from dectool.theory._arnoldi import RateEstimate, estimate_rate
 from dectool.theory._split import EIGENVALUE_SECONDS, BasisChange
+from dectool.topology.spectra._arnoldi import RateEstimate, estimate_rate
 
 _BUILD_SECONDS = 4e-7
 """Time in seconds per entry to build a dense matrix and split it into blocks."""

@@ -56,9 +56,8 @@ class Prediction:
 
     def __repr__(self) -> str:
         bias = f", bias {self.bias:.9g}" if self._has_optimum else ""
-        return (
-            f"<Prediction of {self.algorithm.name} on {self.topology}: rate {self.rate:.9g}{bias}>"
-        )
+        rate = self.iteration._describe_rate(9)
+        return f"<Prediction of {self.algorithm.name} on {self.topology}: rate {rate}{bias}>"
 
     @property
     def _has_optimum(self) -> bool:

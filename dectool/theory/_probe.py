@@ -21,10 +21,9 @@ import numpy as np
 from dectool._experiments.solving.arguments._start import starting_points
 from dectool._runtime._run import run
 from dectool._utils._origin import is_builtin
-from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
-from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError, TopologyError
+from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.problems import Problem, Quadratic
 from dectool.problems.objectives._absent import NoProblem
 from dectool.theory._arguments import Floats, check_algorithm, check_problem
@@ -37,7 +36,6 @@ from dectool.theory._setting import RunEnd
 from dectool.theory._split import BasisChange, choose_basis, visit
 from dectool.theory._units import find_gradient_unit, spread_units
 from dectool.topology import Schedule, Topology, as_schedule
-from dectool.topology._validation import check_connected
 
 
 @final
@@ -95,6 +93,11 @@ class ProbedMap:
         return self.probe_dense()[0]
 
     @property
+    def graphs(self) -> tuple[Topology, ...]:
+        """The topologies of a period of the schedule."""
+        return tuple(map(self.schedule.at, range(self.schedule.period or 1)))
+
+    @property
     def entries(self) -> Floats:
         """The dense matrix."""
         return self.dense.entries if isinstance(self.matrix, Operator) else self.matrix
@@ -140,8 +143,6 @@ def probe_algorithm(
             "steady_state, largest_stable_lr or transient_time, which predict the mean square"
         )
     start = check_setting(algorithm, problem, x0, noise)
-    if schedule.period == 1:
-        _check_leader(schedule.at(0))
     period = math.lcm(schedule.period, algorithm.period)
     if seconds == math.inf:
         check_matrix_fits(start.size)
@@ -160,23 +161,6 @@ def probe_algorithm(
         setting = algorithm, problem, schedule, start, noise, within
         maps[0].probe_dense = partial(probe_algorithm, *setting, end=end)
     return maps[0], period
-
-
-def _check_leader(graph: Topology) -> None:
-    """Advise if the ranks follow a leader so slowly that their mode seems conserved."""
-    if graph.is_column_stochastic or graph.is_connected:
-        return
-    with suppress(TopologyError):  # several leaders do conserve their values
-        check_connected(graph.W.copy(), graph.name, allows_leader=True)
-        if abs(1.0 - graph.slem) < 1e-9:
-            warn(
-                Advice(
-                    f"the followers in {graph.name} hardly approach their leader: its slem is "
-                    "within 1e-9 of 1. That mode may count as conserved, so that the predicted "
-                    "rate and limit ignore the leader. Give more weight to the neighbors that "
-                    "are nearer to it"
-                )
-            )
 
 
 def check_setting(algorithm: Algorithm, problem: Problem, x0: Any, noise: bool) -> Floats:

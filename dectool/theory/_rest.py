@@ -25,13 +25,12 @@ from dectool.theory._newton import find_fixed_point
 from dectool.theory._operator import Operator, matrix_fits
 from dectool.theory._period_map import PeriodMap
 from dectool.theory._split import (
-    CONSERVED,
     EIGENVALUE_SECONDS,
     BasisChange,
-    nonconserved_basis,
     split_fields,
     visit,
 )
+from dectool.topology.spectra._conserved import CONSERVED, nonconserved_basis
 
 _MOST = 2**15
 """Steps after which a run that is not at rest is given up."""

@@ -1,4 +1,4 @@
-"""Invariant subspaces of the map of an algorithm: its diagonal blocks and its non-conserved part.
+"""The diagonal blocks of the map of an algorithm.
 
 Eigenvalue computation is cubic in the size, so blocks are much cheaper than the full matrix. If the
 Hessians commute, variables decouple in their common eigenbasis; if they are all equal, ranks also
@@ -12,10 +12,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, final
+from typing import final
 
 import numpy as np
-import scipy.linalg
 
 from dectool._utils._warnings import warn
 from dectool.problems import Problem, Quadratic
@@ -24,9 +23,6 @@ from dectool.topology import Schedule
 
 WHOLE = 256
 """Matrices up to this size are fast enough without splitting."""
-
-CONSERVED = 1e-11
-"""Relative size up to which a pivot of M - I is rounding error, if M is exact."""
 
 _NOISE = 1e-13
 """Entries up to this fraction of the largest one are treated as rounding error."""
@@ -163,31 +159,6 @@ def visit(matrix: Floats, constant: Floats, s: Floats, turn: BasisChange) -> Ite
             return
         yield turn.back(s).copy()
         blocks = [(part, power @ power) for part, power in blocks]
-
-
-def nonconserved_basis(matrix: Floats, tolerance: float = CONSERVED) -> Floats:
-    """Return an orthonormal basis of the non-conserved subspace.
-
-    This is the range of (M - I)^p for large p. One factor is not enough if one conserved quantity
-    drives another (LEAD, BEER, CHOCO), because M then has a Jordan block at 1. Rounding perturbs
-    the eigenvalues of such a block by 1e-8, so closeness to 1 does not identify them. The fixed
-    point and the Lyapunov equation of the noise use the same basis.
-    """
-    basis = np.eye(len(matrix))
-    while basis.shape[1]:
-        core = basis.T @ matrix @ basis
-        Q, R, _ = scipy.linalg.qr(core - np.eye(len(core)), pivoting=True, check_finite=False)
-        zeros = count_near_zero(R, tolerance)
-        if not zeros:
-            break
-        basis = basis @ Q[:, : len(core) - zeros]
-    return basis
-
-
-def count_near_zero(R: np.ndarray[Any, Any], tolerance: float) -> int:
-    """Return how many diagonal entries of a pivoted triangular factor are negligible."""
-    diagonal = np.abs(np.diag(R))
-    return int((diagonal <= tolerance * max(1.0, float(diagonal[0]))).sum())
 
 
 def warn_if_slow(size: int, times: int = 1) -> None:

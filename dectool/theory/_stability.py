@@ -75,6 +75,7 @@ def largest_stable_lr(
     Raises:
         ArgumentError: The algorithm has no ``lr``, small steps are not stable, or
             :func:`dectool.theory.iteration` does not support the algorithm.
+        TopologyError: The edge depends on an uncertain rate; the message has the estimate.
 
     Example:
         >>> from dectool import algorithms, problems, topology
@@ -92,7 +93,8 @@ def largest_stable_lr(
             f"{algorithm.name} has no step size lr, so there is no largest stable one"
         )
     problem, x0, _ = resolve_setting(algorithm, quadratic, topology, x0)
-    with search_rates("the largest stable step size") as compute:
+
+    def search(compute: ComputeSpectrum) -> float:
         return predict_on(
             "largest_stable_lr",
             algorithm,
@@ -101,6 +103,8 @@ def largest_stable_lr(
             partial(_search_period, compute, algorithm, problem, x0),
             partial(_search_random_graphs, algorithm),
         )
+
+    return search_rates(search, "the largest stable step size is about {:.6g}")
 
 
 def _search_period(

@@ -293,7 +293,7 @@ def _error_after(spread: NoisyMap, algorithm: Algorithm, problem: Problem, steps
         return float(np.sum((found.first[steps] - optimum) ** 2)) / problem.size
     # The start is forgotten once the Jacobian has shrunk any distance to rounding error.
     late = 0 if found.rest is None else found.rest.linear_from
-    if late > done and (steps <= late or iteration.rate ** (steps - late) > 1e-12):
+    if late > done and (steps <= late or iteration._spectrum.rate ** (steps - late) > 1e-12):
         raise ArgumentError(
             f"{algorithm.name} is not affine in its state, and follows its linearization only "
             f"from step {late}, so the error at steps={steps} is not predicted; pass an x0 closer "

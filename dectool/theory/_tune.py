@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from typing import Any, final
 
@@ -134,6 +134,7 @@ def tune(
         ArgumentError: A field is unknown or no number, no stable values were found, or the
             algorithm has no rate; the message has the reason.
         ArgumentTypeError: An argument has the wrong type.
+        TopologyError: The result depends on an uncertain rate; the message has the estimate.
         MissingDependencyError: Clarabel is not installed, and ``mu`` is positive.
 
     Example:
@@ -145,7 +146,6 @@ def tune(
     """
     check_algorithm(algorithm)
     start = _read_fields(algorithm, fields or ("lr",))
-    rates: _ProblemRates | _ClassRates
     if problem is None:
         setting = define_class(topology, rho, mu, L, None)
         if not setting.is_strongly_convex:
@@ -160,9 +160,11 @@ def tune(
         )
     else:
         check_problem(problem)
-        with search_rates("the stable range") as compute:
-            rates = _choose_rates(algorithm, problem, topology, compute)
-            return _tune_rate(algorithm, start, rates)
+        choose = partial(_choose_rates, algorithm, problem, topology)
+        return search_rates(
+            lambda compute: _tune_rate(algorithm, start, choose(compute)),
+            "the best values are about {0.values}, with the stable ranges {0.stable}",
+        )
     return _tune_rate(algorithm, start, rates)
 
 

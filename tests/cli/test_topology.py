@@ -12,6 +12,7 @@ from dectool import sim, theory, topology
 from dectool.cli import _measures, _output, _topology_picture as picture
 from dectool.cli._measures import measure
 from dectool.errors import ArgumentError
+from tests.theory.long_chains import hidden
 
 MAKERS = {
     "ring": topology.ring(16),
@@ -198,6 +199,14 @@ def rows_of(cli, tmp_path, words, status=0):
     result = cli(f"topology {words} --table", tmp_path / "table.json")
     assert result.exit_code == status, result.output
     return json.loads((tmp_path / "table.json").read_text())
+
+
+@pytest.mark.slow
+def test_an_uncertain_slem_is_unknown_and_the_table_goes_on(cli, tmp_path):
+    path = tmp_path / "chain.npy"
+    np.save(path, hidden(120, 0.6, 0.2)[0])
+    rows = rows_of(cli, tmp_path, f"{path} ring -n 120 --sort slem")
+    assert [row["slem"] for row in rows] == [pytest.approx(topology.ring(120).slem), "unknown"]
 
 
 @pytest.mark.slow

@@ -1,11 +1,10 @@
 """Rates of chains, platoons, directed rings and triangular systems, in closed form.
 
 Usage: python -m tests.theory.long_chains [SIZE ...]. It counts the rates that are right to 1% of
-1 - rate, those that come with advice, and those that are wrong without it.
+1 - rate, those that are refused, and those that are wrong.
 """
 
 import sys
-import warnings
 from collections import Counter
 from dataclasses import dataclass
 
@@ -13,7 +12,7 @@ import numpy as np
 
 from dectool import problems, theory, topology
 from dectool.algorithms import Algorithm, Needs, State
-from dectool.errors import AdviceWarning
+from dectool.errors import TopologyError
 
 
 @dataclass(frozen=True)
@@ -142,12 +141,11 @@ GRAPHS = [
 
 
 def judge(compute, expected):
-    """Return "right", "advice" or "wrong" for a function that returns a rate."""
-    with warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always", AdviceWarning)
+    """Return "right", "refused" or "wrong" for a function that returns a rate."""
+    try:
         rate = compute()
-    if said:
-        return "advice"
+    except TopologyError:
+        return "refused"
     return "right" if abs(rate - expected) <= 0.01 * abs(1 - expected) else "wrong"
 
 

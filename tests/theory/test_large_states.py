@@ -12,8 +12,9 @@ from benchmarks.predictions import judge, list_settings, without_matrices
 from dectool import algorithms, problems, theory, topology
 from dectool.algorithms import State
 from dectool.errors import ArgumentError
-from dectool.theory import _arnoldi, _iteration, _split
-from dectool.theory._arnoldi import estimate_rate
+from dectool.theory import _iteration, _split
+from dectool.topology.spectra import _arnoldi
+from dectool.topology.spectra._arnoldi import estimate_rate
 from tests.theory.test_own_code import define
 
 RING = topology.ring(6)

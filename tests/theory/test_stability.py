@@ -70,9 +70,12 @@ def test_a_step_size_without_a_rate_is_unstable():
 
     problem = problems.Quadratic(h=[[1.0], [1.0]], b=[[0.0], [2.0]])
     clipped = Clipped(lr=0.1, period=1)
-    with search_rates("the edge") as compute:
-        assert _converges(compute, clipped, problem, topology.ring(2), None)
-        assert not _converges(compute, Clipped(lr=3.0, period=1), problem, topology.ring(2), None)
+
+    def search(compute):
+        methods = clipped, Clipped(lr=3.0, period=1)
+        return [_converges(compute, method, problem, topology.ring(2), None) for method in methods]
+
+    assert search_rates(search, "{}") == [True, False]
 
 
 def test_what_is_never_stable_or_has_no_step_is_refused():

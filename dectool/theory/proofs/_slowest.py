@@ -238,7 +238,10 @@ class _Search:
             basis = _find_excited(matrix, matrix - np.eye(size))
         if not basis.size:
             return 0.0
-        return Iteration(basis.T @ matrix @ basis, np.zeros(len(basis.T)), {}, self._steps).rate
+        linear = Iteration(basis.T @ matrix @ basis, np.zeros(len(basis.T)), {}, self._steps)
+        spectrum = linear._compute_spectrum(1e-9)
+        # An uncertain rate is no lower bound, and a proof does not depend on it.
+        return spectrum.rate if spectrum.is_certain else 0.0
 
 
 def _multiply(matrices: dict[Mixing, Floats], mixing: Mixing, sent: Floats) -> Floats:

@@ -24,6 +24,7 @@ from dectool.theory._coin import OVER_SEEDS, Coin, NoSingleMatrixError, create_d
 from dectool.theory._linearize import as_quadratic, is_quadratic
 from dectool.theory._period_map import WARM, PeriodMap
 from dectool.theory._probe import check_setting
+from dectool.theory._slow_modes import check_graphs
 from dectool.theory._split import warn_if_slow
 from dectool.theory.random_graphs._decay import Decay
 from dectool.theory.random_graphs._errors import Moments, StepMaps, find_limit
@@ -33,6 +34,7 @@ from dectool.theory.random_graphs._steps import NeedsSampleError, Step, StepRead
 from dectool.topology import Schedule
 from dectool.topology._estimate import Estimate, EstimatedArray
 from dectool.topology.schedules._sample import Sample
+from dectool.topology.spectra._certainty import refuse_uncertain
 
 _ROWS = 64_000
 """Largest product of n d and the number of distinct graphs in a sample."""
@@ -224,8 +226,14 @@ class Analysis:
         return self._decay.compute_rate(_weigh_outcomes(self._sides, p), self._tolerance)
 
     def estimate_rate(self) -> float:
-        """Return the rate on the schedule."""
-        return cast("float", self.estimate(self.compute_rate))
+        """Return the rate on the schedule, or raise TopologyError if it is uncertain."""
+        rate = cast("float", self.estimate(self.compute_rate))
+        p = self._sample.probabilities
+        if self._decay.moving.shape[1] < len(self._decay.active):
+            check_graphs(self._sample.graphs, p)
+        if not self._decay.is_certain(_weigh_outcomes(self._sides, p), self._tolerance, rate):
+            refuse_uncertain(f"the rate is about {rate:.6g}")
+        return rate
 
     def compute_error(self, p: Floats, steps: int, *, explicit: bool = False) -> float:
         """Return the mean squared error; see :meth:`Moments.compute_error`."""

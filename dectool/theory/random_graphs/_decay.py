@@ -22,6 +22,10 @@ from dectool.theory.random_graphs._subspaces import (
     remove_neutral,
     remove_redundant,
 )
+from dectool.topology.spectra._certainty import EPS, allow_error, compute_spectrum
+
+_RESOLUTION = 1e-9
+"""Error of a rate that is accepted at any distance from 1."""
 
 
 def restrict(T: Operator, basis: Floats) -> Operator:
@@ -51,10 +55,26 @@ class Decay:
 
     def compute_rate(self, p: Floats, tolerance: float) -> float:
         """Return the rate per step, for the probabilities p."""
+        return self._find_rate(*self._build_operator(p), tolerance)
+
+    def is_certain(self, p: Floats, tolerance: float, rate: float) -> bool:
+        """Return whether the rate stays within its allowed error if the steps change slightly."""
+        T, mean = self._build_operator(p)
+        # Second moments square the sensitivity of the mean. A mean that is robust saves the work.
+        if compute_spectrum([(mean, EPS**0.5)], len(self.maps), _RESOLUTION).is_certain:
+            return True
+        E = np.eye(len(mean)) + 10.0 * EPS * np.random.default_rng(0).normal(size=mean.shape)
+        other = self._find_rate(lambda S: E @ T(S) @ E.T, E @ mean, tolerance)
+        return abs(other - rate) <= allow_error(rate, _RESOLUTION) / 2
+
+    def _build_operator(self, p: Floats) -> tuple[Operator, Floats]:
+        """Return the map of the second moments, and that of the mean."""
         T = compose(step.build_operator(p) for step in self.maps)
         mean = self._basis.T @ multiply(step.combine(p) for step in self.maps) @ self._basis
-        radius = find_radius(restrict(T, self._basis), mean, tolerance)
-        return float(radius ** (0.5 / len(self.maps)))
+        return restrict(T, self._basis), mean
+
+    def _find_rate(self, T: Operator, mean: Floats, tolerance: float) -> float:
+        return float(find_radius(T, mean, tolerance) ** (0.5 / len(self.maps)))
 
 
 def _find_active(steps: Sequence[Step]) -> Ints:

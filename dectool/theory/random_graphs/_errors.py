@@ -16,12 +16,12 @@ import numpy as np
 import scipy.linalg
 
 from dectool.theory._arguments import Floats, Ints
-from dectool.theory._split import nonconserved_basis
 from dectool.theory.random_graphs._decay import Decay, restrict
 from dectool.theory.random_graphs._moments import Operator, compose, multiply
 from dectool.theory.random_graphs._solvers import apply_matrix_power, apply_power, solve_stationary
 from dectool.theory.random_graphs._steps import Step
 from dectool.theory.random_graphs._subspaces import draw_periods, remove_conserved
+from dectool.topology.spectra._conserved import nonconserved_basis
 
 
 def find_limit(mean: Floats, z: Floats) -> Floats:

@@ -16,8 +16,8 @@ import numpy as np
 import scipy.linalg
 
 from dectool.theory._arguments import Floats
-from dectool.theory._split import CONSERVED, count_near_zero
 from dectool.theory.random_graphs._moments import RandomMap, multiply
+from dectool.topology.spectra._conserved import CONSERVED, count_near_zero
 
 _COMBINATIONS = 3
 

@@ -9,13 +9,13 @@ Trefethen & M. Embree, Spectra and Pseudospectra, 2005, sections 2, 3 and 12).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import numpy as np
 from scipy import sparse
 
-from dectool._utils._warnings import Advice, warn
-from dectool.topology._edges import Floats, Ints
+from dectool.errors import TopologyError
+from dectool.topology._edges import Floats, Ints, Matrix
 
 EPS = float(np.finfo(np.float64).eps)
 
@@ -41,6 +41,12 @@ class Spectrum(NamedTuple):
     is_certain: bool
     is_rescaled: bool = False
 
+    def check(self, what: str) -> Spectrum:
+        """Return the spectrum if it is certain; ``what`` names its rate in the error."""
+        if not self.is_certain:
+            refuse_uncertain(f"{what} is about {self.rate:.6g}")
+        return self
+
 
 def allow_error(rate: float, margin: float = 0.0) -> float:
     """Return the largest error of a certain rate; one up to ``margin`` is accepted too."""
@@ -48,12 +54,12 @@ def allow_error(rate: float, margin: float = 0.0) -> float:
 
 
 def is_certain(
-    A: Any, value: complex, steps: int = 1, margin: float = 0.0, noise: float = 0.0
+    A: Floats, value: complex, steps: int = 1, margin: float = 0.0, noise: float = 0.0
 ) -> bool:
     """Return whether the pseudospectrum around an eigenvalue ends within the allowed error.
 
     Args:
-        A: A dense or a sparse matrix.
+        A: A square matrix.
         value: Its computed eigenvalue.
         steps: Number of steps that A covers.
         margin: As in :func:`allow_error`.
@@ -63,8 +69,7 @@ def is_certain(
     rate = abs(value) ** (1.0 / steps)
     error = allow_error(rate, max(margin, _RESOLUTION / steps))
     direction = value / abs(value) if value else 1.0
-    is_sparse = sparse.issparse(A)
-    epsilon = noise + EPS * max(1.0, float(np.linalg.norm(A.data if is_sparse else A)))
+    epsilon = noise + EPS * max(1.0, float(np.linalg.norm(A)))
     # The norm of a matrix times a few Gaussian vectors is rarely below that of the matrix.
     vectors = np.random.default_rng(0).normal(size=(n, 3))
     for offset, safety in _PROBES:
@@ -73,22 +78,12 @@ def is_certain(
         z = np.real_if_close(direction) * np.float64(other) ** steps
         try:
             with np.errstate(all="ignore"):
-                solved = _solve_shifted(A, z, vectors)
+                solved = np.linalg.solve(z * np.eye(n) - A, vectors)
                 if not safety * epsilon * np.linalg.norm(solved) < 1.0:
                     return False
-        except (np.linalg.LinAlgError, RuntimeError):  # SuperLU raises that for a zero pivot
+        except np.linalg.LinAlgError:
             return False
     return True
-
-
-def _solve_shifted(A: Any, z: Any, vectors: Floats) -> Any:
-    """Return (z - A)⁻¹ times some vectors."""
-    if not sparse.issparse(A):
-        return np.linalg.solve(z * np.eye(len(A)) - A, vectors)
-    from scipy.sparse.linalg import splu
-
-    shifted: Any = z * sparse.eye_array(len(vectors)) - A
-    return splu(shifted.tocsc()).solve(vectors)
 
 
 def compute_spectrum(
@@ -121,22 +116,30 @@ def confirm(
     return second._replace(is_rescaled=True)
 
 
-def split_and_scale(A: Floats, ranks: Ints, noise: float = EPS) -> Iterator[Part]:
+def split_and_scale(A: Any, ranks: Ints, noise: float = EPS) -> Iterator[Part]:
     """Yield blocks that have the eigenvalues of a matrix, and are closer to symmetric.
 
     Args:
-        A: The matrix, whose zeros are exact.
+        A: The matrix, dense or sparse, whose zeros are exact.
         ranks: The rank of each row.
         noise: The error of its other entries.
     """
-    from scipy.sparse.csgraph import connected_components
-
-    count, labels = connected_components(sparse.csr_array(A), connection="strong")
-    for label in range(count):
-        block = A[np.ix_(labels == label, labels == label)]
-        logs = _find_symmetrizer(block, ranks[labels == label])
+    A = sparse.csr_array(A)
+    labels = label_blocks(A)
+    for label in range(labels.max() + 1):
+        rows = np.flatnonzero(labels == label)
+        block = A[rows][:, rows].toarray()
+        logs = _find_symmetrizer(block, ranks[rows])
         factors = np.exp(np.minimum(logs - logs[:, None], 100.0)) * (block != 0.0)
         yield block * factors, noise * float(np.linalg.norm(factors))
+
+
+def label_blocks(A: Matrix) -> Ints:
+    """Return for each row its diagonal block in the block triangular form, numbered from 0."""
+    from scipy.sparse.csgraph import connected_components
+
+    # SciPy's csgraph routines may need writable arrays.
+    return np.asarray(connected_components(A.copy(), connection="strong")[1])
 
 
 def _find_symmetrizer(A: Floats, ranks: Ints) -> Floats:
@@ -154,13 +157,11 @@ def _find_symmetrizer(A: Floats, ranks: Ints) -> Floats:
     return np.asarray(np.linalg.lstsq(laplacian, imbalance)[0][ranks])
 
 
-def advise_uncertain(what: str) -> None:
-    """Warn that a result depends on an uncertain eigenvalue."""
-    warn(
-        Advice(
-            f"{what} is uncertain: rounding errors may have moved the largest eigenvalue by more "
-            "than 1% of its distance from 1, usually outward. That happens on long directed "
-            "chains, whose runs also have long transients. Use fewer ranks, or measure a run with "
-            "dectool.solve"
-        )
+def refuse_uncertain(estimate: str) -> NoReturn:
+    """Raise TopologyError for a result that depends on an uncertain eigenvalue."""
+    raise TopologyError(
+        f"{estimate}, but that is uncertain: the largest eigenvalue may be off by more than 1% of "
+        "its distance from 1. Rounding errors move it, usually outward, on long directed chains, "
+        "whose runs also have long transients; on a large graph, many modes may decay almost "
+        "equally slowly. Use fewer ranks, or measure a run with dectool.solve and history.rate()"
     )

@@ -43,23 +43,6 @@ def lanczos(
     return float(found[0])
 
 
-def arnoldi(apply: Operator, n: int, *, restarts: int) -> complex | None:
-    """Return an operator's eigenvalue of the largest modulus, or None if it does not converge."""
-    from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigs
-
-    if is_nilpotent(apply, n):
-        return 0.0
-    operator = LinearOperator((n, n), matvec=apply, dtype=np.float64)
-    try:
-        found = eigs(
-            operator, k=2, which="LM", v0=generic(n), ncv=min(n, 60), maxiter=restarts, tol=1e-12,
-            return_eigenvectors=False,
-        )  # fmt: skip
-    except ArpackNoConvergence:
-        return None
-    return complex(found[np.abs(found).argmax()])
-
-
 def is_nilpotent(apply: Operator, n: int, steps: int = 64) -> bool:
     """Return whether some power up to ``steps`` maps a generic vector to zero, to rounding."""
     v = generic(n)

@@ -26,7 +26,7 @@ from dectool.topology.schedules._law import Law
 from dectool.topology.schedules._sample import find_law
 from dectool.topology.schedules._sampled_law import SampledLaw
 from dectool.topology.spectra import _spectrum
-from dectool.topology.spectra._lanczos import Operator, arnoldi, generic, lanczos
+from dectool.topology.spectra._lanczos import Operator, generic, lanczos
 
 _SMALL = 500
 """Largest number of entries of second moments that are solved densely."""
@@ -126,7 +126,8 @@ def mean_square_rate(schedule: Topology | Schedule | Any) -> float:
     Raises:
         ArgumentError: There are too many ranks, unless each step contracts equally in all
             directions.
-        TopologyError: The steps are evidently not IID, or rows of W do not sum to 1.
+        TopologyError: The steps are evidently not IID, or rows of W do not sum to 1. Or the rate
+            may be off by more than 1% of its distance from 1; the message has the estimate.
 
     Example:
         >>> from dectool import topology
@@ -175,16 +176,9 @@ def _periodic_rate(schedule: Schedule) -> float:
     period = schedule.period or 1
     for k in range(period):
         _check_rows("mean_square_rate", schedule, row_sums(schedule.at(k).W))
-    if period == 1:
-        return schedule.at(0).slem ** 2
     steps = [schedule.at(k).W for k in range(period)]
-
-    def product(v: Floats) -> Floats:
-        v = _spectrum.apply_steps(steps, v - v.mean())
-        return np.asarray(v - v.mean())
-
-    found = _spectrum.radius(product, schedule.size)
-    return float(found ** (2.0 / period))
+    found = schedule.at(0)._slem if period == 1 else _spectrum.periodic_modulus(steps)
+    return found._replace(rate=found.rate**2).check(f"mean_square_rate of {schedule.name}").rate
 
 
 def _radius(law: Law, small: int = _SMALL) -> float:
@@ -283,18 +277,11 @@ def _radius_over_rotations(law: Law) -> float:
 
 def _positive_radius(apply: Operator, size: int, symmetric: bool, small: int = _SMALL) -> float:
     """Return the spectral radius of a map that preserves a cone, which is then an eigenvalue."""
-    if size <= small:
-        dense = np.array([apply(unit) for unit in np.eye(size)]).T
-        return float(np.abs(np.linalg.eigvals(dense)).max())
-    restarts = _spectrum.LONG // 10
-    find = lanczos if symmetric else arnoldi
-    found = find(apply, size, restarts=restarts)
-    if found is None:
-        raise TopologyError(
-            f"the mean-square rate did not converge in {20 * restarts} steps; use "
-            "expected_contraction, which bounds it, or a smaller graph of the same family"
-        )
-    return max(0.0, found.real) if symmetric else float(np.abs(found))
+    if symmetric and size > small:
+        found = lanczos(apply, size, restarts=_spectrum.LONG // 10)
+        if found is not None:
+            return max(0.0, found)
+    return _spectrum.radius(apply, size, small=small).check("the mean-square rate").rate
 
 
 def _double_center(X: Floats) -> Floats:

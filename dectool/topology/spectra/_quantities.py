@@ -165,7 +165,7 @@ def mixing_time(
     values = circulant_eigenvalues(topology.W) if start is None else None
     if start is None and values is None:
         check_size("mixing_time", topology, "pass start=")
-    if topology.slem >= 1.0 - 1e-12:
+    if topology._slem.rate >= 1.0 - 1e-12:
         raise TopologyError(
             f"mixing_time of {topology.name}: the walk is periodic (slem is 1) and never "
             "converges; use topology.lazy()"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
+from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -12,16 +14,16 @@ from scipy import sparse
 from dectool.errors import TopologyError
 from dectool.topology._edges import Floats, Matrix
 from dectool.topology._validation import TOLERANCE
+from dectool.topology.spectra._arnoldi import estimate_rate
 from dectool.topology.spectra._certainty import (
     Spectrum,
-    advise_uncertain,
+    allow_error,
     compute_spectrum,
     confirm,
-    is_certain,
+    label_blocks,
     split_and_scale,
 )
 from dectool.topology.spectra._lanczos import (
-    arnoldi,
     cheap_to_factor,
     gap_by_factor,
     generic,
@@ -41,6 +43,10 @@ FACTOR_FIRST = 20_000
 """Sizes above this are factored directly if that is cheap, as spectral gaps are small there."""
 SHORT, LONG = 10, 2000
 """Restarts (of about 20 products each) before and after a factorization is considered."""
+_SUDDEN = 1e-4
+"""A single step that contracts by this factor ends a finite-time average."""
+_VANISHED = 1e-8
+"""A period that contracts by this factor is scaled, to keep it above rounding errors."""
 
 
 def symmetric_rest(W: Matrix) -> Floats:
@@ -54,6 +60,7 @@ def eigenvalues(W: Matrix, *, symmetric: bool) -> NDArray[np.inexact[Any]]:
     if symmetric:
         return np.asarray(np.linalg.eigvalsh(W.toarray())[::-1])
     spectrum = _confirm(W, compute_spectrum([(W.toarray(), 0.0)], omits_one=True))
+    spectrum.check("the second largest eigenvalue modulus")
     values = (
         np.append(1.0, spectrum.values) if spectrum.is_rescaled else np.linalg.eigvals(W.toarray())
     )
@@ -154,48 +161,74 @@ def operator_norm(
     return float(np.sqrt(max(found, 0.0)))
 
 
-def modulus(W: Matrix, *, rows: bool) -> float:
+def modulus(W: Matrix, *, rows: bool) -> Spectrum:
     """Return the second largest eigenvalue modulus, the spectral radius of W - J.
 
-    W - J has the eigenvalues of W with one 1 replaced by 0, whichever sums are 1 (Brauer). A
-    spectrum that vanishes to rounding after some power, as in finite-time averaging, gives 0:
-    its eigenvalues are too ill-conditioned for an eigenvalue solver to detect that.
+    W - J has the eigenvalues of W with one 1 replaced by 0, whichever sums are 1 (Brauer).
     """
     n = W.shape[0]
-    A: Matrix = W if rows else W.T.tocsr()
-
-    def deflated(v: Floats) -> Floats:
-        return np.asarray(A @ v - v.mean())
-
-    if n <= DENSE:
-        return 0.0 if is_nilpotent(deflated, n) else _dense_modulus(W)
-    balanced = symmetrize(A)
-    if balanced is not None:
-        S, top = balanced
-        return max(abs(second_largest(S, top)), abs(smallest(S, top)))
-    found = arnoldi(deflated, n, restarts=LONG // 10)
-    if found is None:
-        return _solve_dense(W, _dense_modulus)
-    # Rounding moves eigenvalues far on long and narrow graphs, which are cheap to factor.
-    is_narrow = cheap_to_factor((abs(W) + abs(W.T)).tocsr(), 1e9)
-    is_settled = not (found and is_narrow) or is_certain(W, found)
-    return _confirm(W, Spectrum((), float(np.abs(found)), is_settled)).rate
+    if n > DENSE and (balanced := symmetrize(W if rows else W.T.tocsr())) is not None:
+        return Spectrum((), max(abs(second_largest(*balanced)), abs(smallest(*balanced))), True)
+    return _confirm(W, radius(lambda v: np.asarray(W @ v - v.mean()), n))
 
 
-def radius(apply: Callable[[Floats], Floats], n: int) -> float:
-    """Return the spectral radius of a linear operator."""
+def periodic_modulus(steps: list[Matrix]) -> Spectrum:
+    """Return the ``modulus`` per step of a product of matrices whose rows sum to 1."""
+    n, period = steps[0].shape[0], len(steps)
+    scale = _find_scale(steps)
+
+    def product(v: Floats) -> Floats:
+        for W in steps:
+            v = W @ (v - v.mean()) / scale
+        return np.asarray(v - v.mean())
+
+    scaled = radius(product, n, period, margin=allow_error(scale) / 2)
+    first = scaled._replace(rate=scale * scaled.rate)
+    if first.is_certain or n > DENSE_RESCUE:
+        return first
+    return _confirm(reduce(lambda P, W: W @ P, steps), first, period)
+
+
+def _find_scale(steps: list[Matrix]) -> float:
+    """Return the mean contraction per step if a long period would vanish in rounding, else 1."""
+    v, logs = generic(steps[0].shape[0]), 0.0
+    for W in steps:
+        v = W @ (v - v.mean())
+        if (size := float(np.linalg.norm(v - v.mean()))) < _SUDDEN:
+            return 1.0
+        v = v / size
+        logs += math.log(size)
+    return math.exp(logs / len(steps)) if logs < math.log(_VANISHED) else 1.0
+
+
+def radius(
+    apply: Callable[[Floats], Floats],
+    n: int,
+    steps: int = 1,
+    *,
+    margin: float = 0.0,
+    small: int = DENSE,
+) -> Spectrum:
+    """Return the spectral radius of a linear operator, to the power 1 / ``steps``.
+
+    A spectrum that vanishes to rounding after some power, as in finite-time averaging, gives 0:
+    its eigenvalues are too ill-conditioned for an eigenvalue solver to detect that.
+
+    Args:
+        apply: Returns the product with a vector of shape (n,).
+        n: The size.
+        steps: Number of steps that the operator covers.
+        margin: An error that is accepted even if it exceeds 1% of the distance from 1.
+        small: The size up to which the dense matrix is built at once.
+    """
     if is_nilpotent(apply, n):
-        return 0.0
-    if n <= DENSE:
-        dense = np.array([apply(unit) for unit in np.eye(n)]).T
-        spectrum = compute_spectrum([(dense, 0.0)])
-        if not spectrum.is_certain:
-            advise_uncertain("the rate of a period")
-        return spectrum.rate
-    found = arnoldi(apply, n, restarts=LONG // 10)
-    if found is None:
-        raise TopologyError(_failure(n))
-    return float(np.abs(found))
+        return Spectrum((), 0.0, True)
+    if n > small:
+        estimate = estimate_rate(apply, n, steps, margin, conserves=False)
+        if estimate.is_certain or n > DENSE_RESCUE:
+            return Spectrum((), estimate.value, estimate.is_certain)
+    dense = np.array([apply(unit) for unit in np.eye(n)]).T
+    return compute_spectrum([(dense, 0.0)], steps, margin)
 
 
 def is_normal(W: Matrix, T: Matrix) -> bool:
@@ -208,21 +241,12 @@ def _dense_norm(W: Matrix) -> float:
     return float(np.linalg.norm(W.toarray() - 1.0 / W.shape[0], 2))
 
 
-def _dense_modulus(W: Matrix) -> float:
-    return _confirm(W, compute_spectrum([(W.toarray() - 1.0 / W.shape[0], 0.0)])).rate
-
-
-def _confirm(W: Matrix, first: Spectrum) -> Spectrum:
-    """Return the eigenvalues of W but one 1, given a first result; advise if they are uncertain."""
-    n = W.shape[0]
-
-    def compute_rescaled() -> Spectrum:
-        return compute_spectrum(split_and_scale(W.toarray(), np.arange(n)), omits_one=True)
-
-    spectrum = confirm(first, compute_rescaled) if n <= DENSE_RESCUE else first
-    if not spectrum.is_certain:
-        advise_uncertain(f"the second largest eigenvalue modulus {spectrum.rate:.6g}")
-    return spectrum
+def _confirm(W: Matrix, first: Spectrum, steps: int = 1) -> Spectrum:
+    """Return the eigenvalues of W but one 1: a first result, or if that is uncertain a second."""
+    if first.is_certain or np.bincount(label_blocks(W)).max() > DENSE_RESCUE:
+        return first
+    parts = split_and_scale(W, np.arange(W.shape[0]))
+    return confirm(first, lambda: compute_spectrum(parts, steps, omits_one=True))
 
 
 def _solve_dense(W: Matrix, dense: Callable[[Matrix], float]) -> float:

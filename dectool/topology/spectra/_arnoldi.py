@@ -26,13 +26,13 @@ from functools import partial
 from typing import Any, final
 
 import numpy as np
-import scipy.linalg
+import scipy  # it loads its slow submodules at their first use
 
 from dectool._display._progress import progress_bar, refresh_progress
 from dectool._utils._memory import memory_limit
-from dectool.theory._arguments import Floats
-from dectool.theory._split import CONSERVED, nonconserved_basis
+from dectool.topology._edges import Floats
 from dectool.topology.spectra import _certainty
+from dectool.topology.spectra._conserved import CONSERVED, nonconserved_basis
 
 Product = Callable[[Floats], Floats]
 
@@ -72,15 +72,19 @@ class RateEstimate:
         error: Its estimated error.
         is_certain: Whether the error is as small as required, and no mode is slower.
         condition: The largest condition number of its Ritz value and of the conserved ones.
+        has_conserved: Whether it excludes an eigenvalue 1.
     """
 
     value: float
     error: float
     is_certain: bool
     condition: float = 1.0
+    has_conserved: bool = False
 
 
-def estimate_rate(product: Product, size: int, period: int, margin: float) -> RateEstimate:
+def estimate_rate(
+    product: Product, size: int, period: int, margin: float, *, conserves: bool = True
+) -> RateEstimate:
     """Return the spectral radius of M to the power 1 / period, without conserved quantities.
 
     Args:
@@ -88,12 +92,13 @@ def estimate_rate(product: Product, size: int, period: int, margin: float) -> Ra
         size: The length of v.
         period: Number of steps that M covers.
         margin: An error that is accepted even if it exceeds 1% of the distance from 1.
+        conserves: Whether eigenvalues 1 are conserved quantities; otherwise they count.
     """
     rng = np.random.default_rng(0)
     noise = _measure_noise(product, size)
     power = 1
     while True:
-        new_run = partial(_Arnoldi, product, power=power, period=period, noise=noise, margin=margin)
+        new_run = partial(_Arnoldi, product, power, period, noise, margin, conserves)
         estimate = new_run(rng.normal(size=size)).run()
         if estimate.is_certain and estimate.condition > _SENSITIVE:
             estimate = new_run(rng.normal(size=size)).confirm(estimate)
@@ -130,11 +135,12 @@ class _Arnoldi:
     def __init__(
         self,
         product: Product,
-        start: Floats,
         power: int,
         period: int,
         noise: float,
         margin: float,
+        conserves: bool,
+        start: Floats,
     ) -> None:
         self._product = product
         self._power = power
@@ -143,6 +149,7 @@ class _Arnoldi:
         self._noise = max(power * noise, _measure_noise(self._multiply, len(start)))
         self._tolerance = power * _find_tolerance(noise)
         self._margin = margin
+        self._conserves = conserves
         self._size = len(start)
         # On M itself, a long basis costs far more than its products.
         self._most = count_vectors(self._size, _FEWEST if power == 1 else VECTORS)
@@ -168,7 +175,10 @@ class _Arnoldi:
                 if best.is_certain and estimate.is_certain and apart > self._allow(best.value):
                     return RateEstimate(best.value, apart, False)
                 best = min(best, estimate, key=lambda rate: (not rate.is_certain, rate.error))
-                has_digits = best.error <= 1e-9 or self._m >= _FEWEST
+                # The products of a graph are cheaper than those of an algorithm.
+                has_digits = (
+                    best.error <= (1e-9 if self._conserves else 1e-12) or self._m >= _FEWEST
+                )
                 if is_invariant or (best.is_certain and has_digits):
                     break
         return best
@@ -213,7 +223,7 @@ class _Arnoldi:
         rounding = 10.0 * self._noise * conditions
         errors = self._H[m, m - 1] * np.abs(right[-1]) * conditions + rounding
 
-        basis = nonconserved_basis(H, self._tolerance)
+        basis = nonconserved_basis(H, self._tolerance) if self._conserves else np.eye(m)
         count = m - basis.shape[1]
         conserved = np.argsort(np.abs(values - 1.0))[:count]
         moduli = np.abs(values)
@@ -244,7 +254,8 @@ class _Arnoldi:
         if is_certain and radius and not is_zero:
             core = basis.T @ H @ basis
             is_certain = _certainty.is_certain(core, values[top], self._steps, allowed, self._noise)
-        return RateEstimate(rate, error, is_certain, float(conditions[[top, *conserved]].max()))
+        condition = float(conditions[[top, *conserved]].max())
+        return RateEstimate(rate, error, is_certain, condition, count > 0)
 
     def _allow(self, rate: float) -> float:
         """Return the largest error of a certain rate."""
