@@ -45,6 +45,7 @@ _MOVES = (
         "_bandwidths _commands _ranking _tables _to_target _verdict _whole_run",
     ),
     ("planning", "_experiments", "_planner"),
+    ("theory", "topology.spectra", "_arnoldi"),
     ("planning.calibration", "_experiments", "_calibrate"),
 )
 
