@@ -76,6 +76,10 @@ class Server(Averages):
     measured_rank = 1
 
 
+class AsynchronousServer(Server):
+    asynchronous = True
+
+
 class PrunesByHook(Averages):
     def configure_optimizer(self, model):
         prune.identity(model[3], "weight")
@@ -162,21 +166,28 @@ def test_a_timed_run_and_a_server_that_outlives_a_client_are_scored_alike():
         (Averages(("weight", "bias")), "train", True),
         (Server(("weight", "bias")), "loaded", True),
         (Server(("weight", "bias")), "train", True),
+        (AsynchronousServer(("weight", "bias")), "test", True),
         (PrunesByHook(), "test", False),
     ],
 )
 def test_real_processes_have_the_records_of_the_simulation(
-    algorithm, form, has_norm, gather, tmp_path
+    algorithm, form, has_norm, gather, cluster, tmp_path
 ):
     expected = solve(algorithm, create_problem(form, has_norm=has_norm))
     problem = create_problem(form, has_norm=has_norm)
-    with dectool.cluster(N, backend="mpi") as cluster:
-        options = {"backend": cluster, "gather": gather}
-        options |= {"checkpoint": tmp_path / "run.npz", "checkpoint_every": 2}
-        solve(algorithm, problem, steps=2, **options)
-        found = solve(algorithm, problem, resume=tmp_path / "run.npz", **options)
+    options = {"backend": cluster, "gather": gather}
+    options |= {"checkpoint": tmp_path / "run.npz", "checkpoint_every": 2}
+    solve(algorithm, problem, steps=2, **options)
+    found = solve(algorithm, problem, resume=tmp_path / "run.npz", **options)
     for name in ("accuracy", "objective"):
         np.testing.assert_allclose(found[name], expected[name], rtol=1e-12)
+
+
+@pytest.mark.slow
+def test_a_timed_run_of_real_processes_ends_with_the_accuracy_of_its_model(cluster):
+    options = {"backend": cluster, "duration": 0.5, "steps": None}
+    history = solve(Server(("weight", "bias")), create_problem(), **options)
+    assert history.last["accuracy"] == pytest.approx(read(history, "test")[-1])
 
 
 @pytest.mark.parametrize("is_loaded", [False, True])
