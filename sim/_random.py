@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -12,7 +11,15 @@ import numpy as np
 from dectool._batched._values import RUNNING_RANK
 from dectool.communicator import entry_for_each, has_entry_for_each
 from dectool.communicator._random import create_streams
-from dectool.errors import UnsupportedOperation
+from dectool.errors import ArgumentError, UnsupportedOperation
+
+_VECTORS = {
+    "choice": ("p", "argument 3"),
+    "dirichlet": ("alpha", "argument 0"),
+    "multinomial": ("pvals", "argument 1"),
+    "multivariate_normal": ("mean", "argument 0"),
+}
+"""The parameters for which one rank cannot pass a number, so a vector is the same on all ranks."""
 
 
 @contextmanager
@@ -30,9 +37,9 @@ class StackedGenerator:
 
     Any method of ``numpy.random.Generator`` may be called, with the arguments that a single rank
     would pass. Arrays made by ``comm.per_rank``, computed only from ``comm.rank``, or drawn earlier
-    are split, one entry per rank. Any other array is passed whole to every rank, whatever its
-    shape. Each rank's generator is called in turn, which is bitwise identical to backend "sim" but
-    slow at 10^5 ranks. Inside ``comm.per_rank``, only the running rank draws.
+    are split, one entry per rank. Any other array is passed whole to every rank; but see
+    ``told``. Each rank's generator is called in turn, which is bitwise identical to backend "sim"
+    but slow at 10^5 ranks. Inside ``comm.per_rank``, only the running rank draws.
 
     Args:
         seed: Seed of the run.
@@ -40,7 +47,7 @@ class StackedGenerator:
         purpose: Name of the random stream, as in ``comm.rng(purpose)``.
         number: Index of the stream within the purpose, as in ``comm.rng(purpose, number)``.
         told: Non-empty once the program has read ``comm.rank``. Then an array of n entries might be
-            meant as one entry per rank, and a warning says that it is passed whole.
+            meant as one entry per rank, and raises an ``ArgumentError``.
 
     Example:
         >>> rng = StackedGenerator(seed=0, size=3, purpose="noise")
@@ -92,13 +99,11 @@ class StackedGenerator:
             if isinstance(value, np.ndarray) and value.ndim and len(value) == size:
                 if has_entry_for_each(value):
                     return list(value)
-                if self._told:
-                    warnings.warn(
-                        f"{where} of {name} is an array with {size} entries, treated as the same "
-                        f"argument on each of the {size} ranks; if it has one entry for each "
-                        "rank, create it with comm.per_rank(function), otherwise pass a tuple",
-                        RuntimeWarning,
-                        stacklevel=3,
+                if self._told and not (value.ndim == 1 and where in _VECTORS.get(name, ())):
+                    raise ArgumentError(
+                        f"{where} of {name} is an array with {size} entries, and backend 'stacked' "
+                        f"cannot tell whether it has one for each of the {size} ranks; if so, "
+                        "create it with comm.per_rank(function), and otherwise pass a tuple"
                     )
             return [value] * size
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool.errors import UnsupportedOperation
+from dectool.errors import ArgumentError, UnsupportedOperation
 
 FOUR = np.array([1.0, 2.0, 3.0, 4.0])
 
@@ -55,11 +55,12 @@ def test_a_selection_by_rank_is_asked_for_in_words():
     def program(comm):
         return comm.rng("x").normal(FOUR[comm.rank])
 
-    with pytest.warns(RuntimeWarning, match=r"argument 0 of normal is an array with 4 entries"):
+    with pytest.raises(ArgumentError, match="argument 0 of normal is an array with 4 entries"):
         dectool.run(program, 4, backend="stacked")
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         alike(lambda comm: comm.rng("x").normal(comm.per_rank(FOUR.__getitem__)), 4)
+        alike(lambda comm: comm.rank + comm.rng("x").choice(4, p=np.full(4, 0.25)), 4)
 
 
 def test_what_is_written_into_needs_a_row_for_each_rank():
