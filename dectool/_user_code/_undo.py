@@ -53,6 +53,11 @@ def _is_tensor(value: Any) -> bool:
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
+def is_dense_tensor(value: Any) -> bool:
+    """Return whether a value is a tensor that :func:`prepare_undo` can copy."""
+    return _is_tensor(value) and bool(value.is_contiguous())
+
+
 def _is_opaque(value: Any) -> bool:
     """Return whether an object may have a state besides its attributes and items."""
     if isinstance(value, np.ndarray):

@@ -253,6 +253,20 @@ def test_a_gradient_reads_its_stream_once(make):
     same_bits(run("stacked"), run("sim"))
 
 
+def test_a_restart_restores_a_large_array_of_the_problem():
+    def run(backend):
+        draws = np.zeros((N, 20_000))
+
+        def draw(rank):
+            draws[rank] += 1
+            return draws[rank, 0]
+
+        problem = Online([functools.partial(draw, rank) for rank in range(N)])
+        return solve(create(LATE_BRANCH), problem, backend=backend, batch_size=1)
+
+    same_bits(run("stacked"), run("sim"))
+
+
 def test_a_restart_repeats_the_changes_of_a_callback_at_their_records():
     settings = {"scale": 1.0}
 

@@ -15,13 +15,13 @@ import numpy as np
 from dectool._batched._stops import NotVectorized
 from dectool._user_code._effects import is_stateless, may_change_items, protect_arrays
 from dectool._user_code._held import Contents, identify
-from dectool._user_code._undo import prepare_undo
+from dectool._user_code._undo import is_dense_tensor, prepare_undo
 from dectool._user_code._walk import find_reachable, list_names
 
 if TYPE_CHECKING:
     from dectool._experiments.solving.records._recorder import HistoryRecorder
 
-_COPIED_BYTES = 1 << 20
+_COPIED_BYTES = 1 << 27
 """Total size of the arrays and tensors that stay writable and are copied."""
 _COPIED_ITEMS = 100_000
 """Size of a container above which it is copied only for code that changes items."""
@@ -69,9 +69,8 @@ def rewind_on_stop(
     if not protects or any(_NEED_WRITABLE & list_names(value) for value in reached):
         protected = []
     with protect_arrays(protected):
-        sizes = sum(hasattr(type(value), "nbytes") for value in objects)
         undone = [value for value in objects if id(value) not in kept]
-        undo = prepare_undo(undone, _COPIED_BYTES // max(sizes, 1))
+        undo = prepare_undo(undone, _find_largest_copy(undone))
         arrays = [value for value in compared if type(value) is np.ndarray]
         contents = Contents(arrays, [value for value in compared if type(value) is not np.ndarray])
         try:
@@ -80,6 +79,13 @@ def rewind_on_stop(
             undo()
             contents.restore()
             raise
+
+
+def _find_largest_copy(objects: list[Any]) -> int:
+    """Return a size up to which all arrays and tensors among some objects can be copied [byte]."""
+    arrays = [value for value in objects if isinstance(value, np.ndarray) and value.flags.writeable]
+    sizes = [value.nbytes for value in (*arrays, *filter(is_dense_tensor, objects))]
+    return _COPIED_BYTES if sum(sizes) <= _COPIED_BYTES else _COPIED_BYTES // len(sizes)
 
 
 def _list_changeable(codes: Sequence[Any]) -> list[Any]:
