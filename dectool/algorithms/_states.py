@@ -164,15 +164,39 @@ def gather(values: Sequence[Any], alive: Any = None) -> Any:
         if parts[0] is not None and all(keys == parts[0][0] for keys, _ in parts):
             columns = zip(*(items for _, items in parts), strict=True)
             return _like(first, [gather(column, alive) for column in columns])
-    if alive is None:
-        return ByRank(values) if rows is None else rows
     if rows is None:
-        left = iter(values)
+        rows = ByRank(values)
+    return rows if alive is None else _insert_lost(rows, alive)
+
+
+def _insert_lost(rows: Any, alive: Any) -> Any:
+    """Return the entries of the ranks in a mask, with a blank one for each other rank."""
+    if type(rows) is ByRank:
+        left = iter(rows)
         return ByRank(next(left) if is_alive else None for is_alive in alive)
     nothing = np.nan if rows.dtype.kind in "fc" else 0
     whole = np.full((len(alive), *rows.shape[1:]), nothing, rows.dtype)
     whole[alive] = rows
     return whole
+
+
+def expand(gathered: Any, size: int, alive: Any = None) -> Any:
+    """Return a gathered value in which each scalar has one entry per rank, as if they differed.
+
+    Example:
+        >>> expand({"k": 3, "phase": "warm"}, 3, np.array([True, False, True]))
+        {'k': array([3, 0, 3]), 'phase': ['warm', None, 'warm']}
+    """
+    count = size if alive is None else alive.sum()
+
+    def repeat(leaf: Any) -> Any:
+        if not is_plain(leaf) or getattr(leaf, "ndim", 0):
+            return leaf
+        is_number = isinstance(leaf, (Number, np.bool_, np.ndarray))
+        rows = np.full(count, leaf) if is_number else ByRank([leaf] * count)
+        return rows if alive is None else _insert_lost(rows, alive)
+
+    return map_leaves(repeat, gathered)
 
 
 def list_common(states: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, final
 
 from dectool.algorithms._algorithm import _state
-from dectool.algorithms._states import snapshot
+from dectool.algorithms._states import expand, snapshot
 
 
 @final
@@ -48,9 +48,15 @@ class LazyFields(Mapping[str, Any]):
         del self._read
 
 
-def call_with_state(function: Callable[..., Any], state: Mapping[str, Any], X: Any) -> Any:
-    """Return a metric of the iterates and of its own copy of the state."""
-    fields: Any = LazyFields(state, lambda name: snapshot(state[name]))
+def call_with_state(
+    function: Callable[..., Any], state: Mapping[str, Any], X: Any, alive: Any = None
+) -> Any:
+    """Return a metric of the iterates and of its own copy of the state, with an entry per rank.
+
+    ``alive`` is the mask of the live ranks, if some are lost.
+    """
+    size = len(X)
+    fields: Any = LazyFields(state, lambda name: expand(snapshot(state[name]), size, alive))
     reference = weakref.ref(fields)
     try:
         return function(X, _state(fields))
