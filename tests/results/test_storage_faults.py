@@ -66,8 +66,8 @@ class Comparison:
 
 
 def read_version(*_):
-    """Return a value that tells stored runs from repeated ones, and is no part of their keys."""
-    return float(os.getenv("STORED_VERSION", "0"))
+    """Return a value that tells stored runs from repeated ones, and that no study notices."""
+    return float(os.environ.copy().get("STORED_VERSION", "0"))
 
 
 class StudyRuns:

@@ -201,7 +201,8 @@ def test_a_study_over_several_networks_trains_once(trainings, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_run_that_was_stored_without_a_log_is_still_used(trainings, tmp_path):
+def test_a_run_that_was_stored_without_a_log_is_still_used(trainings, tmp_path, monkeypatch):
+    monkeypatch.setenv("DECTOOL_REUSE_OLD_RUNS", "1")
     (first,) = study([SLOW], directory=tmp_path)
     file = tmp_path / first.directory / "result.json"
     content = json.loads(file.read_text())

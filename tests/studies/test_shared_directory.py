@@ -216,12 +216,13 @@ def experiment(method, seed):
     history = dectool.solve(
         method(0.01), problems.Quadratic.random(2, 2, seed=seed), steps=3, backend=sys.argv[1]
     )
+    variables = dict(os.environ)  # a copy, since a variable that a run reads is one of its inputs
     if os.environ.get("PMI_RANK", os.environ.get("PMIX_RANK", "0")) == "0":
         os.makedirs(f"solved/{os.getpid()}/{seed}")
-        os.makedirs(f"ready/{os.environ['JOB']}", exist_ok=True)
+        os.makedirs(f"ready/{variables['JOB']}", exist_ok=True)
     while not all(os.path.exists(f"ready/{job}") for job in range(int(sys.argv[2]))):
         time.sleep(0.05)
-    if os.environ.get("DIES"):
+    if variables.get("DIES"):
         os.kill(os.getpid(), 9)
     return history
 
