@@ -162,21 +162,43 @@ def difference_product(gradient: Callable[[Any], Any], x: Any, v: Any) -> Any:
     return (gradient(x + h * v) - gradient(x - h * v)) / (2.0 * h)
 
 
-def changes(problem: Problem, name: str) -> bool:
-    """Return whether an override of "value" or "grad" differs from the inherited function.
+def changes_value(problem: Problem) -> bool:
+    """Return whether an override of ``value`` differs from the inherited function.
 
-    The two are compared at a small and a large point, so that an override that only logs or counts
-    keeps the inherited optimum and curvature.
+    An override that only logs or counts keeps the inherited optimum and curvature.
     """
-    if not overrides(problem, name):
+    if not overrides(problem, "value"):
         return False
-    if not overrides(problem, f"_{name}s") and not _inherits_functions(problem):
+    if not overrides(problem, "_values") and not _inherits_functions(problem):
         return True
+    return differ(*evaluate_override(problem, "value"))
+
+
+def evaluate_override(problem: Problem, name: str) -> tuple[FloatArray, FloatArray]:
+    """Return the results of an override of "value" or "grad", and the inherited ones.
+
+    Both have shape (n, 2, 1) or (n, 2, dim), for a small and a large point on each rank.
+    """
     inherited, own = (problem._values, values_of) if name == "value" else (problem._grads, grads_of)
     X = np.random.default_rng(0).normal(size=(problem.size, 2, problem.dim)) * [[0.5], [30.0]]
     with np.errstate(all="ignore"):
         before = by_rank(problem, inherited, X, slice(None))
-        return not np.allclose(own(problem, X, slice(None)), before, 1e-10, 0.0, equal_nan=True)
+        return np.atleast_3d(own(problem, X, slice(None))), np.atleast_3d(before)
+
+
+def is_random(problem: Problem, name: str) -> bool:
+    """Return whether "value" or "grad" gives two results at the same point."""
+    own = values_of if name == "value" else grads_of
+    X = np.full((problem.size, 2, problem.dim), 0.3)
+    with np.errstate(all="ignore"):
+        found = np.atleast_3d(own(problem, X, slice(None)))
+    return differ(found[:, 0], found[:, 1])
+
+
+def differ(first: FloatArray, second: FloatArray, tolerance: float = 1e-10) -> bool:
+    """Return whether two results differ, relative to the largest entry along the last axis."""
+    sizes = np.nan_to_num(np.abs(second).max(axis=-1, keepdims=True), posinf=0.0)
+    return not np.isclose(first, second, 0.0, tolerance * sizes, equal_nan=True).all()
 
 
 def _inherits_functions(problem: Problem) -> bool:

@@ -28,7 +28,6 @@ from dectool._user_code._inputs import read_attributes
 from dectool._user_code._walk import read_slots
 from dectool._utils._checks import check_int
 from dectool._utils._origin import is_builtin
-from dectool._utils._warnings import warn
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import Rank, enter, enter_point, select
@@ -36,7 +35,7 @@ from dectool.problems._inverse import newton_inverse, weights_of
 from dectool.problems._optimum import Smooth, Vector, minimize
 from dectool.problems._overrides import (
     by_rank,
-    changes,
+    changes_value,
     difference_hessians,
     difference_product,
     forget_overrides,
@@ -96,7 +95,8 @@ class Problem(CacheOwner, ABC):
 
     Overriding a public method of any problem changes everything that uses it: minibatch gradients,
     metrics, and the optimum if the objective changes. During a minibatch, ``super().grad`` and
-    ``super().value`` evaluate only its samples.
+    ``super().value`` evaluate only its samples. To change the objective, override both `value` and
+    `grad`; each of `L`, `L_max`, `mu` and `mu_min` then raises unless you override it too.
 
     The optimum and the constants are computed again after an edit of the problem's methods, its
     attributes, or the variables and files that they read. Outside a run, each access checks for
@@ -516,32 +516,41 @@ class Problem(CacheOwner, ABC):
                 f"the smoothness and strong convexity constants of {self!r} are not known; choose "
                 "the hyperparameters explicitly, or pass curvature= to problems.from_functions"
             )
-        if self._redefined and not overrides(self, "_curvature"):
-            warn(
-                f"{type(self).__name__} overrides value, but L and mu are those of its base class; "
-                "override the properties L, L_max, mu and mu_min too, or use with_penalty"
-            )
         return self._curvature()
+
+    def _is_outdated(self, name: str) -> bool:
+        """Return whether a constant, such as "L", is inherited although the objective is not."""
+        return self._redefined and not (overrides(self, "_curvature") or overrides(self, name))
+
+    def _get_constant(self, name: str) -> float:
+        constant: float = getattr(self._curvature_once, name)
+        if self._is_outdated(name):
+            raise ArgumentError(
+                f"{type(self).__name__} overrides value, but its {name} is that of its base class; "
+                f"override the property {name} too, use with_penalty, or choose the "
+                "hyperparameters explicitly"
+            )
+        return constant
 
     @property
     def L(self) -> float:
         """Smoothness constant of f: its gradient is L-Lipschitz."""
-        return self._curvature_once.L
+        return self._get_constant("L")
 
     @property
     def L_max(self) -> float:
         """The largest smoothness constant of the local functions."""
-        return self._curvature_once.L_max
+        return self._get_constant("L_max")
 
     @property
     def mu(self) -> float:
         """Strong convexity constant of f; 0 if f is convex but not strongly convex."""
-        return self._curvature_once.mu
+        return self._get_constant("mu")
 
     @property
     def mu_min(self) -> float:
         """The smallest local strong convexity constant; negative if an f_i is nonconvex."""
-        return self._curvature_once.mu_min
+        return self._get_constant("mu_min")
 
     @property
     def kappa(self) -> float:
@@ -558,7 +567,7 @@ class Problem(CacheOwner, ABC):
     @cached_property
     def _redefined(self) -> bool:
         """Whether an override changes the objective, so that inherited closed forms are wrong."""
-        return changes(self, "value")
+        return changes_value(self)
 
     @property
     def _has_curvature(self) -> bool:

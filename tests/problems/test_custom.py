@@ -6,7 +6,7 @@ from scipy import sparse
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 
 RNG = np.random.default_rng(0)
 A, Y = RNG.normal(size=(21, 3)), RNG.normal(size=21)
@@ -150,13 +150,82 @@ def test_the_optimum_and_the_hessian_follow_the_objective(problem):
     np.testing.assert_allclose(problem.hessian(x, 1), BUILT_IN.hessian(x, 1) + bends, atol=1e-8)
 
 
-def test_an_override_of_only_the_gradient_is_reported():
-    class Half(problems.LeastSquares):
-        def grad(self, x, rank):
-            return super().grad(x, rank) + x
+class OnlyGrad(problems.LeastSquares):
+    def grad(self, x, rank):
+        return super().grad(x, rank) + x
 
-    with pytest.warns(RuntimeWarning, match="Half overrides grad but not value"):
-        solve(Half(A, Y, n=3))
+
+class OnlyValue(problems.LeastSquares):
+    def value(self, x, rank):
+        return super().value(x, rank) + 1e-4 * x @ x
+
+
+class FarGrad(problems.LeastSquares):
+    def grad(self, x, rank):
+        return super().grad(x, rank) + np.maximum(x - 5.0, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("problem", "match"),
+    [
+        (OnlyGrad(A, Y, n=3), "OnlyGrad overrides grad but not value"),
+        (FarGrad(A, Y, n=3), "FarGrad overrides grad but not value"),
+        (OnlyValue(A, Y, n=3), "OnlyValue overrides value but not grad"),
+        (OnlyValue(A, Y, n=3).with_noise(0.1), "OnlyValue overrides value but not grad"),
+        (problems.Composite(OnlyGrad(A, Y, n=3), problems.L1(0.1)), "OnlyGrad overrides grad"),
+    ],
+)
+def test_an_override_of_only_the_value_or_the_gradient_is_refused(problem, match):
+    method = algorithms.NIDS(0.05)
+    with pytest.raises(ArgumentError, match=f"{match}.*check=False"):
+        solve(problem, method)
+    assert solve(problem, method, check=False, optimum=False).status == "completed"
+
+
+def test_overrides_that_keep_the_minimizer_are_accepted():
+    class Shifted(problems.LeastSquares):
+        def value(self, x, rank):
+            return super().value(x, rank) - 5.0 * rank
+
+    class Logged(Plain):
+        def value(self, x, rank):
+            return float(super().value(x, rank))
+
+    class Noisy(problems.LeastSquares):
+        def grad(self, x, rank):
+            return super().grad(x, rank) + 1e-6 * np.random.normal(size=3)  # noqa: NPY002
+
+    class Rounded(problems.LeastSquares):
+        def grad(self, x, rank):
+            return super().grad(x, rank).astype(np.float32)
+
+    class Measured(problems.LeastSquares):
+        def value(self, x, rank):
+            return super().value(x, rank) + 1e-3 * np.random.normal()  # noqa: NPY002
+
+    expected = solve(BUILT_IN).x
+    np.testing.assert_allclose(solve(Shifted(A, Y, partition=PARTS)).x, expected)
+    np.testing.assert_array_equal(solve(Logged(3, (3,), "")).x, solve(Plain(3, (3,), "")).x)
+    for kind in (Noisy, Rounded, Measured):
+        with pytest.warns(AdviceWarning, match=f"{kind.__name__} overrides .* but not"):
+            history = solve(kind(A, Y, partition=PARTS), optimum=False)
+        np.testing.assert_allclose(history.x, expected, atol=1e-4)
+
+
+def test_the_constants_of_another_objective_are_not_inherited():
+    class Bounded(Penalized):
+        @property
+        def L_max(self):
+            return super().L_max + 0.6
+
+    problem = Bounded(A, Y, partition=PARTS)
+    assert problem.L_max == BUILT_IN.L_max + 0.6
+    for name in ("L", "mu", "mu_min"):
+        with pytest.raises(ArgumentError, match=f"Bounded overrides value, but its {name} is"):
+            getattr(problem, name)
+    for wrapped in (problem.with_noise(0.1), problem.with_penalty(0.1)):
+        assert solve(wrapped).status == "completed"
+    assert solve(problem, algorithms.DecentralizedADMM(1.0)).status == "completed"
 
 
 def test_noise_has_its_variance_on_every_backend():

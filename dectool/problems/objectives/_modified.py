@@ -24,6 +24,8 @@ from dectool.problems._problem import MODIFIERS, Curvature, Problem
 from dectool.problems._sampling import Draw, batch_grads_of, batch_values_of
 from dectool.problems.objectives._composite import Composite
 
+_CONSTANTS = ("L", "L_max", "mu", "mu_min")
+
 
 def _keep_regularizer(problem: Problem, smooth: Problem) -> Problem:
     """Return ``smooth`` with the regularizer of ``problem``, if that has one."""
@@ -73,7 +75,8 @@ class _Modified(FiniteSum):
 
     @property
     def _has_curvature(self) -> bool:
-        return self._base._has_curvature
+        base = self._base
+        return base._has_curvature and not any(map(base._is_outdated, _CONSTANTS))
 
     @property
     def _source(self) -> Problem:
@@ -192,7 +195,7 @@ class Penalized(_Modified):
 
     @property
     def _has_curvature(self) -> bool:
-        return self._own is None and self._base._has_curvature
+        return self._own is None and super()._has_curvature
 
     @property
     def _takes_batches(self) -> bool:
