@@ -37,6 +37,7 @@ from dectool.backends.elastic._store import StoreUnreachableError
 from dectool.backends.elastic._worker import Worker, WorkerProcess
 from dectool.communicator import Channel, StopRun, _ambient, _stop, seeded_process
 from dectool.errors import BackendError, DeadlockError
+from dectool.topology._study_seed import use_study_seeds
 
 PROGRESS = struct.Struct("qq")
 """A worker's number and steps, in a nameless file that the launcher reads after it has died."""
@@ -212,7 +213,7 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
             host=launcher,
         )
         _stop.install_handlers()  # until now, there is nothing to unwind
-        with seeded_process(settings.seed, assignment.rank):
+        with seeded_process(settings.seed, assignment.rank), use_study_seeds(settings.study_seeds):
             result = run_program(worker, program, args)
         launcher.send("stopped" if result is None else "returned", result)
     except BaseException as error:

@@ -27,6 +27,7 @@ from dectool.communicator.operations._missing import checked_policy
 from dectool.errors import ArgumentError, ContractError
 from dectool.fault_report import FaultReport
 from dectool.topology import Schedule, Topology
+from dectool.topology._study_seed import study_seeds
 from dectool.topology.io._argument import convert_topology
 
 BACKENDS = names()
@@ -306,6 +307,7 @@ def start(
         launcher=agent,
         deterministic=bool(deterministic),
         min_workers=check_int("min_workers", min_workers, 1),
+        study_seeds=study_seeds.get(),
     )
     if settings.min_workers > settings.size:
         raise ArgumentError(f"min_workers={min_workers} must be at most the {settings.size} ranks")

@@ -40,7 +40,7 @@ def seed_schedule(schedule: Schedule, seed: int, *, is_copied: bool = True) -> S
     """Return a schedule whose step k is the same wherever and whenever it is requested.
 
     Args:
-        schedule: The schedule, which is returned if it has no code of the user.
+        schedule: The schedule, which is returned if its steps do not depend on the run.
         seed: Seed of the run.
         is_copied: Whether the ranks get the caller's object, rather than each creating its own.
 
@@ -48,12 +48,15 @@ def seed_schedule(schedule: Schedule, seed: int, *, is_copied: bool = True) -> S
         TopologyError: A step differs between two calls, because of a generator without a seed.
     """
     check_caches(schedule)
+    given = schedule
+    schedule = given._follow_study()
     reached = find_reachable(schedule)
     is_seeded = isinstance(schedule._make, _SeededSteps)
     if is_seeded or not any(list_names(one) or _is_foreign(one) for one in reached):
         return schedule._freeze() if schedule._is_editable else schedule
-    if is_copied and schedule.period is not None and schedule.period <= _CACHED:
-        for k in range(schedule.period):  # the copies have the steps that the caller sees
+    is_short = schedule.period is not None and schedule.period <= _CACHED
+    if is_copied and is_short and schedule is given:
+        for k in range(schedule.period or 0):  # the copies have the steps that the caller sees
             schedule.at(k)
         return schedule._freeze()
     make = _SeededSteps(schedule._make, seed)
@@ -75,7 +78,7 @@ def name_random_schedules(schedule: Schedule) -> set[str]:
     names = set()
     if isinstance(schedule._make, _SeededSteps):
         reached = find_reachable(schedule._make._make)
-        parts += [value for value in reached if type(value) is Schedule]
+        parts += [value._follow_study() for value in reached if type(value) is Schedule]
         if schedule._make.generators.unseeded:
             names.add(schedule.name)
     for part in parts:

@@ -133,6 +133,7 @@ class Settings(NamedTuple):
         node_sizes: Number of consecutive ranks on each node, if the network model places them.
         deterministic: Whether collectives on GPUs must be bitwise identical to the simulator's.
         min_workers: Number of ranks below which the others pause between steps.
+        study_seeds: The seed of the study's run that this run is part of, if any.
     """
 
     size: int
@@ -155,6 +156,7 @@ class Settings(NamedTuple):
     node_sizes: tuple[int, ...] | None = None
     deterministic: bool = False
     min_workers: int = 1
+    study_seeds: tuple[int, ...] = ()
 
     @property
     def _end(self) -> float:

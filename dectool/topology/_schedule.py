@@ -1,12 +1,14 @@
 """Schedule: a topology for every step.
 
 Random schedules draw step k from ``default_rng([seed, k])``. Every rank and backend therefore gets
-the same step k without communication, in any order, and after a run is resumed.
+the same step k without communication, in any order, and after a run is resumed. One without a seed
+of its own has the seed 0, or in a study that of the current run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, final
 
@@ -28,10 +30,13 @@ from dectool._user_code._caches import (
     remembered,
     supersede,
 )
+from dectool._user_code._walk import find_reachable
 from dectool._utils._checks import check_index
 from dectool._utils._origin import is_builtin
+from dectool._utils._seed_use import note_seed_use
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology._edges import ARRAYS, Floats, check_memory
+from dectool.topology._study_seed import study_seeds
 from dectool.topology._topology import Topology
 from dectool.topology.io._one_graph import convert_step, match_labels
 from dectool.topology.schedules._law import Law
@@ -118,6 +123,7 @@ class Schedule(CacheOwner):
     def __getstate__(self) -> dict[str, Any]:
         state = export_state(self)
         state.pop("_draws", None)
+        state.pop("_by_seed", None)
         if state.pop("_lacks_source", False):  # so a key has the graphs in place of their source
             state["_make"] = KeptResults(
                 self._make, dict(sorted(self._cache.items())), until_edit=True
@@ -152,6 +158,22 @@ class Schedule(CacheOwner):
 
         return DrawLog()
 
+    @cached_property
+    def _by_seed(self) -> dict[int, Schedule]:
+        """The latest result of :meth:`_follow_study`."""
+        return {}
+
+    @cached_property
+    def _follows_study(self) -> bool:
+        """Whether it is a random schedule without a seed, or takes its steps from one."""
+        parts = find_reachable(self) if self._is_editable else [self]
+        return any(type(part) is Schedule and part._is_unseeded for part in parts)
+
+    @property
+    def _is_unseeded(self) -> bool:
+        has_zero = is_builtin(type(self._make)) and getattr(self._make, "seed", None) == 0
+        return has_zero and "_has_own_seed" not in vars(self)
+
     @property
     def _is_editable(self) -> bool:
         is_users = type(self._make) is KeptResults or not is_builtin(type(self._make))
@@ -181,7 +203,7 @@ class Schedule(CacheOwner):
         if "_draws" in vars(self):
             self._draws.note_edit()
         self._law = vars(self).pop("_given_law", self._law)
-        drop_properties(self, "positions")
+        drop_properties(self, "positions", "_by_seed", "_follows_study")
 
     def _freeze(self) -> Schedule:
         """Return a copy with the present graphs, which never checks for edits."""
@@ -196,6 +218,28 @@ class Schedule(CacheOwner):
         other = self._freeze()
         other._make, other._cache = make, {}
         return other
+
+    def _follow_study(self) -> Schedule:
+        """Return the schedule with the graphs of the study's current run, which may be itself.
+
+        Raises:
+            TopologyError: The graphs depend on the seed, and runs of several are computed together.
+        """
+        seeds = study_seeds.get()
+        if not (seeds and self._follows_study):
+            return self
+        note_seed_use()
+        seed, *others = seeds
+        if others:
+            raise TopologyError(f"{self.name} has other graphs for each of the seeds {seeds}")
+        if seed == 0:
+            return self
+        if (seeded := self._by_seed.get(seed)) is None:
+            make: Any = self._make
+            seeded = self._with_steps(replace(make, seed=seed) if self._is_unseeded else make)
+            seeded._follows_study = False
+            self._by_seed = {seed: seeded}
+        return seeded
 
     @property
     def size(self) -> int:
@@ -283,7 +327,7 @@ class Schedule(CacheOwner):
             return self._find_step(k)
         with hold_caches(runs_code=False) as block:
             check_caches(self)
-            if (cached := self._cache.get(self._find_position(k))) is not None:
+            if (cached := self._follow_study()._cache.get(self._find_position(k))) is not None:
                 return cached
             block.runs_code = True
             with note_files(self):
@@ -303,6 +347,8 @@ class Schedule(CacheOwner):
         return step if self.period is None else step % self.period
 
     def _find_step(self, k: int) -> Topology:
+        if (seeded := self._follow_study()) is not self:
+            return seeded._find_step(k)
         step = self._find_position(k)
         found = self._cache.get(step)
         if found is None:
@@ -408,3 +454,22 @@ class Schedule(CacheOwner):
                 f"{made.name}, size {made.size}; every step needs the same ranks"
             )
         return made
+
+
+def check_schedule_seed(seed: int | None) -> int:
+    """Return the seed from which a built-in random schedule draws outside a study."""
+    return 0 if seed is None else check_index("seed", seed, 0)
+
+
+def create_random_schedule(
+    make: Any, seed: int | None, *, size: int, name: str, base: Topology | None = None
+) -> Schedule:
+    """Return a built-in random schedule, given the user's argument ``seed``.
+
+    ``make`` is a callable dataclass with the field ``seed``, and optionally the method ``law``.
+    """
+    law = getattr(make, "law", None)
+    schedule = Schedule(make, size=size, period=None, name=name, law=law, base=base)
+    if seed == 0:  # the key of a stored run must tell that from the default
+        vars(schedule)["_has_own_seed"] = True
+    return schedule

@@ -58,6 +58,7 @@ from dectool.sim.processes._rank import FaultyRemoteOperations, RemoteOperations
 from dectool.sim.processes._shared_file import SharedFile, create_file
 from dectool.sim.processes._stand_in import Exchange, Expectation, StandIn
 from dectool.sim.processes._values import Lease
+from dectool.topology._study_seed import use_study_seeds
 
 _SMALLEST = 20 << 20
 """Memory of its own that any forked Python process soon has [byte]."""
@@ -412,7 +413,7 @@ def _run(stand_in: Proxy, mirror: Proxy, clock: Proxy, rank: int) -> Any:
     ops.network = mirror.get("network")
     if settings.faults:
         ops.survivors = Survivors(late=ops.rejoining)
-    with seeded_process(settings.seed, rank):
+    with seeded_process(settings.seed, rank), use_study_seeds(settings.study_seeds):
         return _ambient.call(program, Communicator(ops, settings), args)
 
 

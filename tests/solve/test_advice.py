@@ -142,7 +142,7 @@ def test_which_rises_get_advice(
 
 # -- seeds -----------------------------------------------------------------------------------------
 
-FAILING = topology.failing_links(RING, 0.3)
+FAILING = topology.failing_links(RING, 0.3, seed=0)
 
 
 def draw_graph(k: int) -> topology.Topology:
@@ -153,7 +153,7 @@ def draw_graph(k: int) -> topology.Topology:
     "schedule",
     [
         pytest.param(FAILING, id="failing links"),
-        pytest.param(topology.b_connected(RING, 2), id="without a law"),
+        pytest.param(topology.b_connected(RING, 2, seed=5), id="without a law"),
         pytest.param(topology.Schedule(draw_graph, size=4, period=None, name="own"), id="own"),
         pytest.param(
             topology.Schedule(lambda k: FAILING.at(k // 2), size=4, period=None, name="slow"),
@@ -162,7 +162,7 @@ def draw_graph(k: int) -> topology.Topology:
     ],
 )
 def test_seeds_that_share_their_only_randomness_get_advice(schedule: topology.Schedule) -> None:
-    with pytest.warns(AdviceWarning, match="all seeds give the same run.*seed=seed"):
+    with pytest.warns(AdviceWarning, match="all seeds give the same run.*omit its seed="):
         compare(topologies=[schedule], seeds=3)
 
 
@@ -182,6 +182,7 @@ def test_a_study_advises_of_a_shared_schedule_also_when_it_is_loaded(tmp_path: A
         {"topologies": [lambda n, seed: topology.failing_links(RING, 0.0, seed=seed)]},
         {"topologies": [FAILING], "compute": sim.Exponential(1.0)},
         {"topologies": [FAILING], "seeds": 1},
+        {"topologies": [topology.failing_links(RING, 0.0)]},
         {"topologies": [RING, topology.one_peer_exponential(4)]},
     ],
 )

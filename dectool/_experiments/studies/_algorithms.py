@@ -61,6 +61,7 @@ from dectool._utils._text import nearest
 from dectool._utils._warnings import warn
 from dectool.backends import backend_of
 from dectool.backends._table import check_system
+from dectool.communicator import seeded_process
 from dectool.comparison import Comparison, Run
 from dectool.comparison._tuning import OWN_TOLERANCE, TOLERANCE
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
@@ -68,12 +69,16 @@ from dectool.metrics import _select_measured, check_metrics
 from dectool.problems import Problem
 from dectool.problems._samplers import PHILOX, SAMPLERS, check_sampler
 from dectool.problems.objectives._absent import NoProblem
-from dectool.topology import ring
+from dectool.topology import Schedule, ring
+from dectool.topology._study_seed import use_study_seeds
 
 _OF_SIZE = (
     "to sweep the number of ranks, pass functions of n, as in compare(algorithms, lambda n: ..., "
     "topologies=[topology.ring])"
 )
+# In place of a rank: with the problem's stream, an initial point would be a copy of its data.
+_GRAPH_STREAM = -1
+_START_STREAM = -2
 
 
 def compare_algorithms(algorithms: Any, problem: Any, given: CompareArguments) -> Comparison:
@@ -166,7 +171,7 @@ def _solve_all(
         graph = places["topologies"][name]
         if graph is None:
             return ring(n)  # as in solve
-        return _create(f"topologies[{name!r}]", graph, "n", n, seed) if callable(graph) else graph
+        return _create_graph(name, graph, n, seed) if callable(graph) else graph
 
     if tolerance is None and "distance" in options.get("metrics", ()):
         limits = dict(OWN_TOLERANCE)
@@ -282,7 +287,7 @@ def _options_of(
     if known != problem.has_optimum:
         own["optimum"] = known
     if callable(own.get("x0")):
-        own["x0"] = _create("x0", own["x0"], "seed", problem.size, seed)
+        own["x0"] = _create_start(own["x0"], problem.size, seed)
     if "x0" in own:
         starting_points(problem, own["x0"])
     return own
@@ -303,7 +308,7 @@ def _describe_absent(topologies: Mapping[str, Any], options: Mapping[str, Any]) 
         size = None if graph is None else graph.size
         if callable(x0) and size is None and "n" in read_signature(x0).parameters:
             raise ArgumentError("x0 takes n, but nothing gives it; pass a topology, or sweep n")
-        start = _create("x0", x0, "seed", size or 0, seed) if callable(x0) else x0
+        start = _create_start(x0, size or 0, seed) if callable(x0) else x0
         absent = stand_in(start, graph, None, options["batch_size"])
         return share(absent.size, absent.shape)
 
@@ -328,7 +333,21 @@ def _sizes(
     return [check_int("sweep['n']", n, 1) for n in sweep["n"]]
 
 
-def _create(what: str, function: Callable[..., Any], usual: str, n: int, seed: int) -> Any:
+def _create_graph(name: str, function: Callable[..., Any], n: int, seed: int) -> Any:
+    with seeded_process(seed, _GRAPH_STREAM):
+        graph = _call(f"topologies[{name!r}]", function, "n", n, seed)
+    if seed == 0 and isinstance(graph, Schedule) and "_has_own_seed" in vars(graph):
+        graph = graph._freeze()
+        del vars(graph)["_has_own_seed"]  # it affects no graph of this run, so its key omits it
+    return graph
+
+
+def _create_start(function: Callable[..., Any], n: int, seed: int) -> Any:
+    with seeded_process(seed, _START_STREAM):
+        return _call("x0", function, "seed", n, seed)
+
+
+def _call(what: str, function: Callable[..., Any], usual: str, n: int, seed: int) -> Any:
     """Call a function with those of ``n`` and ``seed`` that it names, and always with ``usual``."""
     values = {"n": n, "seed": seed}
     signature = read_signature(function)
@@ -398,7 +417,7 @@ def _solve(
     options = {name: o.value if type(o) is Unkeyed else o for name, o in options.items()}
     sources = Sources(is_keyed=True, is_stored=place is not None)
     try:
-        with record_warnings() as warned, collect_sources(sources):
+        with record_warnings() as warned, collect_sources(sources), use_study_seeds([run.seed]):
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
     except (DeviceError, UnreadableError):  # facts of the machine must not be stored
         raise
@@ -459,7 +478,8 @@ def _problem(problem: Any, n: int | None, seed: int) -> Problem:
     """Return the problem of a seed, and of a number of ranks if that is swept."""
     if callable(problem) and not isinstance(problem, Problem):
         try:
-            problem = problem(seed) if n is None else _create("problem", problem, "n", n, seed)
+            with seeded_process(seed, 0):  # as for the experiment of a study
+                problem = problem(seed) if n is None else _call("problem", problem, "n", n, seed)
         except (ArgumentError, TypeError) as error:
             if n is None and [*read_signature(problem).parameters][:1] == ["n"]:
                 raise ArgumentTypeError(

@@ -46,9 +46,9 @@ def review_runs(runs: Sequence[Evidence]) -> Iterator[str]:
     for seeds in filter(_share_schedule, settings.values()):
         yield Advice(
             f"all seeds give the same run, because they share the random schedule "
-            f"{seeds[0].schedules[0]!r} and nothing else is random; create it from each seed in "
-            "the experiment of a study, or pass compare a function, as in topologies=[lambda n, "
-            "seed: topology.failing_links(graph, 0.3, seed=seed)]"
+            f"{seeds[0].schedules[0]!r} and nothing else is random; omit its seed=, or draw from a "
+            "global generator such as np.random in your own schedule, so that it follows the "
+            "run's seed"
         )
     for first, *others in rises.values():
         if first and all(others):  # a sweep may well include some step sizes that are too large

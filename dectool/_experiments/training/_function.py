@@ -31,6 +31,7 @@ from dectool.errors import ArgumentError
 from dectool.optim._params._timing import Spent, costs_of
 from dectool.sim.retiming._log import logging_run
 from dectool.sim.retiming._recording import LoggingClock
+from dectool.topology._study_seed import use_study_seeds
 
 
 @final
@@ -66,7 +67,10 @@ class TrainingFunction(Trainable):
         torch.set_num_threads(1)
         try:
             is_logged = settings.get("backend", "sim") == "sim"
-            with logging_run(has_processes=False) if is_logged else nullcontext() as log:
+            with (
+                logging_run(has_processes=False) if is_logged else nullcontext() as log,
+                use_study_seeds([settings["seed"]]),
+            ):
                 result = run(_follow_inputs, args=(self.train, strategy, dict(values)), **settings)
         finally:
             torch.set_num_threads(threads)

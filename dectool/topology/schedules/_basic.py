@@ -11,7 +11,7 @@ import numpy as np
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
 from dectool.topology._edges import Ints, list_pairs
-from dectool.topology._schedule import Schedule
+from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._argument import convert_topology
 from dectool.topology.io._convert import undirected_base
@@ -135,7 +135,7 @@ def shift_one(n: int) -> Schedule:
     return Schedule(_ShiftOne(n, name), size=n, period=n // 2, name=name)
 
 
-def random_matching(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedule:
+def random_matching(graph: nx.Graph[Any] | Topology, *, seed: int | None = None) -> Schedule:
     """Return the schedule that samples a random maximal matching of the graph at every step.
 
     Step k shuffles the edges with ``numpy.random.default_rng([seed, k])`` and keeps each edge whose
@@ -146,7 +146,7 @@ def random_matching(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedu
 
     Args:
         graph: Connected undirected networkx graph, or Topology.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
     Raises:
         TopologyError: The graph is directed or not connected.
@@ -162,10 +162,9 @@ def random_matching(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedu
         Theory 52(6), 2006.
     """
     base = undirected_base(graph, "random_matching")
-    seed = check_index("seed", seed, 0)
     name = f"random matching of {base.name}"
-    make = _Matching(base, *list_pairs(base.edges), seed, name)
-    return Schedule(make, size=base.size, period=None, name=name, law=make.law, base=base)
+    make = _Matching(base, *list_pairs(base.edges), check_schedule_seed(seed), name)
+    return create_random_schedule(make, seed, size=base.size, name=name, base=base)
 
 
 def as_schedule(topology: Topology | Schedule | Any) -> Schedule:

@@ -14,7 +14,7 @@ from scipy import sparse
 from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology._edges import ARRAYS, Edges, Floats, Ints, Matrix, check_memory, to_matrix
-from dectool.topology._schedule import Schedule
+from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.schedules._law import Few, Law
 from dectool.topology.schedules._steps import mix_with, partners
@@ -73,7 +73,7 @@ def equidyn(
     directed: bool = False,
     eta: float = 0.5,
     hops: Sequence[int] | None = None,
-    seed: int = 0,
+    seed: int | None = None,
 ) -> Schedule:
     r"""Return the EquiDyn schedule: one random hop per step, and one peer per rank.
 
@@ -90,7 +90,7 @@ def equidyn(
             exchanging.
         eta: Mixing weight η, above 0, at most 1.
         hops: Hops to draw from, each 1 to n - 1; default all of them.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
     Raises:
         ArgumentError: n, eta or a hop is out of range.
@@ -105,7 +105,6 @@ def equidyn(
         Z. Song et al., NeurIPS 2022 (see ``equistatic``).
     """
     n = check_index("n", n, 2)
-    seed = check_index("seed", seed, 0)
     eta = check_float("eta", eta, above=0, most=1, bools=True)
     check_memory(f"EquiDyn of {n}", n, ARRAYS, n)
     if not isinstance(hops, Iterable | None):
@@ -116,8 +115,8 @@ def equidyn(
             f"hops must be a non-empty list of integers from 1 to n - 1 = {n - 1}; got {hops!r}"
         )
     name = f"{'OD' if directed else 'OU'}-EquiDyn of {n}"
-    make = _EquiDyn(n, directed, eta, tuple(known), seed, name)
-    return Schedule(make, size=n, period=None, name=name, law=make.law)
+    make = _EquiDyn(n, directed, eta, tuple(known), check_schedule_seed(seed), name)
+    return create_random_schedule(make, seed, size=n, name=name)
 
 
 @dataclass(frozen=True)

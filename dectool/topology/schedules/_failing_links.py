@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from dectool._utils._checks import check_float, check_index
+from dectool._utils._checks import check_float
 from dectool.topology._edges import Floats, Ints, Matrix
-from dectool.topology._schedule import Schedule
+from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._one_graph import convert_graph
 from dectool.topology.schedules._law import Law
@@ -21,7 +21,7 @@ _LISTED = 64
 """Number of steps up to which the law lists them, as a proof needs."""
 
 
-def failing_links(graph: Topology | Any, p: float, *, seed: int = 0) -> Schedule:
+def failing_links(graph: Topology | Any, p: float, *, seed: int | None = None) -> Schedule:
     r"""Return a graph whose links each fail with probability p at every step.
 
     A link fails in both directions, and each of its ranks adds the lost weight to its own. For a
@@ -37,7 +37,7 @@ def failing_links(graph: Topology | Any, p: float, *, seed: int = 0) -> Schedule
     Args:
         graph: A topology, whose weights are used, or a graph or matrix; see :func:`as_schedule`.
         p: Probability that a link fails, from 0 to 1.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
     Raises:
         ArgumentError: p is out of range.
@@ -54,8 +54,8 @@ def failing_links(graph: Topology | Any, p: float, *, seed: int = 0) -> Schedule
     base = convert_graph(graph, "graph")
     p = check_float("p", p, least=0, most=1)
     name = f"{base.name} with failing links (p={p:g})"
-    make = _FailingLinks(base, p, check_index("seed", seed, 0), name)
-    return Schedule(make, size=base.size, period=None, name=name, law=make.law, base=base)
+    make = _FailingLinks(base, p, check_schedule_seed(seed), name)
+    return create_random_schedule(make, seed, size=base.size, name=name, base=base)
 
 
 @dataclass(frozen=True)

@@ -14,10 +14,10 @@ from numpy.typing import ArrayLike
 from scipy import sparse
 
 from dectool._display._html import shorten
-from dectool._utils._checks import check_float, check_index
+from dectool._utils._checks import check_float
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology._edges import Floats, Matrix, list_pairs, mirror_pairs
-from dectool.topology._schedule import Schedule
+from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import read_base
 from dectool.topology.schedules._activation import optimize_activation
@@ -74,21 +74,19 @@ class MatchaPlan:
         mean, square = _moments(self.size, self.matchings, self.probabilities)
         return np.asarray(np.eye(self.size) - 2 * self.alpha * mean + self.alpha**2 * square)
 
-    def schedule(self, seed: int = 0) -> Schedule:
+    def schedule(self, seed: int | None = None) -> Schedule:
         """Return the schedule: step k draws from ``numpy.random.default_rng([seed, k])``.
 
         Args:
-            seed: Non-negative integer.
+            seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
         Example:
             >>> from dectool import topology
             >>> matcha_plan(topology.ring(6), budget=0.5).schedule(seed=2).at(7).is_symmetric
             True
         """
-        make = _Matcha(self, check_index("seed", seed, 0))
-        return Schedule(
-            make, size=self.size, period=None, name=self.name, law=make.law, base=self._base
-        )
+        make = _Matcha(self, check_schedule_seed(seed))
+        return create_random_schedule(make, seed, size=self.size, name=self.name, base=self._base)
 
 
 def matcha_plan(
@@ -154,7 +152,7 @@ def matcha(
     graph: nx.Graph[Any] | Topology,
     budget: float,
     *,
-    seed: int = 0,
+    seed: int | None = None,
     matchings: Iterable[Iterable[tuple[Any, Any]]] | None = None,
 ) -> Schedule:
     r"""Return the schedule of MATCHA: each step activates a random subset of the matchings.
@@ -166,7 +164,7 @@ def matcha(
     Args:
         graph: Connected undirected networkx graph, or Topology, of at most 3000 ranks.
         budget: Expected fraction of active matchings per step, above 0, at most 1.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
         matchings: The matchings, on which the result depends; see :func:`matcha_plan`.
 
     Raises:

@@ -11,7 +11,7 @@ import numpy as np
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
 from dectool.topology._edges import ARRAYS, Floats, check_memory, list_pairs
-from dectool.topology._schedule import Schedule
+from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._random import draw_geometric
 from dectool.topology.io._convert import from_graph, undirected_base
@@ -80,7 +80,7 @@ def one_peer_hypercube(dimension: int) -> Schedule:
     return one_peer_exponential(1 << dimension, symmetric=True)
 
 
-def random_pair(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedule:
+def random_pair(graph: nx.Graph[Any] | Topology, *, seed: int | None = None) -> Schedule:
     r"""Return randomized gossip: at each step one rank wakes and averages with a neighbor.
 
     The rank is drawn uniformly, then one of its neighbors, from
@@ -90,7 +90,7 @@ def random_pair(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedule:
 
     Args:
         graph: Connected undirected networkx graph, or Topology.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
     Raises:
         TopologyError: The graph is directed or not connected.
@@ -106,13 +106,12 @@ def random_pair(graph: nx.Graph[Any] | Topology, *, seed: int = 0) -> Schedule:
         Theory 52(6), 2006.
     """
     base = undirected_base(graph, "random_pair")
-    seed = check_index("seed", seed, 0)
     name = f"random pair of {base.name}"
-    make = _RandomPair(base, seed, name)
-    return Schedule(make, size=base.size, period=None, name=name, law=make.law, base=base)
+    make = _RandomPair(base, check_schedule_seed(seed), name)
+    return create_random_schedule(make, seed, size=base.size, name=name, base=base)
 
 
-def geographic_gossip(n: int, radius: float, *, seed: int = 0) -> Schedule:
+def geographic_gossip(n: int, radius: float, *, seed: int | None = None) -> Schedule:
     r"""Return geographic gossip: one rank averages with a distant one, by multi-hop routing.
 
     At each step a random rank of ``geometric(n, radius, seed=seed)`` sends toward the position of
@@ -125,7 +124,8 @@ def geographic_gossip(n: int, radius: float, *, seed: int = 0) -> Schedule:
     Args:
         n: Number of ranks, at least 2.
         radius: Ranks at most this far apart are neighbors (unit: side of the square), above 0.
-        seed: Non-negative integer, which also sets the positions.
+        seed: Non-negative integer, which also sets the positions; default: 0. In ``compare`` and
+            ``study``, the default steps follow the run's seed, on the same positions.
 
     Raises:
         ArgumentError: n or radius is out of range.
@@ -139,12 +139,13 @@ def geographic_gossip(n: int, radius: float, *, seed: int = 0) -> Schedule:
         A. Dimakis, A. Sarwate, M. Wainwright, Geographic gossip: efficient averaging for sensor
         networks, IEEE Trans. Signal Processing 56(3), 2008.
     """
-    n, seed = check_index("n", n, 2), check_index("seed", seed, 0)
-    graph, _ = draw_geometric(n, radius, seed)
+    n = check_index("n", n, 2)
+    own_seed = check_schedule_seed(seed)
+    graph, _ = draw_geometric(n, radius, own_seed)
     places = np.array([graph.nodes[rank]["pos"] for rank in range(n)])
     name = f"geographic gossip of {n} (radius={radius:g})"
-    make = _Geographic(from_graph(graph, weights="uniform"), places, seed, name)
-    schedule = Schedule(make, size=n, period=None, name=name, law=make.law)
+    make = _Geographic(from_graph(graph, weights="uniform"), places, own_seed, name)
+    schedule = create_random_schedule(make, seed, size=n, name=name)
     schedule.positions = make.base.positions
     return schedule
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool._utils._checks import check_float, check_index
+from dectool._utils._checks import check_float
 from dectool.topology._edges import Edges, Floats, to_matrix
-from dectool.topology._schedule import Schedule
+from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
 from dectool.topology.schedules._basic import one_peer_exponential
@@ -26,7 +26,7 @@ def random_choice(
     topologies: Sequence[Topology | Any],
     probabilities: Sequence[float] | None = None,
     *,
-    seed: int = 0,
+    seed: int | None = None,
 ) -> Schedule:
     """Return the schedule that draws one of a list of topologies at every step.
 
@@ -36,7 +36,7 @@ def random_choice(
     Args:
         topologies: At least one topology, graph or matrix, all of one size.
         probabilities: Probability of each, at least 0, with sum 1; default: all equal.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
     Raises:
         ArgumentError: The list is empty, or the probabilities are invalid for it.
@@ -56,7 +56,7 @@ def random_choice(
     return _make_random(members, chances, seed, f"random one of {shown}")
 
 
-def random_one_peer(n: int, *, symmetric: bool = False, seed: int = 0) -> Schedule:
+def random_one_peer(n: int, *, symmetric: bool = False, seed: int | None = None) -> Schedule:
     r"""Return the one-peer exponential graph whose hop :math:`2^t` is drawn at every step.
 
     The steps are those of ``one_peer_exponential``, drawn independently, so exact averaging is not
@@ -65,7 +65,7 @@ def random_one_peer(n: int, *, symmetric: bool = False, seed: int = 0) -> Schedu
     Args:
         n: Number of ranks, at least 1; a power of two if ``symmetric``.
         symmetric: Whether partners i and i XOR 2^t exchange values.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
     Raises:
         ArgumentError: n is below 1, or not a power of two although ``symmetric`` is set.
@@ -89,7 +89,7 @@ def random_one_peer(n: int, *, symmetric: bool = False, seed: int = 0) -> Schedu
 
 
 def random_broadcast(
-    graph: nx.Graph[Any] | Topology, *, gamma: float = 0.5, seed: int = 0
+    graph: nx.Graph[Any] | Topology, *, gamma: float = 0.5, seed: int | None = None
 ) -> Schedule:
     r"""Return broadcast gossip: at each step one rank sends its value to all its neighbors.
 
@@ -101,7 +101,7 @@ def random_broadcast(
     Args:
         graph: Connected undirected networkx graph, or Topology.
         gamma: Fraction of its own value that a neighbor keeps, at least 0, below 1.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
     Raises:
         ArgumentError: gamma is out of range.
@@ -120,8 +120,8 @@ def random_broadcast(
     base = undirected_base(graph, "random_broadcast")
     gamma = check_float("gamma", gamma, least=0, below=1, bools=True)
     name = f"random broadcast on {base.name}"
-    make = _Broadcast(base, gamma, check_index("seed", seed, 0), name)
-    return Schedule(make, size=base.size, period=None, name=name, law=make.law, base=base)
+    make = _Broadcast(base, gamma, check_schedule_seed(seed), name)
+    return create_random_schedule(make, seed, size=base.size, name=name, base=base)
 
 
 @dataclass(frozen=True)
@@ -169,6 +169,8 @@ class _Broadcast:
         return Topology(W, name=name, weights="broadcast", require_connected=False)
 
 
-def _make_random(members: tuple[Topology, ...], chances: Floats, seed: int, name: str) -> Schedule:
-    make = _Drawn(members, chances, check_index("seed", seed, 0))
-    return Schedule(make, size=members[0].size, period=None, name=name, law=make.law)
+def _make_random(
+    members: tuple[Topology, ...], chances: Floats, seed: int | None, name: str
+) -> Schedule:
+    make = _Drawn(members, chances, check_schedule_seed(seed))
+    return create_random_schedule(make, seed, size=members[0].size, name=name)

@@ -10,7 +10,7 @@ import numpy as np
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
 from dectool.topology._edges import Edges, Floats
-from dectool.topology._schedule import Schedule
+from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import connected_base, read_base
 from dectool.topology.spectra import _spectrum
@@ -25,7 +25,11 @@ _SAME = 1e-9
 
 
 def b_connected(
-    graph: nx.Graph[Any] | Topology, window: int, *, seed: int = 0, weights: str | None = None
+    graph: nx.Graph[Any] | Topology,
+    window: int,
+    *,
+    seed: int | None = None,
+    weights: str | None = None,
 ) -> Schedule:
     r"""Return a schedule whose union over B steps is connected, though single steps may not be.
 
@@ -36,7 +40,7 @@ def b_connected(
     Args:
         graph: (Strongly) connected networkx graph, or Topology.
         window: Number of steps B, at least 1.
-        seed: Non-negative integer.
+        seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
         weights: Name of a rule, applied to the edges of each step; default
             "metropolis_hastings", or "uniform_push" if the graph is directed.
 
@@ -55,13 +59,13 @@ def b_connected(
         Trans. Automatic Control 60(3), 2015.
     """
     base = connected_base(graph, "b_connected")
-    window, seed = check_index("window", window, 1), check_index("seed", seed, 0)
+    window = check_index("window", window, 1)
     if weights is None:
         weights = "uniform_push" if base.is_directed else "metropolis_hastings"
     weigh(base.edges, weights)
     name = f"{base.name} over {window} steps"
-    make = _Shares(base.edges, window, seed, weights, base.is_directed, name)
-    return Schedule(make, size=base.size, period=None, name=name, base=base)
+    make = _Shares(base.edges, window, check_schedule_seed(seed), weights, base.is_directed, name)
+    return create_random_schedule(make, seed, size=base.size, name=name, base=base)
 
 
 def laplacian_sequence(graph: nx.Graph[Any] | Topology) -> Schedule:

@@ -38,6 +38,7 @@ from dectool.integrations.script.study._length import estimate_steps, find_lengt
 from dectool.integrations.script.study._metrics import Metrics, count_steps, shorten
 from dectool.optim._parsing import is_plain_ddp
 from dectool.sim.retiming._log import RunLog, logging_run
+from dectool.topology._study_seed import use_study_seeds
 
 _WARNINGS = 3
 
@@ -244,7 +245,8 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     n = settings.pop("n")
     backend = settings.pop("backend")
     # `log` records the run's communication, so that it can be timed for another network.
-    with record_runtime_warnings() as texts, logging_run(has_processes=True) as log:
+    seeds = use_study_seeds([settings["seed"]])
+    with record_runtime_warnings() as texts, logging_run(has_processes=True) as log, seeds:
         everyone = launch(options, n, backend, settings, last=True)._observed
     ranks = [observed for observed in everyone if observed]
     warned = [" ".join(text.split()) for text in texts]
