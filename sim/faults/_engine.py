@@ -55,7 +55,7 @@ class FaultyEngine(MortalEngine):
         values = super().run(programs)
         has_lasted = self.sampler is not None and self.sampler.deadline > self.end
         if has_lasted or not self._stopped:
-            self.plan.triggers.warn_of_unreached()
+            self.plan.triggers.review_unreached(has_steps=self._observer is not None)
         return values
 
     def _close(self) -> None:

@@ -10,10 +10,11 @@ So does a run that takes no time, for a fault that is given in seconds.
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, final
 
+from dectool._utils._warnings import Advice, warn
+from dectool.errors import ArgumentError
 from dectool.fault_report import FaultReport
 from dectool.sim.faults._fault import Fault, Steps
 from dectool.sim.faults._messages import RandomLinkDown, SlowLink
@@ -40,7 +41,7 @@ class Triggers:
     def __init__(self, faults: Sequence[Fault]) -> None:
         self.pending = [trigger for fault in faults for trigger in _list_triggers(fault)]
         self._times: dict[tuple[Fault, str], float] = {}
-        self._most_steps = 0
+        self._most_steps = -1  # until a rank counts its steps
 
     def get_time(self, fault: Fault, argument: str) -> float:
         """Return an argument of a fault as a time [s]; ``inf`` while its trigger is pending."""
@@ -61,16 +62,32 @@ class Triggers:
         self.pending.remove(trigger)
         self._times[trigger.fault, trigger.argument] = time
 
-    def warn_of_unreached(self) -> None:
-        """Warn of each fault that begins, or restarts its rank, beyond the end of the run."""
+    def review_unreached(self, *, has_steps: bool) -> None:
+        """Give advice on each fault that begins, or restarts its rank, beyond the end of the run.
+
+        Args:
+            has_steps: Whether the program is known to count its steps, even if it has ended none.
+
+        Raises:
+            ArgumentError: The program counts no steps, so that no run of it has such a fault.
+        """
         for fault, argument, _, steps in self.pending:
             is_restart = argument == "restart_after" and self.has_fired(fault, "at")
             if (argument in ("at", "start") or is_restart) and steps > self._most_steps:
-                reason = f"the run ended after {self._most_steps} steps"
-                if not self._most_steps:
-                    reason = "the program has neither a distributed optimizer nor comm.steps"
-                message = f"step {steps} of {fault!r} was never reached: {reason}"
-                warnings.warn(message, RuntimeWarning, stacklevel=1)
+                unreached = f"step {steps} of {fault!r} was never reached"
+                if self._most_steps < 0 and not has_steps:
+                    raise ArgumentError(
+                        f"{unreached}: the program has neither a distributed optimizer nor "
+                        "comm.steps; write its loop as `for step in comm.steps(...)`, or give the "
+                        "time of the fault in seconds"
+                    )
+                warn(Advice(f"{unreached}: the run ended after {max(self._most_steps, 0)} steps"))
+
+
+def begins_from(fault: Fault, steps: int) -> bool:
+    """Return whether a fault is given in steps, and begins after at least this many."""
+    begin = getattr(fault, "at", getattr(fault, "start", None))
+    return isinstance(begin, Steps) and begin.count >= steps
 
 
 def needs_time(fault: Fault, report: FaultReport, end: float) -> bool:

@@ -117,8 +117,25 @@ def test_ranks_that_pause_do_not_wait_for_a_step_that_they_cannot_reach():
 def test_a_step_that_is_never_reached_gives_a_warning():
     with pytest.warns(RuntimeWarning, match=r"step 11 of Crash.*the run ended after 10 steps"):
         run(sim.Crash(1, Steps(11)))
-    with pytest.warns(RuntimeWarning, match="neither a distributed optimizer nor comm.steps"):
+
+
+def test_a_fault_at_a_step_needs_a_program_with_steps():
+    with pytest.raises(ArgumentError, match="neither a distributed optimizer nor comm"):
         run(sim.Crash(1, Steps(1)), program=lambda comm: comm.allreduce(np.ones(1)))
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [sim.Crash(1, Steps(10)), sim.LateJoin(1, Steps(10)), sim.LinkDown(0, 1, start=Steps(10))],
+)
+def test_solve_refuses_a_fault_beyond_its_last_step(fault):
+    arguments = algorithms.DGD(lr=0.02), problems.Quadratic.random(4, 2, seed=0)
+    options = {"faults": [fault], "missing": "self"}
+    with pytest.raises(ArgumentError, match=r"can never happen.*steps=10.*check=False"):
+        dectool.solve(*arguments, steps=10, **options)
+    with pytest.warns(RuntimeWarning, match="was never reached"):
+        dectool.solve(*arguments, steps=10, check=False, **options)
+    assert dectool.solve(*arguments, steps=11, **options).status == "completed"
 
 
 @pytest.mark.parametrize(

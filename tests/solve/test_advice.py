@@ -12,7 +12,7 @@ import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool._experiments.solving.records._divergence import describe_rise
 from dectool.algorithms import Algorithm, State
-from dectool.errors import AdviceWarning
+from dectool.errors import AdviceWarning, ArgumentError
 
 QUADRATIC = problems.Quadratic.random(4, 2, seed=0)
 DGD = algorithms.DGD(lr=0.02)
@@ -53,15 +53,18 @@ def test_faults_choose_the_simulator() -> None:
     ],
     ids=lambda fault: type(fault).__name__,
 )
-def test_a_fault_that_needs_time_gets_advice_in_a_run_without_time(fault: sim.Fault) -> None:
-    with pytest.warns(AdviceWarning, match=f"{type(fault).__name__}.* can never happen.*compute="):
-        assert solve(faults=[fault]).status == "completed"
+def test_a_fault_that_needs_time_is_refused_in_a_run_without_time(fault: sim.Fault) -> None:
+    message = f"{type(fault).__name__}.* can never happen.*compute="
+    with pytest.raises(ArgumentError, match=message) as caught:
+        solve(faults=[fault])
+    assert caught.value.history.status == "completed"
 
 
 def test_the_detection_of_losses_reaches_only_early_faults() -> None:
     faults = [sim.MessageLoss(0.9), sim.Crash(1, at=0.5), sim.Crash(2, at=100.0)]
-    with pytest.warns(AdviceWarning, match=r"faults=\[Crash\(rank=2[^)]*\)\] can never happen"):
-        assert solve(faults=faults, detection=1.0).last["alive"] == 3
+    with pytest.raises(ArgumentError, match=r"faults=\[Crash\(rank=2[^)]*\)\] can never happen"):
+        solve(faults=faults, detection=1.0)
+    assert solve(faults=faults, detection=1.0, check=False).last["alive"] == 3
 
 
 @pytest.mark.parametrize(
