@@ -174,9 +174,13 @@ def test_only_numbered_shared_draws_agree():
 
     X = solve_with_restarts(Shared(True), metrics={"X": lambda X: X})["X"]
     assert X[8, 1] == X[6, 0]
-    with pytest.warns(RuntimeWarning, match=r"rng\('coin', grad.step, shared=True\)") as caught:
+    fix = r"rng\('coin', grad.step, shared=True\)"
+    with pytest.raises(errors.UnsupportedOperation, match=fix):
         solve_with_restarts(Shared(False))
-    assert len(caught) == 1
+    problem = problems.LeastSquares(np.ones((4, 1)), np.ones(4), n=2)
+    with pytest.raises(errors.UnsupportedOperation, match=fix):
+        dectool.solve(Shared(False), problem, steps=8, batch_size=3, faults=[sim.LateJoin(1, 2.5)])
+    assert solve_with_restarts(Shared(False), check=False).status == "completed"
 
 
 def solve_under(method, *faults, **options):

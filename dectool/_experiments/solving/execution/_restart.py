@@ -6,7 +6,6 @@ streams, which all backends derive alike from the seed and the number of restart
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -15,6 +14,7 @@ from dectool._experiments.solving._streams import SHARED
 from dectool.algorithms._states import map_leaves
 from dectool.communicator import generator, process_seed
 from dectool.communicator._generators import global_states, seed_globals, set_global_states
+from dectool.errors import UnsupportedOperation
 
 if TYPE_CHECKING:
     from dectool.algorithms import State
@@ -22,33 +22,43 @@ if TYPE_CHECKING:
     from dectool.problems import Oracle
 
 
-def renew_streams(
-    comm: Communicator, grad: Oracle, state: State, warn: Callable[[str], None]
-) -> None:
-    """Reseed the minibatches, ``comm.rng`` and the global generators, after ``init``."""
+def refuse_shared_streams(comm: Communicator, state: State) -> None:
+    """Make a rank that joins running ones raise at a shared stream, which they have advanced.
 
-    def warn_of_shared(purpose: str) -> None:
-        warn(
-            f"a restarted rank draws from comm.rng({purpose!r}, shared=True), which has started "
-            "over, and so differs from that of the other ranks; number the draws, as in "
-            f"comm.rng({purpose!r}, grad.step, shared=True)"
-        )
+    Raises:
+        UnsupportedOperation: Its first state holds such a stream.
+    """
+    comm._clock.on_shared = _refuse_shared
+    for name, rng in comm._clock._generators.items():
+        if name.startswith(SHARED) and rng in _list_generators(state):
+            _refuse_shared(name.removeprefix(SHARED))
 
-    clock = comm._clock
-    clock.own_seed = seed = process_seed(clock.seed, 0, f"restart {comm.restarts}")
-    clock.on_shared = warn_of_shared
-    grad._seed_sampler()
+
+def _refuse_shared(purpose: str) -> None:
+    raise UnsupportedOperation(
+        f"a rank that has restarted or joined late uses comm.rng({purpose!r}, shared=True), which "
+        "has started over, and so differs from that of the other ranks; number the draws, as in "
+        f"comm.rng({purpose!r}, grad.step, shared=True), or pass check=False if they may differ"
+    )
+
+
+def _list_generators(state: State) -> list[np.random.Generator]:
     leaves: list[object] = []
     map_leaves(leaves.append, state)
-    kept = [leaf for leaf in leaves if isinstance(leaf, np.random.Generator)]
-    for index, rng in enumerate(kept):  # init may have created them
+    return [leaf for leaf in leaves if isinstance(leaf, np.random.Generator)]
+
+
+def renew_streams(comm: Communicator, grad: Oracle, state: State) -> None:
+    """Reseed the minibatches, ``comm.rng`` and the global generators, after ``init``."""
+    clock = comm._clock
+    clock.own_seed = seed = process_seed(clock.seed, 0, f"restart {comm.restarts}")
+    grad._seed_sampler()
+    for index, rng in enumerate(_list_generators(state)):  # init may have created them
         bits = rng.bit_generator
         bits.state = type(bits)([seed, comm.rank, index]).state
     for name, rng in clock._generators.items():
         if not name.startswith(SHARED):  # in place, since the state may have it
             rng.bit_generator.state = generator(seed, comm.rank, name).bit_generator.state
-        elif rng in kept:
-            warn_of_shared(name.removeprefix(SHARED))
     with seed_globals(seed, f"rank {comm.rank}"):
         states = global_states()
     set_global_states(states)

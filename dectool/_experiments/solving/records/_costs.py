@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
@@ -54,6 +54,13 @@ def infer_evaluations(history: History, problem: Problem) -> History:
     return completed
 
 
+class Counts(NamedTuple):
+    """What a rank reports at a step without a record, if a fault may end it before the next one."""
+
+    gradients: int
+    rounds: int
+
+
 @final
 class Total:
     """The sum of a counter that each rank has; no crash or restart lowers it.
@@ -78,6 +85,10 @@ class Total:
         self._total += increase * size / len(now) if self._fills_in else increase
         return self._total
 
+    def restart(self, ranks: np.ndarray[Any, Any]) -> None:
+        """Expect the ranks in a mask to count from 0 again."""
+        self._counts[ranks] = 0
+
 
 @final
 class Costs:
@@ -86,7 +97,8 @@ class Costs:
     def __init__(self, problem: Problem, resume: History | None, backend: str) -> None:
         self._size = size = problem.size
         self._past: dict[str, Any] = dict(_NONE_SPENT if resume is None else resume.last)
-        if resume is not None and backend in SIMULATORS:  # their clocks continue
+        self._is_simulated = backend in SIMULATORS
+        if resume is not None and self._is_simulated:  # their clocks continue
             self._past["time"] = 0.0
         # Sums over the ranks are integers, so that a resumed run is bitwise identical.
         self._past_rounds = float(np.round(self._past["communication_rounds"] * size))
@@ -95,6 +107,15 @@ class Costs:
         self._resumed_gradients = int(np.sum(start))
         self._gradients = Total(size, fills_in=False, start=start)
         self._rounds = Total(size, fills_in=True)
+
+    def count(
+        self, gradients: list[int], rounds: list[int], alive: np.ndarray[Any, Any] | None
+    ) -> tuple[float, float]:
+        """Return the sums of all ranks, given the counts of those in ``alive`` after a step."""
+        if alive is not None and self._is_simulated:  # a real process may only be late
+            self._gradients.restart(~alive)
+            self._rounds.restart(~alive)
+        return self._gradients.update(gradients, alive), self._rounds.update(rounds, alive)
 
     def add_up(
         self,
@@ -113,8 +134,7 @@ class Costs:
         """
         size = self._size
         if type(gradients) is list:
-            gradients = self._gradients.update(gradients, alive)
-            rounds = self._rounds.update(rounds, alive)
+            gradients, rounds = self.count(gradients, rounds, alive)
         else:
             gradients = int(gradients.sum() if type(gradients) is np.ndarray else gradients * size)
             gradients -= self._resumed_gradients
