@@ -67,10 +67,19 @@ class Uses:
                     self._referrers[id(value)].append((holder, key))
         self.counters = {use.name for use in self._uses if use.is_increment}
         named = {use.name for use in self._uses}
-        for function in functions:
-            if self._may_run(function, named):
-                uses = _list_uses(function.__code__)
-                self.counters -= {use.name for use in uses if not use.is_increment}
+        running = [function.__code__ for function in functions if self._may_run(function, named)]
+        self._reads = [use for code in running for use in _list_uses(code) if not use.is_increment]
+        self.counters -= {use.name for use in self._reads}
+
+    def has_read(self, name: str, owner: str = "") -> bool:
+        """Return whether the code spells out a read of a variable, or of a field of ``owner``."""
+        if owner:
+            return any((use.name, use.field) == (owner, name) for use in self._reads)
+        return any(use.is_variable and use.name == name for use in self._reads)
+
+    def may_read(self, name: str) -> bool:
+        """Return whether the code may read any variable or attribute of a name."""
+        return not self._uses or any(use.name == name for use in self._reads)
 
     def _may_run(self, function: Any, named: set[str]) -> bool:
         """Return whether a function is more than a method that only the user's script calls."""

@@ -242,14 +242,12 @@ def test_variables_that_simulated_ranks_share_are_reported():
     def assigns(g, comm, k):
         nonlocal count
         count += 1
-        return g
+        return g / count
 
-    for name, step in (
-        ("count", assigns),
-        (r'cache\["last"\]', lambda g, *_: cache.update(last=g) or g),
-    ):
-        with pytest.warns(RuntimeWarning, match=f"changes '{name}' outside its state"):
-            solve(descent(step), backend="sim")
+    with pytest.raises(dectool.errors.UnsupportedOperation, match="changes 'count' outside its"):
+        solve(descent(assigns), backend="sim")
+    with pytest.warns(RuntimeWarning, match=r"""changes 'cache\["last"\]' outside its state"""):
+        solve(descent(lambda g, *_: cache.update(last=g) or g), backend="sim")
     solve(descent(lambda g, *_: log.append(g) or g), backend="sim")
 
 

@@ -1,4 +1,4 @@
-"""A step that changes a variable outside its state warns, and nothing else does."""
+"""Variables outside the state: counters are right, a hidden state raises, and a log gets advice."""
 
 import sys
 from types import ModuleType
@@ -8,6 +8,7 @@ import pytest
 
 import dectool
 from dectool._experiments.solving.execution import _attributes
+from dectool.errors import AdviceWarning, UnsupportedOperation
 
 NOTEBOOK = """
 import collections, functools, logging, types
@@ -28,7 +29,6 @@ class Mine(Algorithm):
 """
 CLOSURE = "def make(n):\n def count():\n  nonlocal n\n  n += 1\n return count\ncount = make(0)"
 CHANGES = [
-    ("bits", "bits = 0", "global bits; bits += 1"),
     ("bits", "bits = 0", "global bits; bits += grad.step == 13"),
     ("log", "log = []", "log.append(s.x.sum())"),
     ("log", "log = []", "log.append(1)"),
@@ -36,15 +36,24 @@ CHANGES = [
     ("log", "def note(log=[]): log.append(1)", "note()"),
     ('d["n"]', "d = {}", "d['n'] = d.get('n', 0) + 1"),
     ('d["n"]', "d = {}", "d.setdefault('n', []).append(1)"),
-    ("d", "d = collections.Counter()", "d[grad.step] += 1"),
-    ("a", "a = np.zeros(3)", "a[1] += 1"),
-    ("a", "a = np.zeros(100_000)", "a[:] += 1"),
-    ("n", CLOSURE, "count()"),
+]
+COUNTERS = [
+    ("d.total()", "d = collections.Counter()", "d[grad.step] += 1"),
+    ("bits", "bits = 0", "global bits; bits += 1"),
+    ("a[1]", "a = np.zeros(3)", "a[1] += 1"),
+    ("a[-1]", "a = np.zeros(100_000)", "a[:] += 1"),
+    ("count.__closure__[0].cell_contents", CLOSURE, "count()"),
     ("Mine.calls", "", "Mine.calls += 1"),
     ("o.n", "o = types.SimpleNamespace(n=0)", "o.n += 1"),
     ("tally.n", "import tally", "tally.n += 1"),
     ("tally.n", "import tally", "tally.count()"),
-    ("n", "from tally import count", "count()"),
+    ("count.__globals__['n']", "from tally import count", "count()"),
+]
+HIDDEN_STATES = [
+    ("m = 0.0", "global m; m = m / 2 + s.x; s = State(x=s.x - m)"),
+    ("d = {'m': 0.0}", "d['m'] = d['m'] / 2 + s.x; s = State(x=s.x - d['m'])"),
+    ("", "Mine.calls += 1; s = State(x=s.x / Mine.calls)"),
+    ("m = np.zeros(2)", "m[:] = m / 2 + s.x; s = State(x=s.x - m)"),
 ]
 CACHES = [
     ("@functools.cache\ndef f(k): return np.ones(k)", "f(grad.step)"),
@@ -55,19 +64,60 @@ CACHES = [
 ]
 
 
-def solve(setup, line, steps=15, **options):
+def define(setup, line):
     cell = {"__name__": "__main__"}
     exec(NOTEBOOK.format(setup=setup, line=line), cell)
+    return cell
+
+
+def solve(setup, line, steps=15, **options):
+    cell = define(setup, line)
     options |= {name: cell[name] for name in ("metrics", "stop") if name in cell}
-    return dectool.solve(cell["Mine"](), x0=np.eye(4), steps=steps, **options)
+    return dectool.solve(cell["Mine"](), x0=np.eye(4, 2), steps=steps, **options)
 
 
-@pytest.mark.parametrize(("name", "setup", "line"), CHANGES)
-def test_a_change_is_named_once(name, setup, line, monkeypatch, tmp_path):
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+@pytest.mark.parametrize(("total", "setup", "line"), COUNTERS)
+def test_a_counter_counts_the_steps_of_all_ranks(
+    total, setup, line, backend, monkeypatch, tmp_path
+):
     tally = ModuleType("tally")
     tally.__file__ = str(tmp_path / "tally.py")
     exec("n = 0\ndef count():\n global n\n n += 1", vars(tally))
     monkeypatch.setitem(sys.modules, "tally", tally)
+    cell = define(setup, line)
+    dectool.solve(cell["Mine"](), x0=np.eye(4), steps=15, backend=backend)
+    assert eval(total, cell) == 4 * 15
+
+
+@pytest.mark.parametrize(("setup", "line"), HIDDEN_STATES)
+def test_a_state_that_the_ranks_would_share_is_refused(setup, line):
+    with pytest.raises(UnsupportedOperation, match=r"ranks share that.*in the State.*check=False"):
+        solve(setup, line, backend="sim")
+    with pytest.warns(AdviceWarning, match="outside its state"):
+        solve(setup, line, backend="sim", check=False)
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+def test_a_state_that_a_checkpoint_would_lack_is_refused(backend, tmp_path):
+    line = "self.calls += 1; s = State(x=comm.allreduce(s.x) / self.calls)"
+    with pytest.raises(UnsupportedOperation, match=r"'self\.calls'.*a resumed run lacks that"):
+        solve("", line, backend=backend, checkpoint=tmp_path / "run.npz", checkpoint_every=5)
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+def test_the_next_run_starts_from_the_same_attributes(backend):
+    line = "self.calls += 1; self.last = grad.step; s = State(x=s.x / self.calls)"
+    algorithm = define("", line)["Mine"]()
+    for _ in range(2):
+        with pytest.warns(AdviceWarning, match=r"assigns self\.calls"):
+            history = dectool.solve(algorithm, x0=np.full((4, 1), 6.0), steps=3, backend=backend)
+        assert (history.x == 1.0).all()
+    assert vars(algorithm) == {"last": 2}
+
+
+@pytest.mark.parametrize(("name", "setup", "line"), CHANGES)
+def test_a_change_is_named_once(name, setup, line):
     with pytest.warns(RuntimeWarning, match="in the State") as caught:
         solve(setup, line)
     (warning,) = caught
