@@ -179,7 +179,9 @@ def test_only_numbered_shared_draws_agree():
         solve_with_restarts(Shared(False))
     problem = problems.LeastSquares(np.ones((4, 1)), np.ones(4), n=2)
     with pytest.raises(errors.UnsupportedOperation, match=fix):
-        dectool.solve(Shared(False), problem, steps=8, batch_size=3, faults=[sim.LateJoin(1, 2.5)])
+        dectool.solve(
+            Shared(False), problem, duration=8.0, batch_size=3, faults=[sim.LateJoin(1, 2.5)]
+        )
     assert solve_with_restarts(Shared(False), check=False).status == "completed"
 
 
