@@ -142,6 +142,14 @@ class ReadFiles:
                         self.digests[path] = _hash(path, status) + known
         return dict(self.digests)
 
+    def add(self, name: str) -> None:
+        """Add a file that a block may have read unseen, unless it has written that file."""
+        path = _locate(name)
+        is_new = path not in self.digests and path not in self._skipped
+        if is_new and len(self.digests) < MOST_FILES:
+            with suppress(OSError):
+                self._note_contents(path)
+
     def list_assigned(self) -> list[str]:
         """Return the paths of the environment variables that the blocks have assigned to."""
         return [*filter(is_variable, self._skipped)]

@@ -229,8 +229,9 @@ def test_the_files_of_a_dataset_are_inputs(load, tmp_path):
     old = study(experiment, tmp_path).runs[0].x
     np.save(tmp_path / "2.npy", 2 * shard(2))
     assert (study(experiment, tmp_path).runs[0].x != old).any()
-    with pytest.warns(RuntimeWarning, match=r"2\.npy has changed"):
+    with pytest.raises(dectool.errors.ArgumentError, match=r"2\.npy has changed"):
         dectool.solve(algorithms.DGD(0.1), problem, steps=1)
+    assert dectool.solve(algorithms.DGD(0.1), problem, steps=1, check=False).step == 1
 
 
 @dataclass(frozen=True)

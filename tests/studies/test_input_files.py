@@ -3,6 +3,8 @@
 import functools
 import glob
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import cloudpickle
@@ -49,6 +51,31 @@ def test_a_stored_study_says_once_that_a_cache_hides_a_file(tmp_path):
     with pytest.warns(RuntimeWarning, match="the cache of read hides") as caught:
         compare(scaled(cached), tmp_path)
     assert len(caught) == 1
+
+
+def read_in_child():
+    code = "import sys; print(open(sys.argv[1]).read())"
+    return float(subprocess.check_output([sys.executable, "-S", "-c", code, "data/scale.txt"]))
+
+
+def experiment_with_child(method, seed):
+    Path("log.txt").write_text(str(seed))
+    return dectool.solve(algorithms.DGD(0.1), scaled(read_in_child), steps=1)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*subprocess opens files outside Python")
+def test_a_named_file_counts_if_code_reads_outside_python(tmp_path):
+    for value in (1.0, 2.0):
+        Path("data/scale.txt").write_text(str(value))
+        expected = dectool.solve(algorithms.DGD(0.1), scaled(read_in_child), steps=1).x
+        (run,) = study(experiment_with_child, tmp_path).runs
+        np.testing.assert_array_equal(run.x, expected)
+        assert "log.txt" not in (tmp_path / run.directory / "result.json").read_text()
+    stored = compare(scaled(read_in_child), tmp_path / "compared")
+    assert compare(scaled(read_in_child), tmp_path / "compared") == stored
+    Path("data/scale.txt").write_text("3.0")
+    assert compare(scaled(read_in_child), tmp_path / "compared").isdisjoint(stored)
 
 
 def open_optional():

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import functools
 import io
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePath
 from types import ModuleType
 from typing import Any, final
 
 from dectool._user_code._caches import get_cache_files
+from dectool._user_code._code import list_codes
 from dectool._user_code._files import MOST_FILES, ReadFiles, is_data_file
 from dectool._user_code._imported import find_function_inputs
 from dectool._user_code._searches import SEPARATOR
 from dectool._user_code._walk import find_reachable, list_names
-from dectool._utils._warnings import warn
+from dectool.errors import ArgumentError
 from dectool.problems import Network, Problem
 from dectool.problems.objectives._on_demand import get_loader
 from dectool.topology import Schedule
@@ -47,14 +49,17 @@ class InputFiles:
     Attributes:
         digests: The digest of each file, by path.
         unchecked: Why an edit of some files would go unnoticed; else empty.
+        named: The result of :func:`list_named_files`; a run adds those that it has not written.
     """
 
     digests: dict[str, str] = field(default_factory=dict)
     unchecked: str = ""
+    named: set[str] = field(default_factory=set)
 
     def add(self, other: InputFiles) -> None:
         """Add the files of another rank or solve."""
         self.unchecked = self.unchecked or other.unchecked
+        self.named |= other.named
         for path, digest in other.digests.items():
             known = self.digests.setdefault(path, digest)
             is_file = is_data_file(path) and SEPARATOR not in path
@@ -73,8 +78,6 @@ class Sources:
         inputs: Their files.
         checkpoints: The checkpoints that they write.
         differences: The parts in which a resumed checkpoint is that of another run.
-        faults: The classes of their faults, by name.
-        events: The kinds of events that their ranks have had, such as "restart".
         versions: The versions of the histories that they resume; "" for one before 0.10.
         schedules: Their random schedules that do not follow the run's seed, each with its own.
     """
@@ -84,8 +87,6 @@ class Sources:
     inputs: InputFiles = field(default_factory=InputFiles)
     checkpoints: set[Path] = field(default_factory=set)
     differences: set[str] = field(default_factory=set)
-    faults: set[str] = field(default_factory=set)
-    events: set[str] = field(default_factory=set)
     versions: set[str] = field(default_factory=set)
     schedules: set[str] = field(default_factory=set)
 
@@ -103,6 +104,8 @@ def collect_sources(sources: Sources) -> Iterator[None]:
             yield
     finally:
         current_sources.reset(token)
+        for name in sorted(sources.inputs.named):
+            files.add(name)
         for path in sources.checkpoints:
             files.digests.pop(str(path), None)
             for name in [*files.digests]:
@@ -148,9 +151,9 @@ def merge_files(blocks: Iterable[ReadFiles]) -> InputFiles:
 def find_cached_inputs(code: Any, *, is_keyed: bool) -> InputFiles:
     """Return the inputs of some code's imports, and of the caches of its problems and schedules."""
     blocks: list[ReadFiles] = []
-    inputs = InputFiles()
+    inputs = InputFiles(named=list_named_files(code))
     with suppress(Exception):  # a check must not fail the run
-        reached = [*find_reachable(code)]
+        reached = _find_with_loaders(code)
         inputs.digests |= find_function_inputs(reached)
         for value in reached:
             if issubclass(type(value), Problem | Schedule) and (files := get_cache_files(value)):
@@ -185,20 +188,49 @@ def reads_files(code: Any) -> bool:
 
 def explain_hidden_reads(problem: Problem) -> str:
     """Return why a problem's loader or dataset may read files unseen, or nothing."""
-    source = problem._source
+    with suppress(Exception):  # a check must not fail the run
+        for value in find_reachable(_list_loaders(problem)):
+            if type(value) is io.BufferedReader and not value.closed:
+                return f"{value.name} was opened before the run"
+            if name := _name_native(value):
+                return f"{name} opens files outside Python"
+    return ""
+
+
+def list_named_files(code: Any) -> set[str]:
+    """Return the files whose paths some code has, if it may open them outside Python."""
+    with suppress(Exception):  # a check must not fail the run
+        reached = _find_with_loaders(code)
+        if any(map(_name_native, reached)):
+            functions = filter(list_names, reached)
+            codes = [part for function in functions for part in list_codes(function.__code__)]
+            values = [*reached, *(constant for part in codes for constant in part.co_consts)]
+            paths = [str(value) for value in values if issubclass(type(value), str | PurePath)]
+            return {*filter(os.path.isfile, paths)}
+    return set()
+
+
+def _find_with_loaders(code: Any) -> list[Any]:
+    """Return what some code reaches, with the loaders and datasets of its problems."""
+    reached = find_reachable(code)
+    loaders = [_list_loaders(value) for value in reached if issubclass(type(value), Problem)]
+    return reached + find_reachable(loaders)
+
+
+def _list_loaders(problem: Problem) -> list[Any]:
+    """Return the function and the datasets from which a problem reads its data during a run."""
     code: list[Any] = []
     if (loader := get_loader(problem)) is not None:
         code.append(loader.function)
-    if isinstance(source, Network):
-        code += [reader._dataset for reader in source._list_readers()]
-    with suppress(Exception):  # a check must not fail the run
-        for value in find_reachable(code):
-            if type(value) is io.BufferedReader and not value.closed:
-                return f"{value.name} was opened before the run"
-            module = getattr(value, "__name__" if type(value) is ModuleType else "__module__", "")
-            if names := _NATIVE & {str(module).partition(".")[0], *list_names(value)}:
-                return f"{min(names)} opens files outside Python"
-    return ""
+    if isinstance(problem._source, Network):
+        code += [reader._dataset for reader in problem._source._list_readers()]
+    return code
+
+
+def _name_native(value: Any) -> str:
+    """Return the one of :data:`_NATIVE` that a value belongs to or refers to, or nothing."""
+    module = getattr(value, "__name__" if type(value) is ModuleType else "__module__", "")
+    return min(_NATIVE & {str(module).partition(".")[0], *list_names(value)}, default="")
 
 
 def list_probes(problem: Problem, reached_by: Any = None) -> list[Any]:
@@ -221,13 +253,13 @@ def describe_changed_samples(probes: list[Any]) -> list[str]:
     ]
 
 
-def warn_of_old_samples(problem: Problem) -> None:
-    """Warn if a network holds samples of a file that has been edited since."""
+def check_samples_are_current(problem: Problem) -> None:
+    """Raise if a network holds samples of a file or a variable that has changed since."""
     if isinstance(problem._source, Network):
         for files in _list_dataset_files(problem._source, with_read_once=True):
             if path := files.find_changed():
-                warn(
-                    f"the file {path} has changed since {problem.name} read its dataset, so the "
-                    "samples that it keeps in memory are the old ones; create the Network again"
+                raise ArgumentError(
+                    f"{path} has changed since {problem.name} read its dataset, so the samples "
+                    "that it keeps in memory are the old ones; create the Network again, or pass "
+                    "check=False to train on them"
                 )
-                return

@@ -21,6 +21,7 @@ from dectool._experiments.solving._inputs import (
     InputFiles,
     describe_hiding,
     find_cached_inputs,
+    list_named_files,
     reads_files,
 )
 from dectool._user_code._caches import CacheOwner
@@ -56,6 +57,7 @@ def follow_cached_files(call: Any, inputs: InputFiles) -> Iterator[None]:
     functions = [value for value in reached if _is_cached_function(value)]
     unchecked = next(filter(None, map(_explain_unknown_files, reached)), "")
     counts = {id(function): function.cache_info() for function in functions}
+    inputs.named |= list_named_files(call)
     try:
         yield
     finally:  # a run that is refused may have filled a cache too
