@@ -16,6 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 from dectool._utils._checks import check_float, check_int
 from dectool._utils._text import listing
 from dectool.errors import ArgumentError
+from dectool.problems.data._labels import flatten_column
 
 __all__ = ["ByClass", "Contiguous", "Dirichlet", "Partitioner", "Shuffled"]
 
@@ -38,7 +39,7 @@ class Partitioner(ABC):
         """Return one array of sample indices per rank.
 
         Args:
-            labels: One label per sample, (m,).
+            labels: One label per sample, (m,) or (m, 1).
             n: Number of ranks.
 
         Returns:
@@ -52,7 +53,7 @@ class Partitioner(ABC):
             >>> Contiguous()([0, 0, 1], 2)
             [array([0, 1]), array([2])]
         """
-        y = np.asarray(labels)
+        y = flatten_column(labels)
         if y.ndim != 1 or y.size == 0:
             raise ArgumentError(f"labels has shape {y.shape}; it must be (m,) with m >= 1")
         n = check_int("n", n, 1)

@@ -210,7 +210,7 @@ eye = np.eye(2)
             ArgumentError,
             ["y[1] is nan"],
         ),
-        (lambda: problems.SoftmaxRegression(eye, [[0], [1]], n=1), ArgumentError, ["(2, 1)"]),
+        (lambda: problems.SoftmaxRegression(eye, eye, n=1), ArgumentError, ["(2, 2)"]),
         (lambda: problems.SoftmaxRegression(eye, ["a", "a"], n=1), DataError, ["1 class (a)"]),
         (lambda: problems.Dataset(NAN, [0, 1]), ArgumentError, ["X[1, 0] is nan"]),
         (lambda: problems.Dataset(eye, [0]), ArgumentError, ["y has shape (1,); X has 2 rows"]),

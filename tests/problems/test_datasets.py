@@ -74,8 +74,11 @@ def test_held_out_accuracy():
     assert p.accuracy(both, test).shape == (2,)
     # All scores equal: the first class is chosen.
     assert p.accuracy(both, test)[1] == np.mean(test.y == 0)
+    other = problems.breast_cancer()
+    with pytest.raises(ArgumentError, match="data has the classes malignant, benign"):
+        p.accuracy(p.optimum, other)
     with pytest.raises(ArgumentError, match=r"data has 30 features.*64"):
-        p.accuracy(p.optimum, problems.breast_cancer())
+        p.accuracy(p.optimum, problems.Dataset(other.X, other.y))
     with pytest.raises(ArgumentError, match="data contains the label 11"):
         p.accuracy(p.optimum, problems.Dataset(np.zeros((1, 64)), [11]))
 

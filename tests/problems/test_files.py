@@ -198,8 +198,10 @@ def test_libsvm_sets_for_training_and_test(tmp_path):
     train.write_text("1 0:1 3:1\n-1 1:1\n")
     test.write_text("1 1:1\n-1 2:1\n")
     p = problems.LogisticRegression.from_data(problems.load_libsvm(train), n=1, l2=0.1)
+    assert p.accuracy([0.0, 1.0, -1.0, 0.0], problems.load_libsvm(test)) == 1
+    bare = problems.LogisticRegression(np.eye(4)[:2], [1, -1], n=1)
     with pytest.raises(ArgumentError, match=r"data has 2 features.* 4: read it with features=4"):
-        p.accuracy(p.optimum, problems.load_libsvm(test))
+        bare.accuracy(np.zeros(4), problems.load_libsvm(test))
     rest = problems.load_libsvm(test, features=4, zero_based=True)
     assert rest.X.tolist() == [[0, 1, 0, 0], [0, 0, 1, 0]]
     with pytest.raises(DataError, match=r"line 1: '0:1' has index 0; omit zero_based"):

@@ -127,7 +127,7 @@ def test_only_a_draw_with_an_empty_shard_is_repeated():
         (lambda: Contiguous()([0, 1], 1.5), ArgumentTypeError, ["n=1.5", "integer"]),
         (lambda: Contiguous()([0, 1], True), ArgumentTypeError, ["n=True", "integer"]),
         (lambda: Contiguous()([], 1), ArgumentError, ["labels", "(0,)"]),
-        (lambda: Contiguous()([[0]], 1), ArgumentError, ["labels", "(1, 1)"]),
+        (lambda: Contiguous()([[0, 1]], 1), ArgumentError, ["labels", "(1, 2)"]),
         (lambda: Dirichlet(0.0), ArgumentError, ["alpha=0.0", "above 0"]),
         (lambda: Dirichlet(float("nan")), ArgumentError, ["alpha=nan"]),
         (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import unicodedata
 import warnings
 from collections.abc import Sequence
 from typing import Any
@@ -22,6 +21,7 @@ from dectool.problems.data._columns import (
     is_position,
 )
 from dectool.problems.data._dataset import Dataset
+from dectool.problems.data._names import align_to, simplify_name
 from dectool.problems.data._reading import Reading, tidy_labels
 from dectool.problems.data._unsupported import check_not_json
 from dectool.tables import Shape
@@ -38,6 +38,7 @@ def load_csv(
     features: Sequence[int | str] | None = None,
     missing: str | float = "error",
     categories: str = "error",
+    like: Dataset | None = None,
 ) -> Dataset:
     r"""Load a dataset from a delimited text file with feature columns and one label column.
 
@@ -64,6 +65,8 @@ def load_csv(
             the column mean, or a number to impute. Lines without a label are dropped.
         categories: How to handle categorical features: "error", or "one-hot" for one indicator
             column per category.
+        like: A dataset whose classes and columns the result gets, such as the training set; see
+            :doc:`/reference/file_formats`.
 
     Returns:
         The dataset, with class names if the labels are strings.
@@ -72,7 +75,8 @@ def load_csv(
         DataError: The file is empty, or a line is malformed (missing, extra or non-numeric value,
             NaN or infinity). The message gives the file, the line number, the offending value and
             the fix. Also if the file has another encoding, or its header or label is ambiguous.
-        ArgumentError: There is no such label column, or the one-hot encoding exceeds the memory.
+        ArgumentError: There is no such label column, the one-hot encoding exceeds the memory, or
+            the file does not match ``like``.
         FileNotFoundError: There is no such file.
 
     Example:
@@ -83,7 +87,7 @@ def load_csv(
         >>> data, data.X.tolist(), data.reading.delimiter
         (Dataset(tiny, 2 samples, 1 features, classes: cat, dog), [[1.5], [2.5]], 'semicolon')
     """
-    return read_table(
+    data = read_table(
         Source(path, encoding),
         label_column,
         header=header,
@@ -93,6 +97,7 @@ def load_csv(
         missing=missing,
         categories=categories,
     )
+    return align_to(data, like)
 
 
 def read_table(
@@ -183,9 +188,8 @@ def _warn_similar_classes(source: Source, names: NDArray[Any]) -> None:
     """Warn about class names that differ only in case, Unicode form or trailing periods."""
     known: dict[str, str] = {}
     for name in np.unique(names).tolist():
-        plain = unicodedata.normalize("NFKC", name).casefold().rstrip(" .")
-        other = known.setdefault(plain, name)
-        if other != name and len(plain) > 1:
+        other = known.setdefault(simplify_name(name), name)
+        if other != name:
             warnings.warn(
                 f"{source.name}: {other!r} and {name!r} are read as two classes; spell them "
                 "identically if they are the same class",

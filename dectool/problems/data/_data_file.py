@@ -11,6 +11,7 @@ from dectool.errors import ArgumentError
 from dectool.problems.data._csv import read_table
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._libsvm import read_libsvm
+from dectool.problems.data._names import align_to
 
 _PAIRS = re.compile(r"[^\s:,;]+((\s+(qid:\S+|\d+:\S+))*)\s*(#.*)?")
 _LINES = 50
@@ -27,6 +28,7 @@ def load_data(
     features: int | Sequence[int | str] | None = None,
     missing: str | float = "error",
     categories: str = "error",
+    like: Dataset | None = None,
 ) -> Dataset:
     r"""Load a dataset from a delimited text file or a sparse LIBSVM file.
 
@@ -43,10 +45,12 @@ def load_data(
         features: For a table, the feature columns; for sparse data, the number of features.
         missing: How to handle missing values in a table.
         categories: How to handle categorical features in a table.
+        like: A dataset whose classes and columns the result gets, such as the training set; see
+            :doc:`/reference/file_formats`.
 
     Raises:
         DataError: The file is malformed; the message gives the line and the fix.
-        ArgumentError: An argument belongs to the other format.
+        ArgumentError: An argument belongs to the other format, or the file does not match ``like``.
         FileNotFoundError: There is no such file.
 
     Example:
@@ -63,7 +67,7 @@ def load_data(
                 f"features={features} is a number of features, which applies only to sparse data; "
                 f"{source.name} is a table: pass a list of columns"
             )
-        return read_table(
+        data = read_table(
             source,
             label_column,
             header=header,
@@ -73,6 +77,7 @@ def load_data(
             missing=missing,
             categories=categories,
         )
+        return align_to(data, like)
     for name, given in (
         ("label_column", label_column),
         ("header", header),
@@ -92,7 +97,7 @@ def load_data(
                 "sparse data"
             )
         features = int(features[0])
-    return read_libsvm(source, features=features)
+    return align_to(read_libsvm(source, features=features), like)
 
 
 def _is_libsvm(source: Source) -> bool:

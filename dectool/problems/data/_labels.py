@@ -24,6 +24,9 @@ def label_array(y: ArrayLike, samples: int, rows_of: str = "A") -> NDArray[Any]:
         array([1, 0])
     """
     labels = np.asarray(y)
+    # A column of real targets stays an error: a loss that expects that shape would broadcast.
+    if labels.dtype.kind != "f" or (labels == labels.round()).all():
+        labels = flatten_column(labels)
     if labels.shape != (samples,):
         raise ArgumentError(
             f"y has shape {labels.shape}; {rows_of} has {samples} rows, so it must be ({samples},)"
@@ -33,6 +36,12 @@ def label_array(y: ArrayLike, samples: int, rows_of: str = "A") -> NDArray[Any]:
     if labels.dtype.kind == "O":
         _check_objects(labels)
     return labels
+
+
+def flatten_column(labels: ArrayLike) -> NDArray[Any]:
+    """Return labels of shape (m, 1) as (m,), and any others as they are."""
+    array = np.asarray(labels)
+    return array[:, 0] if array.shape[1:] == (1,) else array
 
 
 def _check_objects(labels: NDArray[Any]) -> None:

@@ -15,6 +15,7 @@ from dectool.errors import ArgumentError, DataError
 from dectool.problems._memory import check_memory
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._matrix import freeze
+from dectool.problems.data._names import align_to
 from dectool.problems.data._reading import Reading, at_line, number_fault, tidy_labels
 from dectool.problems.data._unsupported import check_not_json
 
@@ -30,6 +31,7 @@ def load_libsvm(
     sparse: bool | None = None,
     zero_based: bool | None = None,
     encoding: str | None = None,
+    like: Dataset | None = None,
 ) -> Dataset:
     r"""Load a dataset from a LIBSVM (svmlight) file.
 
@@ -37,9 +39,6 @@ def load_libsvm(
     listed are 0; ``qid:`` and comments after ``#`` are ignored. Labels are numbers or class names,
     which are encoded as 0, 1, ... in sorted order. Files may be compressed with gzip, bzip2, xz or
     zip.
-
-    A test set may lack the last features of its training set. In that case pass ``features``, and
-    also ``zero_based`` if the training set's indices start at 0.
 
     Args:
         path: The file, a pipe, or "-" for standard input.
@@ -50,10 +49,13 @@ def load_libsvm(
         zero_based: Whether feature indices start at 0, as scikit-learn writes them, instead of 1.
             ``None`` assumes so if the file contains an index 0.
         encoding: Text encoding, such as "cp1252" or "utf-16"; ``None`` for UTF-8.
+        like: A dataset whose classes and columns the result gets, such as the training set; see
+            :doc:`/reference/file_formats`.
 
     Raises:
         DataError: The file is empty, or a line is malformed. The message gives the file, the line
             number, the offending value and the fix.
+        ArgumentError: The file does not match ``like``.
         MissingDependencyError: scikit-learn is not installed.
         FileNotFoundError: There is no such file.
 
@@ -65,9 +67,10 @@ def load_libsvm(
         [[0.5, 0.0, 2.0], [0.0, 1.0, 0.0]]
     """
     require("sklearn.datasets", extra="data", purpose="problems.load_libsvm()")
-    return read_libsvm(
+    data = read_libsvm(
         Source(path, encoding), features=features, sparse=sparse, zero_based=zero_based
     )
+    return align_to(data, like)
 
 
 def read_libsvm(
@@ -106,6 +109,7 @@ def read_libsvm(
             source, "a value is not finite"
         )
     base = int(first > 0) if zero_based is None else int(not zero_based)
+    last = X.shape[1] - 1
     width = X.shape[1] - base
     if features is not None and width > features:
         raise _index_error(source, X, features, base)
@@ -121,7 +125,7 @@ def read_libsvm(
         )
     reading = Reading(
         source.name, "libsvm", source.compression, source.encoding, notes=tuple(notes)
-    )
+    ).with_indices(None if zero_based is None and base else base, last)
     labels = tidy_labels(y)
     if names:
         # Names were numbered in order of appearance; renumber them in sorted order.

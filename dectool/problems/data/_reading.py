@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -43,6 +43,8 @@ class Reading:
         columns: Columns of a table.
         dropped: Number of lines dropped because of missing values.
         notes: Descriptions of what was guessed.
+        first_index: The index of a LIBSVM file's first feature; ``None`` if 1 was only assumed.
+        last_index: The highest index in such a file.
     """
 
     file: str
@@ -55,6 +57,15 @@ class Reading:
     columns: tuple[Column, ...] = ()
     dropped: int = 0
     notes: tuple[str, ...] = ()
+    # The keys of stored runs have only the fields of the constructor.
+    first_index: int | None = field(default=None, init=False)
+    last_index: int | None = field(default=None, init=False)
+
+    def with_indices(self, first: int | None, last: int) -> Reading:
+        """Return the record of a LIBSVM file with the range of its indices."""
+        reading = replace(self)
+        vars(reading).update(first_index=first, last_index=last)
+        return reading
 
     def as_dict(self) -> dict[str, Any]:
         """Return the record as a dictionary for JSON."""

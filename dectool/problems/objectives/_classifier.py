@@ -12,6 +12,7 @@ from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray
 from dectool.problems._calling import enter_point
 from dectool.problems.data._dataset import Dataset
+from dectool.problems.data._names import align
 from dectool.problems.objectives._data_problem import DataProblem
 from dectool.problems.objectives._shards import Samples
 
@@ -32,7 +33,8 @@ class Classifier(DataProblem):
         Args:
             x: Point of shape (\*batch, \*shape).
             data: Samples to classify, with the features of A (no bias column); None for the
-                problem's own samples.
+                problem's own samples. If the problem comes from ``from_data``, classes and columns
+                are :doc:`matched by name </reference/file_formats>`.
 
         Returns:
             Float64 array of shape (\*batch), from 0 to 1; a scalar if that shape is empty.
@@ -55,6 +57,7 @@ class Classifier(DataProblem):
         return call._replace(dtype=np.dtype(np.float64)).answer(right, ())
 
     def _one_shard(self, data: Dataset, dtype: DTypeLike) -> Samples:
+        data = align(data, self._names, "data")
         if data.X.shape[1] != self._features:
             few = (
                 data.X.shape[1] < self._features and getattr(data.reading, "format", "") == "libsvm"

@@ -20,6 +20,7 @@ from torch.utils.data import (
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import check_finite
 from dectool.problems.data._dataset import Dataset as Table
+from dectool.problems.data._labels import flatten_column
 from dectool.problems.partition import Contiguous, Partitioner, Shuffled
 
 
@@ -148,7 +149,7 @@ def by_label(partition: Any) -> bool:
 
 def labels_of(dataset: Any, given: Any, count: int) -> NDArray[Any]:
     """Return one label per sample."""
-    labels = np.asarray(extract_labels(dataset) if given is None else given)
+    labels = flatten_column(extract_labels(dataset) if given is None else given)
     if labels.shape != (count,):
         raise ArgumentError(
             f"labels has shape {labels.shape}, but the dataset has {count} samples; pass labels= "
