@@ -1,6 +1,7 @@
 """Networks as problems: gradients against autograd, runs against a loop in PyTorch, refusals."""
 
 import re
+from functools import partial
 
 import numpy as np
 import pytest
@@ -321,7 +322,12 @@ def test_what_nobody_knows_of_a_network():
         problems.Composite(p, problems.L1(0.1))
 
 
-def test_a_list_of_shards_warns_that_it_is_read_as_samples():
+def test_a_list_that_may_hold_shards_or_samples_raises():
     shards = [(torch.ones(5, 3), torch.ones(5, 1))] * 4
-    with pytest.warns(RuntimeWarning, match="one sample for each rank"):
-        problems.Network(nn.Linear(3, 1), shards, nn.functional.mse_loss, n=4)
+    create = partial(problems.Network, nn.Linear(3, 1), loss=nn.functional.mse_loss)
+    for items in (shards, [problems.Dataset(np.ones((5, 3)), np.ones(5))] * 4):
+        for options in ({"n": 4}, {"n": 2, "clients": 4}):
+            with pytest.raises(ArgumentError, match=r"pass lambda rank: shards\[rank\]"):
+                create(items, **options)
+    assert create(shards, partition=[[i] for i in range(4)]).samples.tolist() == [1] * 4
+    assert create([(torch.ones(3), torch.ones(1))] * 4, n=4).samples.tolist() == [1] * 4

@@ -109,7 +109,6 @@ def test_a_comparison_equals_its_solves():
     ("shard", "options", "message"),
     [
         (None, {}, r"data\(2\) returned None"),
-        ((np.ones((0, 3)), np.ones(0)), {}, r"data\(2\) has no samples"),
         ((np.ones((4, 3)), np.ones(1)), {"batch_size": 2}, "has no samples to draw"),
     ],
 )

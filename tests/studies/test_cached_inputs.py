@@ -162,11 +162,12 @@ def test_the_files_of_a_second_problem_are_inputs_of_each_run():
     "backend",
     ["stacked", "sim", pytest.param("mpi", marks=[pytest.mark.slow, pytest.mark.processes])],
 )
-def test_random_shards_of_a_second_problem_warn_once(backend):
+def test_random_shards_of_a_second_problem_are_the_same_on_all_backends(backend):
     method = Bilevel(create_lower(lambda rank: np.random.normal(size=1)))  # noqa: NPY002
-    with pytest.warns(RuntimeWarning) as caught:
-        dectool.solve(method, problems.Averaging(np.zeros((2, 1))), steps=2, backend=backend)
-    assert sum("when grad.of loaded them" in str(warning.message) for warning in caught) == 1
+    upper = problems.Averaging(np.zeros((2, 1)))
+    history = dectool.solve(method, upper, steps=1, backend=backend)
+    lower = create_lower(lambda rank: np.random.normal(size=1))  # noqa: NPY002
+    np.testing.assert_array_equal(-history.x, lower.grad(np.zeros((2, 1)), np.arange(2)))
 
 
 @pytest.mark.slow

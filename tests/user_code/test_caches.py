@@ -425,18 +425,14 @@ def test_only_an_edited_file_loads_the_shards_again(tmp_path):
 
 
 @pytest.mark.parametrize("rng", [np.random, np.random.default_rng(0)], ids=["global", "own"])
-@pytest.mark.usefixtures("no_torch_in_workers")
-def test_shards_drawn_before_a_run_stay_and_another_process_warns(rng):
+def test_shards_drawn_before_a_run_stay_also_in_a_copy(rng):
     problem = from_shards(lambda rank: rng.normal(size=2))
     seeded = copy.deepcopy(problem)
     solve(seeded)
     solve(copy.deepcopy(seeded))
     optimum = problem.optimum
     assert solve(problem).x.mean() == pytest.approx(optimum[0])
-    with pytest.warns(RuntimeWarning, match="drew random numbers"):
-        solve(copy.deepcopy(problem), optimum=False)
-    with pytest.raises(RuntimeWarning, match="drew random numbers"):
-        solve(problem, backend="elastic")
+    assert solve(copy.deepcopy(problem), optimum=False).x.mean() == pytest.approx(optimum[0])
 
 
 def test_among_leaves_the_draws_of_a_gradient_alone():

@@ -127,13 +127,18 @@ class Among(Problem):
 
     def _metrics(self, X: FloatArray) -> dict[str, Any]:
         if self._whole._is_costly:
+            counts = self._whole._count_samples(self._chosen)
+            if counts is not None and not counts.all():  # a server has no objective
+                ranks = self._chosen[counts > 0]
+                return (Among(self._whole, ranks) if len(ranks) else self._whole)._metrics(X)
             return {**self._whole._metrics(X), "objective": float(self._objective(X)[0, 0])}
         return super()._metrics(X)
 
     def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
         terms = self._whole._local_metrics(X, int(self._chosen[rank]))
         if terms.keys() & {"accuracy", "correct"}:  # it includes the omitted ranks' samples
-            terms["accuracy"] = self._whole._metrics(X)["accuracy"]
+            whole = self._whole._metrics(X)
+            terms |= {name: whole[name] for name in whole.keys() & {"accuracy"}}
         return terms
 
     def _starts(self, rows: Rows) -> FloatArray:

@@ -23,6 +23,7 @@ from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._overrides import checked_result
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems.data._dataset import Dataset
+from dectool.problems.data._names import align, find_names, unite
 from dectool.problems.data._split import split
 from dectool.problems.objectives._batched_loss import (
     FEWEST_RANKS,
@@ -31,7 +32,7 @@ from dectool.problems.objectives._batched_loss import (
     Column,
 )
 from dectool.problems.objectives._data_problem import Partition
-from dectool.problems.objectives._on_demand import Loader, OnDemand
+from dectool.problems.objectives._on_demand import NO_SAMPLES, Loader, OnDemand
 
 
 def from_functions(
@@ -65,13 +66,14 @@ def from_functions(
 
     If ``data`` is a function, a process calls it once for each rank that it runs, before the first
     step: on "mpi" and "elastic" for its own rank, and in a simulation for all. Real processes thus
-    cannot search for the optimum, and record the gap only if it is given. :func:`dectool.solve`
-    seeds the generators that the function does not create itself from ``seed`` and the rank, so
-    that a shard is the same on every backend. An elastic run loads all shards in the calling
-    process too, if its algorithm is asynchronous or ``missing`` is not "error".
+    cannot search for the optimum, and record the gap only if it is given. The generators that the
+    function does not create itself are seeded from ``seed`` and the rank, so that a shard is the
+    same on every backend. If their draws select the samples, and the shards overlap, loading raises
+    an error; see :doc:`/custom_algorithms`. An elastic run loads all shards in the calling process
+    too, if its algorithm is asynchronous or ``missing`` is not "error". For a server, the function
+    may return arrays without rows; its local function is then 0.
 
-    Shards that are loaded before a run, as by ``problem.optimum``, are not seeded. If loading them
-    drew random numbers, a run whose processes load them again warns.
+    Shards that are each a `Dataset` are :doc:`matched by name </reference/file_formats>`.
 
     The optimum and the loaded shards follow edits of the functions, and of the variables and files
     that they read; see :doc:`/reference/edits`.
@@ -132,6 +134,8 @@ def from_functions(
         supersede(loader, data)
         return OnDemand(create, loader, n, sizes, minimizer, curvature, name)
     shards = _check_shards(data, n, partition, seed)
+    for rank in filter(lambda rank: _has_no_rows(shards[rank]), range(len(shards))):
+        raise ArgumentError(f"data[{rank}] has no samples; each rank needs at least one")
     return FromFunctions(loss, grad, hessian, shards, sizes, minimizer, curvature, name)
 
 
@@ -144,10 +148,13 @@ def _from_loaded(
     loaded: dict[int, Any],
 ) -> Problem:
     """Return the problem of the shards that a function has loaded, by rank."""
+    for rank in filter(lambda rank: loaded[rank] is None, loaded):
+        raise ArgumentError(
+            f"data({rank}) returned None; it must return the rank's shard, or arrays without rows"
+        )
     shards = _check_shards([*loaded.values()], None, "contiguous", 0)
-    for rank, shard in zip(loaded, shards, strict=True):
-        if {_length(leaf) for leaf in _leaves(shard)} - {None} == {0}:
-            raise ArgumentError(f"data({rank}) has no samples; each rank needs at least one")
+    if len(shards) > 1 and all(map(_has_no_rows, shards)):
+        raise ArgumentError(NO_SAMPLES)
     return FromFunctions(loss, grad, hessian, shards, shape, None, None, name)
 
 
@@ -176,14 +183,14 @@ class FromFunctions(FiniteSum):
         lengths = [{_length(leaf) for leaf in _leaves(shard)} - {None} for shard in shards]
         if all(len(found) == 1 for found in lengths):
             self._shard_sizes = np.array([found.pop() for found in lengths])
-            if not self._shard_sizes.all():
-                raise ArgumentError(
-                    f"data[{int(np.argmin(self._shard_sizes))}] has no samples; each rank needs at "
-                    "least one"
-                )
-        self._loss.check(shape, self._arguments(0, np.empty(0)))
+        if (first := self._find_first()) is not None:
+            self._loss.check(shape, self._arguments(first, np.empty(0)))
         if self._tensors:
             accept_caches(self)
+
+    def _find_first(self) -> int | None:
+        """Return the first rank whose shard is not empty."""
+        return next((i for i, shard in enumerate(self._shards) if not _has_no_rows(shard)), None)
 
     def __repr__(self) -> str:
         return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
@@ -306,9 +313,10 @@ class FromFunctions(FiniteSum):
         Raises:
             ArgumentError: It does not, so that minibatch gradients would be biased.
         """
-        X, first = np.full((1, 1, self.dim), 0.3), np.arange(min(4, int(self.samples[0])))[None]
+        rank = self._find_first() or 0
+        X, first = np.full((1, 1, self.dim), 0.3), np.arange(min(4, int(self.samples[rank])))[None]
         once, again, twice = (
-            float(self._evaluate(self._loss.value, X, slice(1), chosen, ())[0, 0])
+            float(self._evaluate(self._loss.value, X, slice(rank, rank + 1), chosen, ())[0, 0])
             for chosen in (first, first, np.tile(first, 2))
         )
         if once == again and np.isfinite(once) and not np.isclose(once, twice, rtol=1e-4):
@@ -340,6 +348,8 @@ class FromFunctions(FiniteSum):
 
     def _stack_arguments(self, rows: Rows, chosen: IndexArray | None) -> Sequence[Any] | None:
         """Return the arguments after x as read-only batched values, if the shards allow it."""
+        if self._shard_sizes is not None and not self._shard_sizes.all():
+            return None
         ranks = self._ranks[rows].tolist()
         samples = 1 if self._shard_sizes is None else int(self._shard_sizes[0])
         longest = max(*self._shape, samples if chosen is None else chosen.shape[1])
@@ -364,6 +374,8 @@ class FromFunctions(FiniteSum):
         found = zeros_on(X, (*X.shape[:2], *shape))
         points, places = X.reshape(*X.shape[:2], *self._shape), range(X.shape[1])
         for j, rank in enumerate(self._ranks[rows].tolist()):
+            if self._shard_sizes is not None and not self._shard_sizes[rank]:
+                continue
             arguments = self._arguments(rank, X, None if chosen is None else chosen[j])
             for place in places:
                 found[j, place] = function(points[j, place], arguments).reshape(shape)
@@ -406,7 +418,10 @@ def _check_shards(data: Any, n: int | None, partition: Partition, seed: int) -> 
     hint = "pass one shard per rank, such as [(A0, y0), (A1, y1)], or a problems.Dataset with n="
     if isinstance(data, (str, Mapping)) or not np.iterable(data):
         raise ArgumentTypeError(f"data is a {type(data).__name__}; {hint}")
-    shards = [_map(_as_array, (s.X, s.y) if isinstance(s, Dataset) else s) for s in data]
+    shards = [*data]
+    names = unite(map(find_names, shards))
+    shards = [align(shard, names, f"data[{rank}]") for rank, shard in enumerate(shards)]
+    shards = [_map(_as_array, (s.X, s.y) if isinstance(s, Dataset) else s) for s in shards]
     if not shards or n not in (None, len(shards)):
         raise ArgumentError(f"data has {len(shards)} shards, and n={n}; {hint}")
     axes = [[np.ndim(leaf) for leaf in _leaves(shard)] for shard in shards]
@@ -452,6 +467,10 @@ def _leaves(shard: Any) -> list[Any]:
 def _length(leaf: Any) -> int | None:
     shape: Sequence[int] = getattr(leaf, "shape", ())
     return int(shape[0]) if len(shape) else None
+
+
+def _has_no_rows(shard: Any) -> bool:
+    return {_length(leaf) for leaf in _leaves(shard)} - {None} == {0}
 
 
 def _takes_items(loss: Callable[..., Any], shard: Any) -> bool:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Sized
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import cached_property, partial
-from typing import Any, final
+from functools import partial
+from typing import Any, NamedTuple, final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,16 +14,20 @@ from numpy.typing import NDArray
 from dectool._user_code._caches import (
     CacheOwner,
     KeptResults,
-    export_state,
     follows_edits,
     has_lost_source,
 )
 from dectool._user_code._files import ReadFiles
+from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._inputs import Change
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._problem import Curvature, Problem
+from dectool.problems.data._names import Names, align, find_names, unite
+from dectool.problems.objectives._overlap import Sketch, check_overlap, sketch_samples
+
+NO_SAMPLES = "the function that loads the shards returns no samples for any rank"
 
 _refusal: ContextVar[str] = ContextVar("refusal", default="")
 
@@ -38,11 +42,18 @@ def refuse_loading(message: str) -> Iterator[None]:
         _refusal.reset(token)
 
 
+class Summary(NamedTuple):
+    """The names in a shard, and the hashes of its samples if its loading drew random numbers."""
+
+    names: Names | None
+    hashes: NDArray[np.uint64] | None
+
+
 @final
 class Loader(CacheOwner):
     """The user's function, and what it has loaded.
 
-    A pickle or a key has only the function, unless the source of the shards has been freed.
+    A pickle or a key has no shards, unless their source has been freed.
 
     It has slots so that the search for the generators of a run does not enter it: loading is no
     part of a step.
@@ -54,7 +65,9 @@ class Loader(CacheOwner):
     Attributes:
         shards: The loaded shards, by rank.
         files: The files that each of them was read from.
-        drawn: The ranks whose shards drew random numbers that no run had seeded.
+        names: The classes and columns of all shards together, once they are known.
+        sent_names: Those of the loader that this one is a copy of.
+        test: A network's test set, with these names.
         single: What the problem has made of single shards, by rank.
         whole: The problem of all shards, once several ranks have been evaluated together.
         largest: Number of samples in the largest shard, if the ranks have told each other.
@@ -66,16 +79,20 @@ class Loader(CacheOwner):
         "__weakref__",
         "_draws",
         "_edit_watch",
+        "_generators",
+        "_is_compared",
         "_orphans",
         "common",
-        "drawn",
         "files",
         "function",
         "largest",
+        "names",
         "seed",
+        "sent_names",
         "shards",
         "sharers",
         "single",
+        "test",
         "whole",
     )
 
@@ -91,7 +108,11 @@ class Loader(CacheOwner):
         self.largest: int | None = None
         self.sharers: int | None = None
         self.common: list[Any] | None = None
-        self.drawn: set[int] = set()
+        self.names: Names | None = None
+        self.sent_names: Names | None = None
+        self.test: Any = None
+        self._is_compared = False
+        self._generators: OwnGenerators | None = None
         self._draws = DrawLog()
         self._edit_watch = None
         self._orphans: dict[int, Any] = {}  # the shards whose source has been freed
@@ -100,9 +121,16 @@ class Loader(CacheOwner):
             self._orphans = function.results
 
     def __reduce__(self) -> tuple[Any, ...]:
+        function = self.function
         if self._orphans:
-            return Loader, (KeptResults(self.function, self._orphans, until_edit=True), self.seed)
-        return Loader, (self.function, self.seed)
+            function = KeptResults(function, self._orphans, until_edit=True)
+        # A copy loads the same shards, even if the user's generators have advanced since.
+        slots = {"_generators": self._generators, "sent_names": self.names}
+        state = {name: value for name, value in slots.items() if value}
+        return Loader, (function, self.seed), (None, state) if state else None
+
+    def _describe_state(self) -> None:
+        """Leave what has been loaded out of keys."""
 
     def _list_cache_inputs(self) -> dict[str, Any]:
         return {"function": self.function}
@@ -111,12 +139,12 @@ class Loader(CacheOwner):
         from dectool.communicator._draw_log import find_failure  # it imports the compressors
 
         shards = self._orphans | self.shards
-        trial = partial(find_failure, "data", self.function, sorted(shards), _is_empty)
+        ranks = sorted(rank for rank in shards if not is_empty(shards[rank]))
+        trial = partial(find_failure, "data", self.function, ranks, is_empty)
         if not (shards and has_lost_source(self, changes, trial, had_none=bool(self._orphans))):
             self._orphans = {}
             return False
         self._orphans = shards
-        self.drawn.clear()
         return True
 
     def _name_caches(self) -> str:
@@ -135,66 +163,110 @@ class Loader(CacheOwner):
             self.whole = None
             self.largest = None
             self.common = None
+            self.names = None
+            self.test = None
+            self._is_compared = False
+            self._generators = None
 
     def _has_edited_files(self) -> bool:
         # Any file outdates all shards: behind a cache of the user's, one rank reads it for all.
         return any(files.find_changed() for files in self.files.values())
 
     @follows_edits
-    def load_unseeded(self, ranks: Sequence[int]) -> dict[int, Any]:
-        """Return the shards of some ranks, and note those whose loading draws random numbers."""
+    def open(self, ranks: Sequence[int], size: int) -> dict[int, Any]:
+        """Return the shards of some of ``size`` ranks, with common classes and columns."""
+        shards = {rank: self.load(rank) for rank in ranks}
+        needs_names = self.names is None and any(map(find_names, shards.values()))
+        if not self._is_compared and (needs_names or len(self.shards) == size):
+            self.compare(range(size), lambda summaries: summaries)
+        return {rank: align(shards[rank], self.names, f"shard {rank}") for rank in ranks}
+
+    def find_names(self, size: int) -> Names | None:
+        """Return the names of all shards; one with samples shows whether they have any."""
+        for rank in [] if self._is_compared else [*self.shards, *range(size)]:
+            if not is_empty(self.open([rank], size)[rank]):
+                break
+        return self.names
+
+    def compare(self, ranks: Sequence[int], gather: Callable[[list[Any]], list[Summary]]) -> None:
+        """Find the names of all shards, and check that no random split makes them overlap.
+
+        Args:
+            ranks: The ranks of this process.
+            gather: Returns the summaries of all ranks, given those of ``ranks``.
+        """
+        own = []
+        sketches = {}
         for rank in ranks:
-            if rank not in self.shards:
-                is_repeated = rank in self._draws
-                self.load(rank)
-                if rank in self._draws and not is_repeated:
-                    self.drawn.add(rank)
-        return {rank: self.shards[rank] for rank in ranks}
+            shard = self.load(rank)
+            if rank in self._draws:
+                sketches[rank] = self._sketch(shard)
+            hashes = sketches[rank].shorten() if rank in sketches else None
+            own.append(Summary(find_names(shard), hashes))
+        summaries = gather(own)
+        if sketches:
+            drawn = [one.hashes for one in summaries if one.hashes is not None]
+            check_overlap(drawn, sketches, self._redraw)
+        self.names = unite(one.names for one in summaries)
+        self._is_compared = True
+
+    def _sketch(self, shard: Any) -> Sketch:
+        with self._seed("sketch"):  # it may read samples with random transforms
+            return sketch_samples(shard)
+
+    def _redraw(self, rank: int, trial: int) -> Sketch:
+        with self._seed((rank, trial)):
+            shard = self.function(rank)
+        return self._sketch(shard)
+
+    @contextmanager
+    def _seed(self, holder: Hashable) -> Iterator[None]:
+        """Seed the generators that the function does not create itself, and restore them."""
+        from dectool.communicator._generators import seed_globals  # it imports the compressors
+
+        if self._generators is None:
+            self._generators = OwnGenerators(self.function, self.seed)
+        try:
+            self._generators.turn(holder)
+            with seed_globals(self.seed, f"shard {holder}"):
+                yield
+        finally:
+            self._generators.forget()
 
     def load(self, rank: int) -> Any:
-        """Return the shard of a rank; the caller has checked for edits."""
+        """Return what the function gives for a rank; the caller has checked for edits."""
         if rank not in self.shards:
             if message := _refusal.get():
                 raise ArgumentError(message)
             files = ReadFiles()
             try:
-                with files.watch():
+                with self._seed(rank), files.watch():
                     shard = self._orphans.get(rank)
-                    if shard is None:
+                    if rank not in self._orphans:
                         shard = self._draws.call(self.function, rank)
             except Exception as error:
                 error.add_note(f"in data({rank}), which loads the shard of rank {rank}")
                 raise
-            if shard is None:
-                raise ArgumentError(f"data({rank}) returned None; it must return the rank's shard")
             self.shards[rank] = shard
             self.files[rank] = files
-            if rank not in self._draws:
-                self.drawn.discard(rank)
         return self.shards[rank]
 
 
-def _is_empty(shard: Any) -> bool:
+def is_empty(shard: Any) -> bool:
+    """Return whether a shard has no samples."""
     if isinstance(shard, dict):
-        return all(map(_is_empty, shard.values()))
+        return all(map(is_empty, shard.values()))
     if isinstance(shard, tuple | list):
-        return all(map(_is_empty, shard))
-    return shard is None or 0 in getattr(shard, "shape", ())
+        return all(map(is_empty, shard))
+    if hasattr(shard, "shape"):
+        return 0 in shard.shape
+    return shard is None or (isinstance(shard, Sized) and not len(shard))
 
 
 class LoadsShards(FiniteSum):
     """A problem whose shards may come from a function of the rank."""
 
     _loader: Loader | None = None
-
-    def __getstate__(self) -> dict[str, Any]:
-        state = export_state(self)
-        return state | {"_lost_draws": True} if self._loader and self._loader.drawn else state
-
-    @cached_property  # fingerprints leave out cached properties
-    def _lost_draws(self) -> bool:
-        """Whether it is the copy of a problem whose shards cannot be loaded again as they were."""
-        return False
 
     def _count_largest(self) -> int:
         told = None if self._loader is None else self._loader.largest
@@ -289,9 +361,9 @@ class OnDemand(LoadsShards):
             if len(set(ranks)) == 1:
                 rank = ranks[0]
                 if rank not in loader.single:
-                    loader.single[rank] = self._create(loader.load_unseeded([rank]))
+                    loader.single[rank] = self._create(loader.open([rank], self.size))
                 return loader.single[rank], [0] * len(ranks)
-            loader.whole = self._create(loader.load_unseeded(range(self.size)))
+            loader.whole = self._create(loader.open(range(self.size), self.size))
             loader.single.clear()
         return loader.whole, rows
 

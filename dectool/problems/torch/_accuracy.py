@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch.nn.functional import binary_cross_entropy, cross_entropy
 
-from dectool.problems.torch._batches import IGNORED, list_labels
+from dectool.problems.torch._batches import IGNORED, is_pair, list_labels
 from dectool.problems.torch._forward import Forward, find_loss, list_logits
 
 Losses = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
@@ -38,10 +38,49 @@ def count_labeled(targets: torch.Tensor) -> Any:
     return (targets != IGNORED).reshape(len(targets), math.prod(targets.shape[1:])).any(1).sum()
 
 
+def find_threshold(forward: Forward, model: torch.nn.Module, batch: Any) -> float | None:
+    """Return 0 for a logit and 0.5 for a probability, if targets of two classes have one output.
+
+    That is needed for a column of targets, or floats, which may also be those of a regression.
+    """
+    targets = batch[1] if forward.loss is not None and is_pair(batch) else None
+    if not isinstance(targets, torch.Tensor) or targets.shape[1:] not in ((), (1,)):
+        return None
+    values = {*targets.flatten().tolist()}
+    is_binary = values <= {0, 1} or values <= {-1, 1}
+    if not (is_binary and (targets.is_floating_point() or targets.dim() == 2)):
+        return None
+    outputs = forward.predict(batch, model)
+    if not isinstance(outputs, torch.Tensor) or outputs.shape[1:] not in ((), (1,)):
+        return None
+    small = torch.full_like(outputs, 1e-6)
+    zero, one = (forward.compare(small, torch.full_like(targets, label)) for label in (0, 1))
+    # Only a logit of 0 is a poor fit of the label 0, and only a probability of 0 costs far more
+    # than one of 0.5 for the label 1: 20 times, where a squared error has 4.
+    if zero > 1e-3:
+        return 0.0
+    return 0.5 if one > 10 * forward.compare(small + 0.5, torch.ones_like(targets)) else None
+
+
+def _count_binary(outputs: torch.Tensor, targets: torch.Tensor, threshold: float) -> Any:
+    labels = targets.flatten().to(outputs.device)
+    is_right = (outputs.flatten() > threshold) == (labels > 0.5)
+    return (is_right & (labels != IGNORED)).double().sum()
+
+
+def _flatten_column(labels: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
+    """Return labels (m, 1) as (m,), if each sample has the scores of several classes."""
+    is_column = labels.shape[1:] == (1,) and logits.dim() == 2 and logits.shape[1] > 1
+    return labels[:, 0] if is_column else labels
+
+
 def score_outputs(
     forward: Forward, loss: torch.Tensor, outputs: Any, batch: Any
 ) -> tuple[float, float]:
     """Return `count_correct` and `count_labeled` for outputs of any structure, given their loss."""
+    if (threshold := forward.findings.threshold) is not None:
+        labels = mask_ignored(batch[1], forward.findings.padding)
+        return float(_count_binary(outputs, labels, threshold)), float(count_labeled(labels))
     own = find_loss(outputs)
     loss = loss if own is None else own.detach()
     if (reading := _choose_reading(forward, loss, outputs, batch)) is None:
@@ -65,8 +104,9 @@ def _choose_reading(
     forward: Forward, loss: torch.Tensor, outputs: Any, batch: Any
 ) -> tuple[Any, Any] | None:
     """Return the logits and the labels, beside which there may be features and sample indices."""
+    padding = forward.findings.padding
     readings = [
-        (logits, mask_ignored(labels.to(logits.device), forward.padding))
+        (logits, mask_ignored(_flatten_column(labels, logits).to(logits.device), padding))
         for labels in list_labels(batch)
         for logits in list_logits(outputs)
         if len(logits) == len(labels)
@@ -125,11 +165,16 @@ def _align_sequences(logits: torch.Tensor, labels: torch.Tensor, loss: Any) -> t
     return readings[errors.index(min(errors)) if is_found else 0]
 
 
-def count_correct(outputs: torch.Tensor, targets: torch.Tensor, losses: Losses) -> Any:
+def count_correct(
+    outputs: torch.Tensor, targets: torch.Tensor, losses: Losses, threshold: float | None
+) -> Any:
     """Count the correctly classified samples; NaN if the targets are not class labels.
 
     A sample with several labels contributes the fraction that is correct, without its padding.
     """
+    if threshold is not None:
+        return _count_binary(outputs, targets, threshold)
+    targets = _flatten_column(targets, outputs)
     if targets.is_floating_point() or outputs.dim() != targets.dim() + 1:
         return math.nan
     if outputs.shape == (len(targets), 1):  # a logit, a probability or a margin

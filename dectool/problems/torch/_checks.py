@@ -13,6 +13,7 @@ import torch
 from dectool._utils._warnings import advise, warn
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray
+from dectool.problems.torch._accuracy import find_threshold
 from dectool.problems.torch._batches import are_equal, is_pair
 from dectool.problems.torch._copies import Copies
 from dectool.problems.torch._forward import USE_COMPUTE_LOSS, find_logits
@@ -149,12 +150,14 @@ def check_gradient(copies: Copies, batch: Any, original: torch.nn.Module | None)
 
 
 def note_padding(copies: Copies, batch: Any) -> None:
-    """Find the labels that the loss ignores, and so the accuracy too."""
+    """Find the labels that the loss ignores, and the threshold of a binary classifier."""
     if copies.losses == (None, None) and is_pair(batch):
         return
     evaluation = copies.open_replica(copies.create_probe(), repeat_batch(copies, batch))
     with translate_errors(copies, batch), evaluation as model:
         copies.findings.padding.update(find_padding(copies.forward, model, batch))
+        if copies.findings.threshold is None:
+            copies.findings.threshold = find_threshold(copies.forward, model, batch)
 
 
 def _differentiate_original(model: torch.nn.Module, copies: Copies, batch: Any) -> FloatArray:

@@ -17,7 +17,6 @@ import itertools
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, cast, final
 
@@ -29,7 +28,7 @@ from torch.func import functional_call, grad, vmap
 from dectool._device_arrays._placement import is_device_array
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems.torch._accuracy import count_correct, count_labeled, mask_ignored
-from dectool.problems.torch._forward import Forward, Loss
+from dectool.problems.torch._forward import Findings, Forward, Loss
 from dectool.problems.torch._judging import judged_model
 from dectool.problems.torch._model import copy_trained
 from dectool.problems.torch._reader import Samples
@@ -55,20 +54,6 @@ _CALLS = 200
 _FEW_TRACES = 8
 
 _OF_A_PROCESS = ("replica", "forward", "_width", "_is_vectorized", "_calls", "_latest", "_widest")
-
-
-@final
-@dataclass
-class Findings:
-    """What a pass on a real batch has shown.
-
-    Attributes:
-        padding: The labels other than -100 that the loss ignores.
-        changes_parameters: Whether a pass changes the model's parameters in place.
-    """
-
-    padding: set[int] = field(default_factory=set)
-    changes_parameters: bool = False
 
 
 @final
@@ -122,7 +107,7 @@ class Copies:
     def forward(self) -> Forward:
         """The forward pass of a batch."""
         device = next(self._model.parameters()).device
-        return Forward(self._loss, self._compute_loss, device, self.findings.padding)
+        return Forward(self._loss, self._compute_loss, device, self.findings)
 
     @cached_property  # fingerprints leave out cached properties
     def findings(self) -> Findings:
@@ -310,7 +295,9 @@ class Copies:
                     shares = factors[first : first + len(some)]
                     total = total + self.compute_each_loss(outputs, aims).double() @ shares
                     labels = mask_ignored(aims, self.findings.padding)
-                    right = right + count_correct(outputs, labels, self.compute_each_loss)
+                    right = right + count_correct(
+                        outputs, labels, self.compute_each_loss, self.findings.threshold
+                    )
                     labeled = labeled + count_labeled(labels)
                     first += len(some)
         return float(total), float(right) / max(1, int(labeled))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, final
 
 import torch
 
@@ -16,6 +17,23 @@ Loss = Callable[[Any, Any], Any]
 USE_COMPUTE_LOSS = "pass compute_loss=lambda model, batch: ..."
 
 
+@final
+@dataclass
+class Findings:
+    """What a pass on a real batch has shown.
+
+    Attributes:
+        padding: The labels other than -100 that the loss ignores.
+        changes_parameters: Whether a pass changes the model's parameters in place.
+        threshold: The value above which a single output stands for class 1, if the targets are two
+            classes as a column or as floats.
+    """
+
+    padding: set[int] = field(default_factory=set)
+    changes_parameters: bool = False
+    threshold: float | None = None
+
+
 class Forward(NamedTuple):
     """The user's loss. Each pass gets its own copy of the batch, as from a ``DataLoader``.
 
@@ -23,13 +41,13 @@ class Forward(NamedTuple):
         loss: Function of outputs and targets, if there is one.
         compute_loss: Function of the model and the batch, if there is one.
         device: The device of the model.
-        padding: The labels other than -100 that the loss ignores.
+        findings: What the checks have found.
     """
 
     loss: Loss | None
     compute_loss: Loss | None
     device: torch.device
-    padding: Collection[int] = ()
+    findings: Findings
 
     def train(self, batch: Any, model: torch.nn.Module) -> Any:
         """Return the loss of a batch."""

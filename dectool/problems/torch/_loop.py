@@ -14,7 +14,8 @@ import torch
 from dectool._device_arrays._placement import is_device_array
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray
-from dectool.problems.objectives._on_demand import Loader
+from dectool.problems.data._names import align, find_names
+from dectool.problems.objectives._on_demand import NO_SAMPLES, Loader, is_empty
 from dectool.problems.torch._batches import sketch_batch
 from dectool.problems.torch._checks import (
     NO_CLASSIFIER,
@@ -75,6 +76,11 @@ class Loop:
         """The results of :meth:`Shard.find_weight`."""
         return WeakKeyDictionary()
 
+    @cached_property  # fingerprints leave out cached properties
+    def _test_table(self) -> Any:
+        """The test set, if it has names that must match those of the loaded shards."""
+        return None
+
     def _create_shard(self, source: Source, indices: IndexArray) -> Shard:
         return Shard(source, indices, max(FEWEST_TYPICAL, KEPT_SAMPLES // self._size))
 
@@ -84,23 +90,39 @@ class Loop:
         if loader is None:
             return self._shards[rank]
         if rank not in loader.single:
-            dataset = loader.load_unseeded([rank])[rank]
+            dataset = loader.open([rank], self._size)[rank]
             options = self._copies.dtype, self._collate_fn, loader.sharers or self._size
             with loader.files[rank].watch():
-                source = Source(dataset, f"dataset({rank})", *options)
+                source = Source(dataset, f"dataset({rank})", *options, is_empty=is_empty(dataset))
             if source.reader is not None:
                 source.reader.files = loader.files[rank]
-            original = self._original
-            if original is not None:
-                original = find_original(
-                    original, self._copies.template, self._copies.losses, is_sent=True
-                )
-            batch = check_samples(self._copies, source, original)
-            if not loader.single:
-                check_gradient(self._copies, batch, original)
+            if len(source):
+                self._check_loaded(source)
             loader.single[rank] = self._create_shard(source, np.arange(len(source)))
         shard: Shard = loader.single[rank]
         return shard
+
+    def _check_loaded(self, source: Source) -> None:
+        """Check the samples of a loaded shard, and the gradient on the first."""
+        original = self._original
+        if original is not None:
+            original = find_original(
+                original, self._copies.template, self._copies.losses, is_sent=True
+            )
+        batch = check_samples(self._copies, source, original)
+        if not self._has_checked():
+            check_gradient(self._copies, batch, original)
+
+    def _has_checked(self) -> bool:
+        """Return whether this process has opened a shard with samples."""
+        return self._loader is None or any(len(one.source) for one in self._loader.single.values())
+
+    def _list_owners(self) -> list[int]:
+        """Return the ranks that have samples."""
+        ranks = [rank for rank in range(self._size) if len(self.open_shard(rank).indices)]
+        if not ranks:
+            raise ArgumentError(NO_SAMPLES)
+        return ranks
 
     def _open_local_shard(self, rank: int, purpose: str, fix: str) -> Shard:
         """Return a shard, unless it belongs to another real process."""
@@ -112,15 +134,33 @@ class Loop:
         return self.open_shard(rank)
 
     def open_data(self, dataset: Any, name: str) -> Shard:
-        """Return samples to classify."""
+        """Return samples to classify, with the classes and columns of the loaded shards."""
+        if self._loader is not None and find_names(dataset):
+            dataset = align(dataset, self._loader.find_names(self._size), name)
         source = Source(dataset, name, self._copies.dtype, self._collate_fn)
-        if self._loader is not None and not self._loader.single:
+        if not self._has_checked():
             note_padding(self._copies.create_trial(), source.read(source.select_probe(), 0))
         return Shard(source, np.arange(len(source)))
 
     def add_test(self, dataset: Any) -> None:
-        """Open and check the test set."""
-        self._test = test = self.open_data(dataset, "test")
+        """Open and check the test set; if it needs the names of the shards, at its first use."""
+        if self._loader is not None and find_names(dataset):
+            self._test_table = dataset
+            source = Source(dataset, "test", self._copies.dtype, self._collate_fn)
+            self._test = Shard(source, np.arange(len(source)))  # it stands for the table in keys
+        else:
+            self._test = self._check_test(dataset)
+
+    def _open_test(self) -> Shard | None:
+        loader = self._loader
+        if loader is None or self._test is None or self._test_table is None:
+            return self._test
+        test: Shard = loader.test or self._check_test(self._test_table)
+        loader.test = test
+        return test
+
+    def _check_test(self, dataset: Any) -> Shard:
+        test = self.open_data(dataset, "test")
         trial = self._copies.create_trial()
         probe = test.source.select_probe()
         batch = test.source.read(probe, 0)
@@ -129,6 +169,7 @@ class Loop:
         with translate_errors(trial, batch), evaluation as model:
             if math.isnan(test.evaluate(trial.forward, model, [probe]).correct):
                 raise ArgumentError(NO_CLASSIFIER)
+        return test
 
     def list_shards(self) -> list[IndexArray]:
         """Return the indices of each rank's samples in its dataset."""
@@ -149,6 +190,8 @@ class Loop:
     def sketch_shard(self, rank: int) -> FloatArray:
         """Return a few numbers that change with a rank's samples, without a pass of the model."""
         shard = self.open_shard(rank)
+        if not len(shard.indices):
+            return np.zeros(1)
         return sketch_batch(shard.source.read(shard.select_random(8), 0))
 
     def read_batch(
@@ -170,9 +213,9 @@ class Loop:
 
     def select_common(self, rank: int) -> list[Any]:
         """Return a rank's part of the samples for the running statistics of the averaged model."""
-        if not self._copies.replica.norms:
-            return []
         shard = self.open_shard(rank)
+        if not (self._copies.replica.norms and len(shard.indices)):
+            return []
         return shard.source.list_samples(shard.select_random(-(-TYPICAL // self._size)))
 
     def list_typical(self, like: Any, rank: int | None, size: int) -> Iterator[Pass]:
@@ -181,6 +224,9 @@ class Loop:
         if rank is not None:
             fix = "call accuracy(x, rank=...) in that rank's process, or in one with all shards"
             shard = self._open_local_shard(rank, "the running statistics need", fix)
+            if not len(shard.indices):
+                yield from self.list_typical(like, None, size)
+                return
             samples = shard.source.list_samples(shard.select_random(TYPICAL))
         elif loader is not None and loader.common is not None:
             shard = next(iter(loader.single.values()))
@@ -223,8 +269,8 @@ class Loop:
             weight = {"weigh": self._find_weight(shard, x)} if len(parts) > 1 else {}
             jobs.append(partial(shard.evaluate, forward, parts=parts, **weight))
         count = len(jobs)
-        if self._test is not None and tested is not None:
-            jobs.append(partial(self._test.evaluate, forward, parts=self._test.split(x)[tested]))
+        if tested is not None and (test := self._open_test()) is not None:
+            jobs.append(partial(test.evaluate, forward, parts=test.split(x)[tested]))
         if tested is not None and (own := choose_statistics()):
             values = self._run_jobs(x, jobs[:count], None)
             return [score.loss for score in values], self._run_jobs(x, jobs[count:] or jobs, own)
@@ -246,19 +292,21 @@ class Loop:
 
     def compute_objective(self, x: FloatArray) -> float:
         """Return the mean of the local values."""
-        return float(np.mean(self._score(x, range(self._size), None)[0]))
+        return float(np.mean(self._score(x, self._list_owners(), None)[0]))
 
     def measure(self, x: FloatArray) -> tuple[float, float]:
         """Return the objective and the accuracy."""
-        values, scores = self._score(x, range(self._size), slice(None))
+        values, scores = self._score(x, self._list_owners(), slice(None))
         return float(np.mean(values)), compute_accuracy(scores)
 
     def measure_locally(self, x: FloatArray, rank: int) -> dict[str, Any]:
-        """Return one rank's terms of the metrics."""
-        (value,), (score,) = self._score(x, [rank], slice(rank, None, self._size))
-        if math.isnan(score.correct):
-            return {"objective": value}
-        return {"objective": value, "correct": score.correct, "labeled": score.labeled}
+        """Return one rank's terms of the metrics; a server has only its part of the test set."""
+        ranks = [rank] if len(self.open_shard(rank).indices) else []
+        values, scores = self._score(x, ranks, slice(rank, None, self._size))
+        terms = {"objective": values[0]} if values else {}
+        if not scores or math.isnan(scores[0].correct):
+            return terms
+        return terms | {"correct": scores[0].correct, "labeled": scores[0].labeled}
 
     def count_evaluated(self) -> int:
         """Return the number of samples that the objective reads, of the shards that are open."""
@@ -267,11 +315,12 @@ class Loop:
 
     def measure_accuracy(self, x: FloatArray, data: Any, rank: Any) -> float:
         """Return the accuracy on a result of :meth:`open_data`, or on the default samples."""
-        given = data or self._test
+        given = data or self._open_test()
         shards: list[Shard] = [] if given is None else [given]
         if not shards:
             reason = "the accuracy on the training samples needs", "pass test= or data="
             shards = [self._open_local_shard(owner, *reason) for owner in range(self._size)]
+            shards = [shard for shard in shards if len(shard.indices)]
         forward = self._copies.on_device_of(x).forward
         with self._open_model(x, choose_statistics() or rank) as model:
             return compute_accuracy([one.evaluate(forward, model, one.split(x)) for one in shards])

@@ -14,6 +14,7 @@ from torch.utils.data import default_collate
 
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import IndexArray
+from dectool.problems.data._labels import flatten_column
 from dectool.problems.torch._batches import copy_batch, find_labels, is_pair
 from dectool.problems.torch._datasets import by_label, opened, stack_samples
 from dectool.problems.torch._reader import Probe, Reader, open_samples
@@ -39,6 +40,7 @@ class Source:
         dtype: Floating-point type of the model.
         collate_fn: Makes a batch of a list of samples; default: PyTorch's.
         sharers: Number of such datasets in the memory of this node.
+        is_empty: Whether it stands for no samples, and only collates those of others.
 
     Attributes:
         given_dtypes: Those of the inputs and targets, if the samples are pairs that are cast.
@@ -52,14 +54,19 @@ class Source:
         dtype: DTypeLike,
         collate_fn: Collate | None = None,
         sharers: int = 1,
+        *,
+        is_empty: bool = False,
     ) -> None:
         self.name = name
         self.collate_fn = collate_fn
-        self.given_dtypes = find_pair_dtypes(dataset, name) if collate_fn is None else None
+        has_pairs = collate_fn is None and not is_empty
+        self.given_dtypes = find_pair_dtypes(dataset, name) if has_pairs else None
         is_raw = self.given_dtypes is None
-        self.samples: Any = open_samples(
-            dataset, name, dtype, is_raw=is_raw, sharers=sharers, probes=self.probes
-        )
+        self.samples: Any = []
+        if not is_empty:
+            self.samples = open_samples(
+                dataset, name, dtype, is_raw=is_raw, sharers=sharers, probes=self.probes
+            )
 
     def __len__(self) -> int:
         return len(self.samples[0] if isinstance(self.samples, tuple) else self.samples)
@@ -115,6 +122,7 @@ class Source:
             parts = [self.reader.read_targets()]
         else:
             parts = self._read_targets(np.arange(len(self)))
+        parts = [*map(flatten_column, parts)]
         if not parts or parts[0].ndim != 1:
             found = "a batch has no integer 'labels'"
             if parts:
@@ -188,6 +196,7 @@ def select_varied(targets: Iterable[NDArray[Any]], count: int) -> IndexArray:
 
 
 def _describe_targets(targets: NDArray[Any]) -> NDArray[Any]:
+    targets = flatten_column(targets)
     if targets.ndim == 1 and targets.dtype.kind == "i":
         return targets
     rows = targets.reshape(len(targets), -1)

@@ -69,7 +69,7 @@ def _has_trained_a_copy(history: Any, state: Mapping[str, Any]) -> bool:
 def _compute_loss(network: Network, model: JudgedModel, x: Any) -> float:
     """Return the loss of one sample for the parameters x, with the original running statistics."""
     copies = network._copies
-    shard = network._check_rank(0) or 0
+    shard = network._find_first_shard()
     batch = network._data.read_batch(None, np.array([shard]), shard, np.zeros(2, np.intp), 0)
     replica = model.create_replica(copies, with_statistics=False)
     with replica.evaluate(copies.split_point(x), keep_statistics) as module:
