@@ -142,6 +142,24 @@ def test_a_study_gives_its_seed_to_schedules(is_shared):
         assert_same(run, solve(topology.failing_links(RING, 0.4, seed=run.seed), lr))
 
 
+def test_a_resumed_run_keeps_the_graphs_of_its_history(tmp_path):
+    def begin(method, seed):
+        return solve(
+            LINKS, method, steps=20, checkpoint_every=20, checkpoint=tmp_path / "of_study.npz"
+        )
+
+    def resume(method, seed):
+        return solve(LINKS, method, resume=tmp_path / "of_solve.npz")
+
+    dectool.study(begin, [0.05], seeds=[2], processes=1)
+    resumed = solve(LINKS, resume=tmp_path / "of_study.npz")
+    assert np.array_equal(resumed.x, solve(topology.failing_links(RING, 0.4, seed=2)).x)
+
+    solve(LINKS, steps=20, checkpoint_every=20, checkpoint=tmp_path / "of_solve.npz")
+    [run] = dectool.study(resume, [0.05], seeds=[2], processes=1).runs
+    assert_same(run, solve(LINKS))
+
+
 @pytest.mark.slow
 def test_a_comparison_of_training_varies_the_schedule():
     torch = pytest.importorskip("torch")
