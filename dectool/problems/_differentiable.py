@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, cast, final
 
@@ -12,6 +11,7 @@ from scipy import sparse
 
 from dectool._device_arrays._placement import is_device_array
 from dectool._utils._optional import require
+from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._overrides import checked_result
 
@@ -87,11 +87,13 @@ class Differentiable:
             (slope,) = torch.autograd.grad(value, point)
         return _to_array(slope, x)
 
-    def check(self, shape: tuple[int, ...], arguments: Sequence[Any] = ()) -> None:
-        """Evaluate both functions once; warn if ``grad`` contradicts a finite difference.
+    def check(
+        self, shape: tuple[int, ...], arguments: Sequence[Any] = (), *, compare: bool = True
+    ) -> None:
+        """Evaluate both functions once, and ``compare`` the gradient with finite differences.
 
         Raises:
-            ArgumentError: Autograd fails, or a result has the wrong shape.
+            ArgumentError: Autograd fails, a result has the wrong shape, or ``grad`` is wrong.
         """
         x, v = np.random.default_rng(0).uniform(0.1, 0.5, (2, *shape))
         with np.errstate(all="ignore"):
@@ -114,14 +116,17 @@ class Differentiable:
             ]
         claimed = float(np.vdot(g, v))
         allowed = 1e-3 * float(np.abs(g * v).sum()) + 1e-9 * abs(value)
-        if min(abs(slope - claimed) for slope in slopes) > allowed:
-            warnings.warn(
-                f"grad is not the gradient of {self._name}: along a random direction it gives the "
-                f"slope {claimed:.6g}, but finite differences give {slopes[1]:.6g}; correct it, or "
-                f"omit it and write {self._name} in PyTorch",
-                RuntimeWarning,
-                stacklevel=4,
-            )
+        deviation = min(abs(slope - claimed) for slope in slopes)
+        if not (compare and deviation > allowed):
+            return
+        found = (
+            f"along a random direction it gives the slope {claimed:.6g}, but finite differences "
+            f"give {slopes[0]:.6g}; correct it, or pass check=False if that is intended"
+        )
+        # The differences of a noisy, rounded or flat function prove nothing.
+        if abs(slopes[0] - slopes[1]) < 0.1 * min(deviation, abs(slopes[0])):
+            raise ArgumentError(f"grad is not the gradient of {self._name}: {found}")
+        advise(f"grad may not be the gradient of {self._name}: {found}")
 
 
 def _copy_to_tensor(x: Any) -> Any:

@@ -439,6 +439,8 @@ class Problem(CacheOwner, ABC):
         weight: float,
         penalty: Callable[[Any], Any] | None = None,
         grad: Callable[[Any], Any] | None = None,
+        *,
+        check: bool = True,
     ) -> Problem:
         r"""Return the problem with a smooth, possibly nonconvex penalty in every local function.
 
@@ -452,9 +454,11 @@ class Problem(CacheOwner, ABC):
             weight: Weight w, at least 0.
             penalty: Function p of one point, in NumPy with ``grad``, or else in PyTorch.
             grad: Gradient of p; default: by PyTorch's autograd.
+            check: Whether to compare ``grad`` with finite differences.
 
         Raises:
-            ArgumentError: ``weight`` is negative, or a function fails or returns the wrong shape.
+            ArgumentError: ``weight`` is negative, a function fails or returns the wrong shape, or
+                ``grad`` is not the gradient of ``penalty``.
 
         Example:
             >>> from dectool import problems
@@ -462,7 +466,7 @@ class Problem(CacheOwner, ABC):
             >>> p.value([1.0], 0), p.grad([1.0], 0)
             (np.float64(2.0), array([2.]))
         """
-        return MODIFIERS["penalty"](self, weight, penalty, grad)
+        return MODIFIERS["penalty"](self, weight, penalty, grad, check)
 
     def with_noise(self, std: ArrayLike) -> Problem:
         r"""Return the problem with additive Gaussian noise in the gradients that algorithms get.

@@ -14,8 +14,6 @@ from dectool.algorithms import Algorithm, State
 from dectool.problems.objectives import _batched_loss
 from tests.solving import same_bits
 
-pytestmark = pytest.mark.filterwarnings("ignore:grad is not the gradient")
-
 N, D = 5, 3
 TABLE = np.random.default_rng(0).normal(size=(N, 20, D + 1))
 POINTS = np.random.default_rng(1).normal(size=(N, 2, D))
@@ -32,7 +30,7 @@ def slope(x, A, y):
 
 def create(loss=squares, grad=slope, layout=np.copy):
     shards = [(layout(rows[:, :D]), layout(rows[:, D])) for rows in TABLE]
-    return problems.from_functions(loss, shards, shape=D, grad=grad)
+    return problems.from_functions(loss, shards, shape=D, grad=grad, check=False)
 
 
 def assert_as_in_a_loop(problem, X=POINTS):

@@ -1,5 +1,7 @@
 """Problems from functions, subclasses, penalties and noise equal their built-in counterparts."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 from scipy import sparse
@@ -237,9 +239,31 @@ def test_noise_has_its_variance_on_every_backend():
     assert not flat.grad(np.zeros(4000), 0).any()
 
 
-def test_a_wrong_gradient_is_reported():
-    with pytest.warns(RuntimeWarning, match="grad is not the gradient of loss"):
-        problems.from_functions(loss, SHARDS, shape=3, grad=lambda *args: 2 * gradient(*args))
+@pytest.mark.parametrize(
+    "create",
+    [
+        partial(problems.from_functions, loss, SHARDS, shape=3, grad=lambda *s: 2 * gradient(*s)),
+        partial(BUILT_IN.with_penalty, 0.3, bump, lambda x: 2 * bump_slope(x)),
+    ],
+)
+def test_a_wrong_gradient_is_refused(create):
+    with pytest.raises(ArgumentError, match=r"grad is not the gradient of .*check=False"):
+        create()
+    assert solve(create(check=False)).status == "completed"
+
+
+@pytest.mark.parametrize(
+    "measured",
+    [
+        lambda x, a, y: np.float32(1e4 + loss(x, a, y)),
+        lambda x, a, y: loss(x, a, y) + RNG.normal(),
+        lambda x, a, y: 0.0,
+    ],
+    ids=["rounded", "noisy", "flat"],
+)
+def test_inconclusive_differences_do_not_refuse_a_gradient(measured):
+    with pytest.warns(AdviceWarning, match="grad may not be the gradient"):
+        problems.from_functions(measured, SHARDS, shape=3, grad=gradient)
 
 
 def test_a_summed_loss_has_no_minibatches():

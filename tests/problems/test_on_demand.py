@@ -125,5 +125,7 @@ def test_the_other_mistakes_are_named(tmp_path):
         create(lambda rank: np.load(tmp_path / "absent.npy")).value(np.ones(3), 1)
     with warnings.catch_warnings(action="error"):
         wrong = problems.from_functions(loss, load, n=N, shape=3, grad=lambda x, A, y: x)
-    with pytest.warns(RuntimeWarning, match="grad is not the gradient"):
+    with pytest.raises(ArgumentError, match="grad is not the gradient"):
         dectool.solve(algorithms.DGD(lr=0.1), wrong, steps=1)
+    meant = problems.from_functions(loss, load, n=N, shape=3, grad=lambda x, A, y: x, check=False)
+    assert dectool.solve(algorithms.DGD(lr=0.1), meant, steps=1).status == "completed"

@@ -48,6 +48,7 @@ def from_functions(
     partition: Partition = "contiguous",
     seed: int = 0,
     name: str | None = None,
+    check: bool = True,
 ) -> Problem:
     r"""Create a problem from a loss function: :math:`f_i(x)` is ``loss(x, data[i])``.
 
@@ -85,8 +86,7 @@ def from_functions(
             function of the rank that returns its shard. Or a `Dataset`, which is split into shards
             ``(X, y)``. Default: the shard is the rank.
         shape: Shape of x.
-        grad: Gradient of ``loss``, with the same arguments. It is compared once with a finite
-            difference, and a mismatch causes a warning.
+        grad: Gradient of ``loss``, with the same arguments.
         hessian: Hessian of ``loss``, (dim, dim), with the same arguments; default: finite
             differences. Only proximal methods, the optimum and :mod:`dectool.theory` use it.
         optimum: The minimizer, if known; runs then record the gap and the distance.
@@ -95,9 +95,11 @@ def from_functions(
         partition: How to split a `Dataset`; see `DataProblem`.
         seed: Seed for a random partition given by name, or for a function ``data``.
         name: Name for tables and messages; default: the name of ``loss``.
+        check: Whether to compare ``grad`` once with finite differences of ``loss``.
 
     Raises:
-        ArgumentError: An argument is invalid, autograd fails, or a result has the wrong shape.
+        ArgumentError: An argument is invalid, autograd fails, a result has the wrong shape, or
+            ``grad`` is not the gradient of ``loss``.
         ArgumentTypeError: An argument has the wrong type.
         MissingDependencyError: ``grad`` is omitted, and PyTorch is not installed.
 
@@ -130,13 +132,15 @@ def from_functions(
             raise ArgumentError("data is a function of the rank; pass the number of ranks as n=")
         Differentiable("loss", loss, grad)  # checks them before any process starts
         create = partial(_from_loaded, loss, grad, hessian, sizes, name)
+        if not check:  # the arguments are part of a stored run's key
+            create = partial(create, check=False)
         loader = Loader(data, check_int("seed", seed, 0))
         supersede(loader, data)
         return OnDemand(create, loader, n, sizes, minimizer, curvature, name)
     shards = _check_shards(data, n, partition, seed)
     for rank in filter(lambda rank: _has_no_rows(shards[rank]), range(len(shards))):
         raise ArgumentError(f"data[{rank}] has no samples; each rank needs at least one")
-    return FromFunctions(loss, grad, hessian, shards, sizes, minimizer, curvature, name)
+    return FromFunctions(loss, grad, hessian, shards, sizes, minimizer, curvature, name, check)
 
 
 def _from_loaded(
@@ -146,6 +150,7 @@ def _from_loaded(
     shape: tuple[int, ...],
     name: str,
     loaded: dict[int, Any],
+    check: bool = True,
 ) -> Problem:
     """Return the problem of the shards that a function has loaded, by rank."""
     for rank in filter(lambda rank: loaded[rank] is None, loaded):
@@ -155,7 +160,7 @@ def _from_loaded(
     shards = _check_shards([*loaded.values()], None, "contiguous", 0)
     if len(shards) > 1 and all(map(_has_no_rows, shards)):
         raise ArgumentError(NO_SAMPLES)
-    return FromFunctions(loss, grad, hessian, shards, shape, None, None, name)
+    return FromFunctions(loss, grad, hessian, shards, shape, None, None, name, check)
 
 
 @final
@@ -172,6 +177,7 @@ class FromFunctions(FiniteSum):
         optimum: NDArray[np.float64] | None,
         curvature: Curvature | None,
         name: str,
+        check: bool,
     ) -> None:
         super().__init__(len(shards), shape, name)
         tensors = any(map(is_tensor, _leaves(shards[0])))
@@ -184,7 +190,7 @@ class FromFunctions(FiniteSum):
         if all(len(found) == 1 for found in lengths):
             self._shard_sizes = np.array([found.pop() for found in lengths])
         if (first := self._find_first()) is not None:
-            self._loss.check(shape, self._arguments(first, np.empty(0)))
+            self._loss.check(shape, self._arguments(first, np.empty(0)), compare=check)
         if self._tensors:
             accept_caches(self)
 

@@ -176,13 +176,14 @@ class Penalized(_Modified):
         weight: float,
         penalty: Callable[[Any], Any] | None,
         grad: Callable[[Any], Any] | None,
+        check: bool,
     ) -> None:
         self._weight = check_float("weight", weight, least=0)
         if penalty is None and grad is not None:
             raise ArgumentError("grad= is the gradient of penalty=; pass both, or neither")
         self._own = None if penalty is None else Differentiable("penalty", penalty, grad)
         if self._own is not None:
-            self._own.check(base.shape)
+            self._own.check(base.shape, compare=check)
         super().__init__(base, "penalty")
 
     def __repr__(self) -> str:
@@ -273,8 +274,9 @@ def _add_penalty(
     weight: float,
     penalty: Callable[[Any], Any] | None,
     grad: Callable[[Any], Any] | None,
+    check: bool,
 ) -> Problem:
-    return _keep_regularizer(problem, Penalized(problem.smooth, weight, penalty, grad))
+    return _keep_regularizer(problem, Penalized(problem.smooth, weight, penalty, grad, check))
 
 
 def _add_noise(problem: Problem, std: ArrayLike) -> Problem:
