@@ -393,11 +393,11 @@ def test_a_second_objective_has_its_own_minibatches_and_its_hessian():
 
 
 @pytest.mark.filterwarnings("ignore:.*for all ranks at once")
-def test_an_oracle_that_a_step_creates_warns():
+def test_an_oracle_that_a_step_creates_is_refused():
     def move(comm, x, grad, lr):
         return comm.neighbor_allreduce(x - lr * problems.Oracle(comm, LOWER, 5)(x))
 
-    with pytest.warns(RuntimeWarning, match=r"same minibatches.*grad\.of"):
+    with pytest.raises(dectool.errors.ArgumentError, match=r"same minibatches.*grad\.of"):
         dectool.solve(Own(move), UPPER, steps=2)
 
 
