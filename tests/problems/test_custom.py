@@ -167,6 +167,11 @@ class FarGrad(problems.LeastSquares):
         return super().grad(x, rank) + np.maximum(x - 5.0, 0.0)
 
 
+class BelowPlain(Plain):
+    def value(self, x, rank):
+        return super().value(x, rank) + x @ x
+
+
 @pytest.mark.parametrize(
     ("problem", "match"),
     [
@@ -175,6 +180,7 @@ class FarGrad(problems.LeastSquares):
         (OnlyValue(A, Y, n=3), "OnlyValue overrides value but not grad"),
         (OnlyValue(A, Y, n=3).with_noise(0.1), "OnlyValue overrides value but not grad"),
         (problems.Composite(OnlyGrad(A, Y, n=3), problems.L1(0.1)), "OnlyGrad overrides grad"),
+        (BelowPlain(3, (3,), "below"), r"grad is not the gradient of BelowPlain\.value"),
     ],
 )
 def test_an_override_of_only_the_value_or_the_gradient_is_refused(problem, match):
