@@ -18,9 +18,9 @@ def calibrate(
     *logs: FilePath | Sequence[FilePath],
     ranks_per_node: int | None = None,
     nics_per_node: int | None = None,
-    encoding: str | None = None,
     max_size: int | str | None = None,
     progress: bool = False,
+    encoding: str | None = None,
     **options: Any,
 ) -> Fabric:
     """Return a fabric that is fitted to benchmark logs, or to a measurement of the cluster.
@@ -34,10 +34,10 @@ def calibrate(
             Without any, the cluster is measured, which takes up to a minute.
         ranks_per_node: Ranks on each node, if the logs do not say; default: the most in any log.
         nics_per_node: NICs of each node, which logs never state; default: inferred from the rates.
-        encoding: Text encoding of the logs, such as "utf-16"; default: UTF-8.
         max_size: Largest message to measure [byte]; default: 64 MiB, or 256 MiB on GPUs. Slow
             links stop earlier, once a message takes a quarter of a second.
         progress: Whether to report the stages of a measurement on standard error.
+        encoding: Text encoding of the logs, such as "utf-16"; default: UTF-8.
         **options: Where to measure: ``n``, ``hosts``, ``launcher``, ``env`` and other arguments of
             :func:`dectool.run`. ``backend`` defaults to "mpi".
 
