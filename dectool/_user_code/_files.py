@@ -214,7 +214,7 @@ class ReadFiles:
 @functools.cache
 def _install_hook() -> None:
     sys.addaudithook(_audit)
-    bootstrap = importlib._bootstrap  # type: ignore[attr-defined]
+    bootstrap: Any = importlib._bootstrap
     import_by_name = bootstrap._gcd_import
 
     # A module that is loaded already raises no audit event.

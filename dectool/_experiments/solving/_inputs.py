@@ -111,8 +111,8 @@ def collect_sources(sources: Sources) -> Iterator[None]:
             for name in [*files.digests]:
                 if Path(name).parent.name == f"{path.name}.parts":
                     del files.digests[name]
-        for path in files.list_assigned():  # its ranks and loaders have read the run's own value
-            sources.inputs.digests.pop(path, None)
+        for name in files.list_assigned():  # its ranks and loaders have read the run's own value
+            sources.inputs.digests.pop(name, None)
         sources.inputs.add(merge_files([files]))
 
 
