@@ -98,6 +98,17 @@ def test_a_state_that_the_ranks_would_share_is_refused(setup, line):
         solve(setup, line, backend="sim", check=False)
 
 
+def test_a_counter_that_only_decides_a_print_is_no_state(capsys, tmp_path):
+    line = "Mine.calls += 1\n        if Mine.calls % 30 == 0: print(Mine.calls)"
+    script = tmp_path / "script.py"
+    script.write_text(NOTEBOOK.format(setup="", line=line), encoding="utf-8")
+    cell = {"__name__": "__main__"}
+    exec(compile(script.read_bytes(), script, "exec"), cell)
+    with pytest.warns(AdviceWarning, match="outside its state"):
+        dectool.solve(cell["Mine"](), x0=np.eye(4), steps=15, backend="sim")
+    assert capsys.readouterr().out.split() == ["30", "60"]
+
+
 @pytest.mark.parametrize("backend", ["stacked", "sim"])
 def test_a_state_that_a_checkpoint_would_lack_is_refused(backend, tmp_path):
     line = "self.calls += 1; s = State(x=comm.allreduce(s.x) / self.calls)"
