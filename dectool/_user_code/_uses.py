@@ -6,17 +6,15 @@ A run cannot show this, since it takes only some branches. Every doubt counts as
 from __future__ import annotations
 
 import argparse
-import ast
 import dis
 import inspect
-import linecache
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import lru_cache
 from types import CellType, CodeType, FunctionType, GeneratorType, SimpleNamespace
 from typing import Any, NamedTuple, final
 
+from dectool._user_code._bookkeeping import GROWING, is_bookkeeping
 from dectool._user_code._code import names_in
 from dectool._user_code._inputs import ABSENT, Inputs, is_users_module, read_structure
 from dectool._utils._origin import is_builtin
@@ -32,7 +30,6 @@ _REFLECTIVE = frozenset({
 """With these, code can read a variable without naming it."""
 _VARIABLES = ("LOAD_FAST", "LOAD_GLOBAL", "LOAD_NAME", "DEREF", "LOAD_FROM_DICT")
 _ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "IMPORT_FROM")
-_PRINTING = frozenset({"print", "debug", "info", "warning", "warn", "write", "set_description"})
 
 
 class _Use(NamedTuple):
@@ -42,7 +39,7 @@ class _Use(NamedTuple):
     is_variable: bool
     field: str
     is_increment: bool
-    line: int | None
+    start: tuple[Any, int] | None
 
 
 @final
@@ -78,11 +75,19 @@ class Uses:
         self.counters -= {use.name for use in self._reads}
 
     def has_read(self, name: str, owner: str = "") -> bool:
-        """Return whether code other than a print reads a variable, or a field of ``owner``."""
-        reads = [use for code in self._running for use in _list_unprinted_reads(code)]
-        if owner:
-            return any((use.name, use.field) == (owner, name) for use in reads)
-        return any(use.is_variable and use.name == name for use in reads)
+        """Return whether the code spells out a read of a variable, or of a field of ``owner``.
+
+        Statements that only print, or only update that variable, do not count.
+        """
+        for code in self._running:
+            for use in _list_uses(code):
+                if owner:
+                    is_named = (use.name, use.field) == (owner, name)
+                else:
+                    is_named = use.is_variable and use.name == name and use.field not in GROWING
+                if is_named and not (use.is_increment or is_bookkeeping(code, use.start, name)):
+                    return True
+        return False
 
     def may_read(self, name: str) -> bool:
         """Return whether the code may read any variable or attribute of a name."""
@@ -198,43 +203,19 @@ def _list_uses(code: CodeType) -> list[_Use]:
     increments -= {None, *(_get_start(step) for step in steps if "CALL" in step.opname)}
     uses = []
     for index, step in enumerate(steps):
-        line = step.positions.lineno if step.positions else None
+        start = _get_start(step)
         if name := _read_field(steps, index):
             end = index + 1 if step.opname == "LOAD_CONST" else index
             is_increment = _get_start(steps[end]) in increments
-            uses.append(_Use(name, False, _read_field(steps, end + 1), is_increment, line))
+            uses.append(_Use(name, False, _read_field(steps, end + 1), is_increment, start))
         elif "LOAD" in step.opname and any(kind in step.opname for kind in _VARIABLES):
             # Since Python 3.13, one instruction can have two variables.
             *others, name = step.argval if type(step.argval) is tuple else [step.argval]
-            uses += [_Use(other, True, _WHOLE, False, line) for other in others]
-            is_increment = _get_start(step) in increments and not others
-            uses.append(_Use(name, True, _read_field(steps, index + 1), is_increment, line))
+            uses += [_Use(other, True, _WHOLE, False, start) for other in others]
+            is_increment = start in increments and not others
+            uses.append(_Use(name, True, _read_field(steps, index + 1), is_increment, start))
     inner = [constant for constant in code.co_consts if type(constant) is CodeType]
     return uses + [use for part in inner for use in _list_uses(part)]
-
-
-def _list_unprinted_reads(code: CodeType) -> list[_Use]:
-    """Return the reads outside of statements such as ``if calls % 100 == 0: print(calls)``."""
-    printing = _find_printing_lines("".join(linecache.getlines(code.co_filename)))
-    return [use for use in _list_uses(code) if not use.is_increment and use.line not in printing]
-
-
-@lru_cache(16)
-def _find_printing_lines(source: str) -> set[int]:
-    lines: set[int] = set()
-    with suppress(SyntaxError):  # the file has been edited since
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.stmt) and _only_prints(node):
-                lines.update(range(node.lineno, (node.end_lineno or node.lineno) + 1))
-    return lines
-
-
-def _only_prints(node: ast.stmt) -> bool:
-    if isinstance(node, ast.If):
-        return all(map(_only_prints, node.body + node.orelse))
-    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
-        return ast.unparse(node.value.func).rpartition(".")[2] in _PRINTING
-    return False
 
 
 def _get_start(step: dis.Instruction) -> tuple[Any, int] | None:

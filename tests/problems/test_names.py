@@ -248,3 +248,24 @@ def test_libsvm_files_that_may_have_different_bases_need_zero_based(tmp_path, ze
     train = problems.load_libsvm(first, zero_based=zero_based)
     test = problems.load_libsvm(second, zero_based=not zero_based, like=train)
     np.testing.assert_array_equal(test.X, np.eye(3))
+
+
+def test_the_label_column_is_matched_by_its_name(tmp_path):
+    rows = [{**row, "sort": row["label"], "fold": i % 2} for i, row in enumerate(ROWS)]
+    train = load(write(tmp_path / "train.csv", rows, ("size", "color", "sort")))
+    path = write(tmp_path / "test.csv", rows, ("sort", "size", "color", "fold"))
+    test = load(path, like=train)
+    np.testing.assert_array_equal(test.y, train.y)
+    np.testing.assert_array_equal(test.X, train.X)
+    problem = problems.SoftmaxRegression.from_data(train, n=2, l2=0.1)
+    with pytest.raises(ArgumentError, match=r"from the column 'fold'.*'sort'.*label_column="):
+        problem.accuracy(problem.optimum, load(path))
+
+
+@pytest.mark.parametrize("words", [("yes", "no", "unknown"), ("a", "b", "c")])
+def test_a_column_stays_categorical_in_a_file_with_fewer_words(words, tmp_path):
+    rows = [{**row, "color": words[i % 3]} for i, row in enumerate(ROWS)]
+    train = load(write(tmp_path / "train.csv", rows))
+    kept = [i for i in range(len(rows)) if i % 3 < 2]
+    test = load(write(tmp_path / "test.csv", [rows[i] for i in kept]), like=train)
+    np.testing.assert_array_equal(test.X, train.X[kept])

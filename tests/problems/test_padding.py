@@ -70,6 +70,18 @@ def test_padding_does_not_count(name, pad, form, shape):
     assert history.last["accuracy"] > is_right.double().mean()
 
 
+@pytest.mark.parametrize("mask", [torch.Tensor.bool, torch.sign])
+def test_a_mask_of_nonzero_labels_marks_padding(mask):
+    def measure(mask):
+        def loss(outputs, labels):
+            return (compute_each(outputs, labels) * mask(labels)).mean()
+
+        problem = problems.Network(create_model(), (TOKENS, TOKENS), loss, n=2)
+        return dectool.solve(algorithms.ATC(lr=20.0), problem, steps=20).last["accuracy"]
+
+    assert measure(mask) == measure(lambda labels: labels != 0) == 1.0
+
+
 @pytest.mark.parametrize(
     "loss",
     [

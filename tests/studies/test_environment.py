@@ -164,7 +164,13 @@ def compare(algorithm, problem, **options):
 
 
 @pytest.mark.parametrize(
-    "backend", ["stacked", "sim", pytest.param("mpi", marks=pytest.mark.nightly)]
+    "backend",
+    [
+        "stacked",
+        "sim",
+        pytest.param("sim-processes", marks=pytest.mark.nightly),
+        pytest.param("mpi", marks=pytest.mark.nightly),
+    ],
 )
 def test_compare_follows_a_variable_of_a_step(backend, tmp_path, monkeypatch):
     def call():

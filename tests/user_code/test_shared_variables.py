@@ -98,15 +98,40 @@ def test_a_state_that_the_ranks_would_share_is_refused(setup, line):
         solve(setup, line, backend="sim", check=False)
 
 
-def test_a_counter_that_only_decides_a_print_is_no_state(capsys, tmp_path):
-    line = "Mine.calls += 1\n        if Mine.calls % 30 == 0: print(Mine.calls)"
-    script = tmp_path / "script.py"
-    script.write_text(NOTEBOOK.format(setup="", line=line), encoding="utf-8")
+def run_script(folder, setup, line):
+    script = folder / "script.py"
+    script.write_text(NOTEBOOK.format(setup=setup, line=line), encoding="utf-8")
     cell = {"__name__": "__main__"}
     exec(compile(script.read_bytes(), script, "exec"), cell)
+    dectool.solve(cell["Mine"](), x0=np.eye(4), steps=15, backend="sim")
+    return cell
+
+
+def test_a_counter_that_only_decides_a_print_is_no_state(capsys, tmp_path):
+    line = "Mine.calls += 1\n        if Mine.calls % 30 == 0: print(Mine.calls)"
     with pytest.warns(AdviceWarning, match="outside its state"):
-        dectool.solve(cell["Mine"](), x0=np.eye(4), steps=15, backend="sim")
+        run_script(tmp_path, "", line)
     assert capsys.readouterr().out.split() == ["30", "60"]
+
+
+def test_a_variable_that_only_its_own_update_reads_is_no_state(tmp_path):
+    line = "global best; best = min(best, -grad.step)"
+    with pytest.warns(AdviceWarning, match="outside its state"):
+        assert run_script(tmp_path, "best = 0", line)["best"] == -14
+    with pytest.raises(UnsupportedOperation, match="reads and changes 'best'"):
+        run_script(tmp_path, "best = 0", line + "; s = State(x=comm.allreduce(s.x) + best)")
+
+
+def test_a_log_is_refused_only_if_the_ranks_read_it(tmp_path):
+    assert len(run_script(tmp_path, "log = []", "log.append(len(log))")["log"]) == 60
+    with pytest.raises(UnsupportedOperation, match="reads and changes 'log'"):
+        run_script(tmp_path, "log = []", "log.append(s.x); s = State(x=s.x / len(log))")
+
+
+def test_a_table_by_step_that_the_ranks_extend_is_not_refused(tmp_path):
+    line = "if len(t) <= grad.step: t.append(t[-1] + 1)\n        s = State(x=s.x / t[grad.step])"
+    with pytest.warns(AdviceWarning, match="'t' outside its state"):
+        assert run_script(tmp_path, "t = [1]", line)["t"] == [*range(1, 16)]
 
 
 @pytest.mark.parametrize("backend", ["stacked", "sim"])

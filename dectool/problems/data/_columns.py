@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 
 from dectool._io._source import Source
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, DataError
-from dectool.problems.data._reading import Column
+from dectool.problems.data._reading import Column, Reading
 from dectool.tables import Shape
 
 _LABELS = frozenset(
@@ -108,6 +109,16 @@ def find_features(
     if not chosen:
         raise DataError(f"{source.name} has no column except the label; add the features")
     return chosen
+
+
+def follow_categories(shape: Shape, known: Reading) -> Shape:
+    """Return a shape with the categorical columns of another file, even if they lack words here."""
+    names = {column.name for column in known.columns if column.kind == "text"} - {""}
+    kinds = [*shape.kinds]
+    for place, name in enumerate(shape.names):
+        if name in names:
+            kinds[place] = "text"
+    return replace(shape, kinds=tuple(kinds))
 
 
 def describe_categorical(source: Source, shape: Shape, place: int, label: int) -> str:

@@ -18,6 +18,7 @@ from dectool.problems.data._columns import (
     describe_categorical,
     find_features,
     find_label,
+    follow_categories,
     is_position,
 )
 from dectool.problems.data._dataset import Dataset
@@ -96,6 +97,7 @@ def load_csv(
         features=features,
         missing=missing,
         categories=categories,
+        like=like,
     )
     return align_to(data, like)
 
@@ -110,6 +112,7 @@ def read_table(
     features: Sequence[int | str] | None,
     missing: str | float,
     categories: str,
+    like: Dataset | None = None,
 ) -> Dataset:
     """Read a dataset from an open source; see :func:`load_csv`."""
     _check_choices(missing, categories)
@@ -125,6 +128,10 @@ def read_table(
             f"expected (delimiter {shape.delimiter!r}); pass the delimiter of the file, or add "
             "the missing columns"
         )
+    if (known := getattr(like, "reading", None)) is not None:
+        shape = follow_categories(shape, known)
+        if label_column is None and known._label and known._label in shape.names:
+            label_column = shape.names.index(known._label)
     notes = list(shape.notes)
     label = find_label(source, shape, label_column, notes)
     chosen = find_features(source, shape, label, features)

@@ -76,6 +76,7 @@ def load_data(
             features=features,
             missing=missing,
             categories=categories,
+            like=like,
         )
         return align_to(data, like)
     for name, given in (

@@ -78,6 +78,7 @@ def align(data: Any, names: Names | None, argument: str) -> Any:
     """
     if names is None or (own := find_names(data)) is None:
         return data
+    _check_label(own, names, argument)
     changes: dict[str, Any] = {}
     # A file whose class names happen to be numbers has no classes.
     has_classes = own.classes or (own.reading and names.reading)
@@ -120,6 +121,20 @@ def _merge(lists: list[tuple[str, ...]]) -> list[str]:
     return merged
 
 
+def _check_label(own: Names, names: Names, argument: str) -> None:
+    """Raise if a table has the other one's label column, but takes its labels from another."""
+    if own.reading is None or names.reading is None:
+        return
+    label = names.reading._label
+    if label and any(
+        column.name == label and column.role == "feature" for column in own.reading.columns
+    ):
+        raise ArgumentError(
+            f"{argument} has its labels from the column {own.reading._label!r}, but "
+            f"{names.reading.file} from {label!r}; load both with the same label_column="
+        )
+
+
 def _relabel(data: Dataset, own: Names, names: Names, argument: str) -> NDArray[Any]:
     present, inverse = np.unique(data.y, return_inverse=True)
     by_label = {label: name for name, label in own.classes.items()}
@@ -153,7 +168,8 @@ def _select_columns(X: Any, own: Names, names: Names, argument: str) -> Any:
         fault = f"lacks the columns {listing(missing)}" if missing else "has a column name twice"
         raise ArgumentError(
             f"{argument} {fault}; it has {listing(own.features)}. Files are matched by the names "
-            "in their headers, so give each column the same name and kind of values in all files"
+            "in their headers, so give each column the same name and kind of values in all files, "
+            "or load the file with like="
         )
     return X[:, places] * (places >= 0)
 

@@ -61,6 +61,11 @@ class Reading:
     first_index: int | None = field(default=None, init=False)
     last_index: int | None = field(default=None, init=False)
 
+    @property
+    def _label(self) -> str:
+        """The label column's name in the header, or ""."""
+        return next((column.name for column in self.columns if column.role == "label"), "")
+
     def with_indices(self, first: int | None, last: int) -> Reading:
         """Return the record of a LIBSVM file with the range of its indices."""
         reading = replace(self)

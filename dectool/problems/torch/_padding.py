@@ -15,6 +15,7 @@ from dectool.problems.torch._batches import IGNORED, copy_batch, list_labels
 from dectool.problems.torch._forward import Forward
 
 _COMPARISONS = ("eq", "ne", "lt", "le", "gt", "ge", "not_equal", "isin")
+_TESTS_FOR_ZERO = ("bool", "sign", "sgn", "nonzero", "logical_not")
 _MOST_SUSPECTS = 8
 
 
@@ -39,9 +40,11 @@ class _Watcher(TorchFunctionMode):
             self.ignored.add(int(kwargs["ignore_index"]))
             if kwargs.get("weight") is not None:
                 self._suspect((kwargs["weight"] == 0).nonzero())
-        is_comparison = getattr(function, "__name__", "").strip("_") in _COMPARISONS
-        if is_comparison and len(args) == 2 and all(map(_is_integer, args)):
+        name = getattr(function, "__name__", "").strip("_")
+        if name in _COMPARISONS and len(args) == 2 and all(map(_is_integer, args)):
             self._suspect(torch.as_tensor(args[1]))
+        if name in _TESTS_FOR_ZERO and all(map(_is_integer, args)):
+            self.suspects.add(0)
         return function(*args, **kwargs)
 
     def _suspect(self, values: torch.Tensor) -> None:
