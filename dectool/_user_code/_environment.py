@@ -32,7 +32,7 @@ _OF_LAUNCHERS = re.compile(
 
 _ON_BEHALF = frozenset({
     "Mapping.get", "Mapping.__contains__", "MutableMapping.pop", "MutableMapping.update",
-    "_Environ.setdefault", "getenv", "getenvb", "expandvars",
+    "_Environ.setdefault", "getenv", "getenvb", "expandvars", "expandvars.<locals>.repl",
 })  # fmt: skip
 """The functions of Python that access the variables which their caller names."""
 

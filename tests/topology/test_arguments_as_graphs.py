@@ -46,8 +46,8 @@ def test_a_directed_graph_and_its_adjacency_matrix_have_one_direction():
         assert schedule.at(0).out_neighbors(0) == (1,)
 
 
-def test_unused_edge_weights_warn():
-    with pytest.warns(RuntimeWarning, match="from_graph.*weight='weight'"):
+def test_edge_weights_that_may_be_mixing_weights_are_refused():
+    with pytest.raises(TopologyError, match="from_graph.*weight='weight'"):
         topology.as_schedule(nx.Graph([(0, 1, {"weight": 0.25})]))
 
 
