@@ -72,9 +72,17 @@ def is_local(address: str) -> bool:
     return False
 
 
+def resolve_address(host: str) -> str:
+    """Return the IPv4 address of a host, or raise ``socket.gaierror``."""
+    return str(socket.getaddrinfo(host, None, socket.AF_INET)[0][4][0])
+
+
 def resolve_interface(host: str) -> str:
-    """Return the address to listen on, so that other machines reach this one as ``host``."""
-    address = str(socket.getaddrinfo(host, None, socket.AF_INET)[0][4][0])
+    """Return the address to listen on, so that other machines reach this one as ``host``.
+
+    A listener that checks no secret must not take all interfaces unless ``host`` says so.
+    """
+    address = resolve_address(host)
     # Debian maps a machine's own name to 127.0.1.1, which says nothing about how others see it.
     return EVERY_INTERFACE if is_loopback(address) and not is_loopback(host) else address
 

@@ -19,6 +19,7 @@ import traceback
 from contextlib import suppress
 from typing import NamedTuple, NoReturn, final
 
+from dectool.backends._interfaces import LOOPBACK
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends.devices._choice import read_local_rank
 from dectool.backends.elastic._departure import RECOVERED, SignalLog
@@ -28,6 +29,7 @@ from dectool.backends.elastic._options import (
     Location,
     check_addresses,
     check_port_count,
+    confine_store,
     create_private_directory,
     parse_join,
     place_store,
@@ -99,9 +101,7 @@ class LaunchedWorker(WorkerProcess):
         self._event_log = EventLog(size)
         self._worker = None
         try:
-            one_host = (
-                env.get("LOCAL_WORLD_SIZE") == str(size) or env.get("GROUP_WORLD_SIZE") == "1"
-            )
+            one_host = _has_one_host(size)
             location = self._locate_store(size, one_host=one_host)
             token = read_token(location, one_host=one_host)
             # torchrun's agent may already serve a store at MASTER_ADDR; otherwise rank 0 does.
@@ -114,7 +114,7 @@ class LaunchedWorker(WorkerProcess):
             elif token is not None:
                 location = place_store(location, options)
             if rank == 0 and location.kind == "tcp" and not is_hosted:
-                self._store = host_store(location)
+                self._store = host_store(location, "bind=" if options.join else "MASTER_ADDR=")
             # A process that has replaced itself returns to the same run, whereas each attempt of
             # torchrun is a new one.
             if self._restart_state.name and location.kind != "directory":
@@ -146,6 +146,8 @@ class LaunchedWorker(WorkerProcess):
         env = os.environ
         if self._options.join:
             location = parse_join(self._options.join)
+            if one_host and location.kind == "tcp":
+                location = confine_store(location)
         elif size == 1:
             return Location("directory", (), self._directory)
         elif absent := [name for name in ("MASTER_ADDR", "MASTER_PORT") if not env.get(name)]:
@@ -156,7 +158,7 @@ class LaunchedWorker(WorkerProcess):
         else:
             # If rank 0 hosts the store and all ranks are on this machine, loopback suffices.
             is_local_store = one_host and env.get("TORCHELASTIC_USE_AGENT_STORE") != "True"
-            host = "127.0.0.1" if is_local_store else env["MASTER_ADDR"]
+            host = LOOPBACK if is_local_store else env["MASTER_ADDR"]
             name = env.get("TORCHELASTIC_RUN_ID", "run")
             location = Location("tcp", ((host, int(env["MASTER_PORT"])),), name)
         return location
@@ -171,9 +173,10 @@ class LaunchedWorker(WorkerProcess):
         has_store = env.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
         if not (has_store or self._options.join):
             return location  # the store of rank 0 is as new as the workers
-        master = Location("tcp", ((env["MASTER_ADDR"], int(env["MASTER_PORT"])),), "")
+        host = LOOPBACK if _has_one_host(size) and not has_store else env["MASTER_ADDR"]
+        master = Location("tcp", ((host, int(env["MASTER_PORT"])),), "")
         if rank == 0 and not has_store:
-            self._meeting = host_store(master)  # the server ends with its last reference
+            self._meeting = host_store(master, "MASTER_ADDR=")  # it ends with its last reference
         return location._replace(
             name=f"{location.name}-{name_attempt(master, rank, size, timeout)}"
         )
@@ -327,6 +330,12 @@ def _kill_children() -> None:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # PyTorch's handler would raise
     for child in multiprocessing.active_children():
         child.kill()
+
+
+def _has_one_host(size: int) -> bool:
+    """Return whether the launcher's variables say that all ranks are on this machine."""
+    env = os.environ
+    return env.get("LOCAL_WORLD_SIZE") == str(size) or env.get("GROUP_WORLD_SIZE") == "1"
 
 
 def _read_rank() -> tuple[int, int]:

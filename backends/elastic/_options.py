@@ -12,6 +12,7 @@ import os
 import re
 import socket
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -22,6 +23,7 @@ from dectool.backends._interfaces import (
     is_local,
     is_loopback,
     list_interfaces,
+    resolve_address,
     resolve_interface,
 )
 from dectool.communicator.operations._site import CheckpointOptions
@@ -151,7 +153,7 @@ def restore_private_directory(path: str) -> None:
 
 
 def read_token(location: Location, *, one_host: bool = False) -> str | None:
-    """Return the token; ``None`` if the run is confined to this machine and has none.
+    """Return the token for other hosts; ``None`` if the run is confined to this machine.
 
     Raises:
         ArgumentError: It is needed, and missing or short.
@@ -260,6 +262,14 @@ def place_store(location: Location, options: ElasticOptions) -> Location:
             "of bind= to move only the workers there"
         )
     return location._replace(interface=bind)
+
+
+def confine_store(location: Location) -> Location:
+    """Return the location for a run on one machine, where a name that means loopback suffices."""
+    with suppress(OSError):
+        if is_loopback(address := resolve_address(location.servers[0][0])):
+            return location._replace(interface=address)
+    return location
 
 
 def _resolve_option(name: str, host: str | None) -> str | None:

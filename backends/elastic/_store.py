@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Protocol, final
 
 from dectool._utils._optional import require
-from dectool.backends._interfaces import resolve_interface
+from dectool.backends._interfaces import EVERY_INTERFACE, resolve_interface
 from dectool.backends._jobs._meeting import meet_workers
 from dectool.backends._jobs._tcp_store import reach_locally, serve_tcp_store
 from dectool.backends.elastic._errors import TransientError
@@ -37,7 +37,8 @@ from dectool.backends.elastic._options import (
     Location,
     derive_key,
 )
-from dectool.errors import BackendError
+from dectool.backends.elastic._token import read_private_token
+from dectool.errors import ArgumentError, BackendError
 
 RUN = "run"
 """The key that describes the run; it is written first."""
@@ -146,7 +147,7 @@ class Keys:
 
     Args:
         location: Where they are; the attribute of this name also has the run, once that is known.
-        token: Signs the values.
+        token: Signs the values; default: this user's token for runs on this machine.
         attempt: Time after which a request is repeated on a new connection [s].
         patience: Default time after which a call gives up [s].
     """
@@ -156,6 +157,9 @@ class Keys:
     ) -> None:
         """Prepare access to the run's signed write-once keys; the first request connects."""
         self.location = location
+        # Other users can reach a server's port, but not a private directory.
+        if token is None and location.kind != "directory":
+            token = read_private_token()
         self._secret = derive_key(token, "store")
         self._attempt = max(attempt, 1.0)  # the time limit of one request [s]
         self._patience = patience  # how long requests are retried by default [s]
@@ -294,11 +298,24 @@ def name_attempt(location: Location, rank: int, size: int, timeout: float) -> st
         ) from None
 
 
-def host_store(location: Location) -> object:
-    """Start a ``TCPStore`` if the location is a free port of this machine; else return ``None``."""
+def host_store(location: Location, setting: str = "bind=") -> object:
+    """Start a ``TCPStore`` if the location is a free port of this machine; else return ``None``.
+
+    Raises:
+        ArgumentError: The host's name resolves to loopback, so the interface at which others reach
+            it is unknown. The message asks for ``setting``.
+    """
     ((host, port),) = location.servers
     _import_tcp_store()  # raises a helpful error if PyTorch is missing
     try:
-        return serve_tcp_store(location.interface or resolve_interface(host), port)
+        interface = location.interface or resolve_interface(host)
+        if interface == EVERY_INTERFACE and interface not in (location.interface, host):
+            raise ArgumentError(
+                f"{host!r} resolves to a loopback address on this machine, so others could not "
+                f"reach the store at {location}; set {setting}ADDRESS, with the IP address at "
+                f"which they reach this machine. The store has no login; {setting}0.0.0.0 opens it "
+                "on all interfaces"
+            )
+        return serve_tcp_store(interface, port)
     except OSError:  # another machine's address, or another process hosts the store
         return None

@@ -25,3 +25,14 @@ def reserve_port() -> int:
     if sys.platform != "linux":  # elsewhere, the holder would keep the server from binding too
         _reservation.close()
     return port
+
+
+def serve_on_loopback(port: int) -> None:
+    """Start the store that a script's ``init_process_group`` at a port of this machine then shares.
+
+    PyTorch's own would listen on all interfaces.
+    """
+    from dectool.backends._jobs._tcp_store import serve_tcp_store
+
+    store = serve_tcp_store("127.0.0.1", port)
+    atexit.register(lambda: store)  # the server ends with its last reference

@@ -38,6 +38,18 @@ def list_addresses():
     return [address for address, port in listeners if (address, port) not in inherited]
 
 
+def find_parent(pid):
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+def list_launchers(driver):
+    """Return the addresses on which the processes between this one and ``driver`` listen."""
+    addresses, pid = set(), os.getpid()
+    while (pid := find_parent(pid)) != driver:
+        addresses |= {address for address, _ in list_listeners(pid)}
+    return sorted(addresses)
+
+
 def report(comm):
     """A program that returns the addresses of its rank."""
     comm.allreduce(1.0)

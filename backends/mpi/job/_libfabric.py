@@ -22,6 +22,7 @@ from pathlib import Path
 
 from dectool.backends._cache import cache_folder
 from dectool.backends.devices._visibility import has_device
+from dectool.backends.mpi.job._transports import confine_transports
 from dectool.errors import BackendError
 
 NAME = "libfabric.so.1"
@@ -103,7 +104,8 @@ def load_mpi(*, script: bool = False) -> None:
     if wheel and copy:  # mpi4py takes the first that loads
         os.environ["MPI4PY_LIBMPI"] = f"{copy / _LIBMPI}:{wheel}"
     try:
-        importlib.import_module("mpi4py.MPI")
+        with confine_transports(is_wheel=wheel is not None):
+            importlib.import_module("mpi4py.MPI")
     except (ImportError, RuntimeError) as error:
         # The loader names a missing symbol version of libfabric, such as FABRIC_1.8.
         if "FABRIC_" not in str(error):

@@ -17,8 +17,6 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import NoReturn, Protocol
 
-from dectool._utils._processes import build_command, start_method
-
 SERVED = "DECTOOL_PMI"
 """The variable that names the job, once a server answers this process."""
 
@@ -66,6 +64,9 @@ def start_server(main: Callable[..., None], job: str, rank: int, size: int, *arg
         size: The number of ranks.
         *args: Literals.
     """
+    # Not at the top: `_local` imports this module without the rest of dectool.
+    from dectool._utils._processes import build_command, start_method
+
     rank_end, server_end = socket.socketpair()
     name = f"{main.__module__}:{main.__name__}"
     if start_method() == "spawn":
@@ -137,11 +138,17 @@ def describe_nodes(nodes: Sequence[int]) -> str:
     return f"(vector,{','.join(f'({first},{n},{count})' for first, n, count in blocks)})"
 
 
-def answer_requests(connection: socket.socket, exchange: KeyValueExchange) -> bool:
-    """Answer a rank's PMI-1 requests until it leaves; return whether it did so by finalizing MPI.
+def answer_requests(connection: socket.socket, exchange: KeyValueExchange) -> int | None:
+    """Answer a rank's PMI-1 requests until it leaves.
 
-    ``exchange`` shares values and barriers with the servers of the other ranks. The result is false
-    if the rank aborts or closes the connection.
+    ``exchange`` shares values and barriers with the servers of the other ranks.
+
+    Returns:
+        0 if the rank has finalized MPI, and ``None`` if it has closed the connection. Any other
+        value is the status of an abort; the rank then runs on until it is killed.
+
+    Raises:
+        KeyError: The request is unknown, as that of ``MPI_Comm_spawn`` is.
     """
     # The reply to each command; that to "get" is replaced if the key is found.
     answers = {
@@ -160,7 +167,7 @@ def answer_requests(connection: socket.socket, exchange: KeyValueExchange) -> bo
     for fields in map(parse_line, connection.makefile()):
         command = fields["cmd"]
         if command == "abort":
-            break
+            return int(fields.get("exitcode", 1)) or 1
         answer = answers[command]
         if command == "put":
             exchange.put(fields["key"], fields["value"])
@@ -173,5 +180,5 @@ def answer_requests(connection: socket.socket, exchange: KeyValueExchange) -> bo
             exchange.finalize()
         connection.sendall(f"cmd={answer}\n".encode())
         if command == "finalize":
-            return True
-    return False
+            return 0
+    return None

@@ -114,7 +114,7 @@ def _serve(
 
     threading.Thread(target=watch, daemon=True).start()
     with suppress(OSError):  # another rank has failed
-        if _pmi.answer_requests(connection, exchange):
+        if _pmi.answer_requests(connection, exchange) == 0:
             return
     # This rank has not finalized MPI. Leaving the hub makes the other servers end their ranks.
     exchange.client.close()
