@@ -26,6 +26,11 @@ def version() -> int | None:
     return int(nccl.get_version()) if nccl.available else None
 
 
+def _describe(error: Exception) -> str:
+    """Return the text of NCCL's error; CuPy raises ``KeyError`` for a status that it lacks."""
+    return f"status {error}" if isinstance(error, KeyError) else str(error)
+
+
 @final
 class NcclConnection(DeviceConnection):
     """An NCCL communicator.
@@ -66,8 +71,9 @@ class NcclConnection(DeviceConnection):
         try:
             with self._on_gpu():
                 yield
-        except self._nccl.NcclError as error:
-            raise BackendError(f"NCCL cannot connect the GPUs: {error}; {ADVICE}") from error
+        except (self._nccl.NcclError, KeyError) as error:
+            reason = _describe(error)
+            raise BackendError(f"NCCL cannot connect the GPUs: {reason}; {ADVICE}") from error
 
     @contextmanager
     def group(self) -> Iterator[None]:
@@ -121,8 +127,8 @@ class NcclConnection(DeviceConnection):
         """Return NCCL's asynchronous error."""
         try:
             self._communicator.check_async_error()
-        except self._nccl.NcclError as error:
-            return str(error)
+        except (self._nccl.NcclError, KeyError) as error:
+            return _describe(error)
         return None
 
     def close(self) -> None:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
+from functools import cache
 from itertools import takewhile
 from pathlib import Path
 
@@ -11,6 +14,8 @@ NODES = Path("/dev")
 """Directory with a device file for each NVIDIA GPU; in a container, for each GPU assigned to it."""
 AMD_TOPOLOGY = Path("/sys/class/kfd/kfd/topology/nodes")
 """Directory with an entry for each processor known to ROCm; CPUs have ``gpu_id`` 0."""
+NVML = "libnvidia-ml.so.1"
+"""NVIDIA's management library, which counts GPUs without initializing CUDA."""
 _offered = 1
 
 
@@ -26,15 +31,26 @@ def count_amd() -> int:
     return sum(path.read_text().strip() != "0" for path in AMD_TOPOLOGY.glob("*/gpu_id"))
 
 
+@cache
+def _count_under_wsl(nodes: Path) -> int:
+    """Return the number of NVIDIA GPUs under WSL, where one device file serves GPUs of any make."""
+    count = ctypes.c_uint()
+    with suppress(OSError):  # without NVIDIA's driver
+        if (nodes / "dxg").exists() and (nvml := ctypes.CDLL(NVML)).nvmlInit_v2() == 0:
+            nvml.nvmlDeviceGetCount_v2(ctypes.byref(count))
+            nvml.nvmlShutdown()
+    return count.value
+
+
 def visible(environment: Mapping[str, str], nodes: Path = NODES) -> list[str]:
     """Return the GPUs that a process may use, as ``CUDA_VISIBLE_DEVICES`` would list them.
 
-    Without such a variable, the GPUs are counted by their device files in ``nodes``. As in CUDA,
-    a negative entry ends the list, so "-1" hides all GPUs.
+    Without such a variable, the GPUs are counted by their device files in ``nodes``, or under
+    WSL by the driver. As in CUDA, a negative entry ends the list, so "-1" hides all GPUs.
     """
     listed = environment.get(_list_variable(environment))
     if listed is None:
-        count = len(list(nodes.glob("nvidia[0-9]*"))) or count_amd()
+        count = len(list(nodes.glob("nvidia[0-9]*"))) or count_amd() or _count_under_wsl(nodes)
         # Slurm sets this variable, and HIP's device numbers index into its list.
         if rocr_list := environment.get("ROCR_VISIBLE_DEVICES"):
             count = min(count, len(rocr_list.split(",")))

@@ -112,7 +112,7 @@ class PeerSocket:
         self._lock = threading.Lock()  # ZeroMQ's sockets are not thread-safe
 
     def send(self, frames: Sequence[Frame]) -> None:
-        """Queue the frames of a message, or drop them if the link is down; never blocks."""
+        """Queue the frames of a message, also while the link is down; never blocks."""
         with self._lock, suppress(zmq.Again):
             if not self._push.closed:
                 for frame in frames[:-1]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import tomllib
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +15,7 @@ import numpy as np
 import pytest
 
 from dectool import compression, fusion, kernels
-from dectool.backends.devices import _nvrtc, _visibility, claim_gpu
+from dectool.backends.devices import _nccl, _nvrtc, _visibility, claim_gpu
 from dectool.backends.devices._arrays import Arrays
 from dectool.backends.devices._cuda import CudaDevice
 from dectool.backends.devices._device import DeviceInfo
@@ -95,6 +96,41 @@ def test_each_rank_of_a_node_has_a_gpu(tmp_path: Path) -> None:
     nothing: dict[str, str] = {}
     claim_gpu(0, nothing, tmp_path / "none")
     assert nothing == {}
+
+
+@pytest.mark.parametrize(
+    ("file", "status", "expected"),
+    [("dxg", 0, ["0", "1"]), ("dxg", 9, []), ("dxg", None, []), ("null", 0, [])],
+    ids=["two GPUs", "driver not loaded", "no NVIDIA driver", "not WSL"],
+)
+def test_under_wsl_the_driver_counts_the_gpus(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    file: str,
+    status: int | None,
+    expected: list[str],
+) -> None:
+    (tmp_path / file).touch()
+    nvml = mock.Mock(["nvmlInit_v2", "nvmlDeviceGetCount_v2", "nvmlShutdown"])
+    nvml.nvmlInit_v2.return_value = status
+    nvml.nvmlDeviceGetCount_v2.side_effect = lambda count: setattr(count._obj, "value", 2)
+    load = mock.Mock(return_value=nvml, side_effect=OSError if status is None else None)
+    monkeypatch.setattr("ctypes.CDLL", load)
+    assert _visibility.visible({}, tmp_path) == expected
+    environment: dict[str, str] = {}
+    claim_gpu(3, environment, tmp_path)
+    assert environment == ({"CUDA_VISIBLE_DEVICES": "1"} if expected else {})
+    assert nvml.nvmlShutdown.call_count == bool(expected)
+
+
+def test_an_nccl_status_that_cupy_lacks_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    nccl = mock.Mock(NcclError=RuntimeError)
+    monkeypatch.setattr(_nccl, "_module", lambda: nccl)
+    connection = _nccl.NcclConnection(mock.Mock(rank=0), [0], nullcontext)
+    nccl.NcclCommunicator().check_async_error.side_effect = nccl.groupEnd.side_effect = KeyError(7)
+    assert connection.failure() == "status 7"
+    with pytest.raises(BackendError, match="status 7; set NCCL_DEBUG"), connection.group():
+        pass
 
 
 @pytest.mark.parametrize(
