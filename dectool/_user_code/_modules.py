@@ -3,11 +3,12 @@
 Ranks import modules from their files, since modules sent by value would define every class twice
 and fail on objects that cannot be pickled. However, the caller may have changed a setting after the
 import, replaced a function, or edited the file without a reload. These changes are detected by
-comparing the module with its source, for names to which the file assigns plain data exactly once
-and for functions without decorators. Values that a module computes on import, such as a device
-name, may be meant to differ between processes, so they are not among the changes. Under MPI,
-rank 0 reports its values, and a warning lists those that differ from the driver's. Studies and
-elastic runs check the values that their jobs use; see ``backends/_jobs/_manifest.py``.
+comparing the module with its source, for names to which the file assigns plain data exactly once,
+by an expression that is safe to evaluate again, and for functions without decorators. Other values
+that a module computes on import, such as a device name or a start time, may be meant to differ
+between processes, so they are not among the changes. Under MPI, rank 0 reports its values, and a
+warning lists those that differ from the driver's. Studies and elastic runs check the values that
+their jobs use; see ``backends/_jobs/_manifest.py``.
 
 After ``importlib.reload``, a cluster starts new processes, since a rank cannot distinguish
 references to the old classes from references to the new ones.
@@ -46,9 +47,14 @@ _MAX_ITEMS = 1000
 
 _PURE = (
     ast.Constant, ast.UnaryOp, ast.BinOp, ast.Tuple, ast.List, ast.Set, ast.Dict, ast.Name,
-    ast.Load, ast.operator, ast.unaryop, ast.Call, ast.keyword,
+    ast.Load, ast.operator, ast.unaryop, ast.Call, ast.keyword, ast.Attribute,
 )  # fmt: skip
-
+_PURE_CALLS = frozenset({
+    "dict", "list", "tuple", "set", "bool", "int", "float", "str", "min", "max", "round",
+    "Path", "pathlib.Path", "os.path.join", "np.array", "numpy.array", "math.ceil", "math.sqrt",
+})  # fmt: skip
+"""Functions, as a file names them, that return plain data and have no side effects."""
+_ENVIRONMENT_CALLS = frozenset({"os.environ.get", "os.getenv"})
 
 _installed_modules: dict[str, ModuleType] = {}
 """Cache of the standard-library and installed modules by name; there are thousands of them."""
@@ -159,10 +165,9 @@ def _is_as_in_file(
     file = _read_source(str(module.__file__))
     if file is not None and qualified_name in file.values:
         with suppress(Exception):
-            return (
-                summarize_setting(_evaluate(file.values[qualified_name], module), modules)
-                == summary
-            )
+            # The ranks may have another environment, so a value from there proves nothing.
+            value = _evaluate(qualified_name, module, file, _PURE_CALLS)
+            return summarize_setting(value, modules) == summary
     return False
 
 
@@ -276,9 +281,8 @@ def _differs(
     if qualified_name in file.values:
         # An expression that cannot be evaluated here is treated as no constant.
         with suppress(Exception):
-            return bool(
-                repr(_canonicalize(_evaluate(file.values[qualified_name], module))) != repr(current)
-            )
+            in_file = _evaluate(qualified_name, module, file, _PURE_CALLS | _ENVIRONMENT_CALLS)
+            return repr(_canonicalize(in_file)) != repr(current)
     # The file gives no constant to compare with. If it mentions the name, each rank computes the
     # value itself; otherwise the value was added after the import.
     return qualified_name[-1] not in file.names
@@ -313,6 +317,8 @@ def _canonicalize(value: Any, budget: list[int] | None = None) -> Any:
         return value
     if type(value) in (tuple, list):
         return [type(value).__name__, *(_canonicalize(each, budget) for each in value)]
+    if type(value) is np.ndarray and value.size <= _MAX_ITEMS:
+        return [value.dtype.str, _canonicalize(value.tolist(), budget)]
     if type(value) in (set, frozenset):
         return sorted(repr(_canonicalize(each, budget)) for each in value)
     if type(value) is dict:
@@ -329,27 +335,35 @@ def _is_record(kind: type) -> bool:
     return dataclasses.is_dataclass(kind) and not hasattr(kind, "__post_init__")
 
 
-def _evaluate(expression: ast.expr, module: ModuleType) -> Any:
-    """Return the value of an expression that creates plain data.
+def _evaluate(
+    name: QualifiedName, module: ModuleType, file: _ParsedSource, calls: Container[str]
+) -> Any:
+    """Return the value that the source file assigns to one of its constants.
 
-    The expression comes from the module's source. It may refer only to classes, and call only
-    ``SimpleNamespace`` and dataclasses without ``__post_init__``, so that evaluating it again does
-    not repeat a computation or a side effect.
+    The expression may refer only to classes and other constants. It may call only the functions
+    named in ``calls``, ``SimpleNamespace`` and dataclasses without ``__post_init__``, so that
+    evaluating it again does not repeat a computation or a side effect.
 
     Raises:
-        TypeError: It calls anything but plain classes.
+        TypeError: It uses anything else.
     """
-    for node in ast.walk(expression):
+    scope = dict(vars(module))
+    nodes: list[ast.AST] = [file.values[name]]
+    for node in nodes:
         if isinstance(node, ast.Call):
-            callee = vars(module).get(node.func.id) if isinstance(node.func, ast.Name) else None
-            if callee is not SimpleNamespace and not (
-                isinstance(callee, type) and _is_record(callee)
-            ):
+            callee = ast.unparse(node.func)
+            kind = scope.get(callee)
+            is_record = kind is SimpleNamespace or (isinstance(kind, type) and _is_record(kind))
+            if not (is_record or callee in calls):
                 raise TypeError
-        elif isinstance(node, ast.Name) and not isinstance(vars(module).get(node.id), type):
+            nodes += [*node.args, *node.keywords]
+        elif isinstance(node, ast.Name) and (node.id,) in file.values:
+            scope[node.id] = _evaluate((node.id,), module, file, calls)
+        elif not isinstance(node, ast.Name | ast.Attribute):
+            nodes += ast.iter_child_nodes(node)
+        elif not isinstance(scope.get(ast.unparse(node)), type):
             raise TypeError
-    code = compile(ast.Expression(expression), "<a setting>", "eval")
-    return eval(code, {"__builtins__": {}, **vars(module)})
+    return eval(compile(ast.Expression(file.values[name]), "<a setting>", "eval"), scope)
 
 
 def _read_source(name: str) -> _ParsedSource | None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import numpy as np
 import pytest
 
 import dectool
@@ -148,16 +149,34 @@ UNCHANGED = numpy.arange(3) * BATCH
 """
 
 
-def test_a_warning_names_overrides_that_ranks_do_not_get(
+def test_overrides_of_simple_expressions_hold_on_ranks(
     load: Load, cluster: dectool.Cluster
 ) -> None:
-    settings: Any = load("computed_made_here", COMPUTED)
-    settings.BATCH, settings.STEPS, settings.OPT["lr"] = 8, 7, 0.5
-    settings.OUT, settings.SEED, settings.MASK = Path("other"), 3, settings.UNCHANGED
-    with pytest.warns(RuntimeWarning, match=r"STEPS \(7 here, 320 on rank 0\)") as caught:
-        assert cluster.run(lambda comm: settings.BATCH, 2).values == [8, 8]
+    settings: Any = load("overridden_here", COMPUTED)
+    assert [name for name in _modules.changes(set()) if name[0] == "overridden_here"] == []
+    # STEPS is what its expression gives for the new BATCH, but ranks compute it from the old one.
+    settings.BATCH, settings.STEPS, settings.OPT["lr"] = 8, 80, 0.5
+    settings.OUT, settings.SEED, settings.MASK = Path("other"), 3, np.array([True, False])
+
+    def program(comm: Any) -> Any:
+        return settings.STEPS, settings.OPT, settings.OUT, settings.SEED, settings.MASK.tolist()
+
+    assert both(program, cluster) == ((80, {"lr": 0.5}, Path("other"), 3, [True, False]),) * 2
+
+
+def test_a_warning_names_values_that_ranks_compute_differently(
+    load: Load, cluster: dectool.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SEED_OF_A_TEST", "3")  # the ranks are older
+    own = "import logging, time\nSTART = time.time()\nLOG = logging.getLogger('own')\n"
+    settings: Any = load("computed_made_here", COMPUTED + own)
+    settings.UNCHANGED = 7
+    with pytest.warns(RuntimeWarning, match=r"SEED \(3 here, 0 on rank 0\)") as caught:
+        values = cluster.run(lambda comm: (settings.LOG.name, settings.START), 1).values
+    assert values[0][0] == "own"
+    assert values[0][1] != settings.START
     named = re.findall(r"computed_made_here\.(\w+)", str(caught[0].message))
-    assert named == ["STEPS", "OPT", "OUT", "SEED", "MASK"]
+    assert named == ["SEED", "UNCHANGED", "START"]
 
 
 VERSION = "def program(comm):\n    return 'version {}'\n\nLIMIT = {}\n"
