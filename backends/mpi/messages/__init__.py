@@ -1,6 +1,6 @@
 """Messages between the processes of an MPI job.
 
-- ``_wire``, ``_incoming``: the format, and the data that follow a header.
+- ``_wire``, ``_sends``, ``_incoming``: the format, and the packets that leave and arrive.
 - ``_mailbox``, ``_receipts``: sending, and matching what arrives to the receipts that expect it.
 - ``_engine``: waiting, background operations, and the end of a run.
 - ``_stalls``: when a rank can only be woken by a message, for the proof of a deadlock.

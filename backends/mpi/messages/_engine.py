@@ -181,7 +181,7 @@ class MPIEngine(MPIMailbox):
     @property
     def awaits_any(self) -> bool:
         """Whether this rank has pending sends or receives that only calls of MPI advance."""
-        return bool(self._pending_sends or self._expected or self._incoming)
+        return bool(self.sends.posted or self._expected or self._incoming)
 
     @property
     def is_receiving(self) -> bool:
@@ -269,16 +269,17 @@ class MPIEngine(MPIMailbox):
         progress_at = 0.0
         sleeping_since = 0.0
         spinning_since = 0.0
-        # The count of MPI packets, whose change shows that data move.
-        packets = self._completed_packets
+        # The count of MPI packets, whose change shows that data move. It omits control messages,
+        # which would keep a wait from timing out.
+        packets = self._received_packets + self.sends.completed
         while not done():
             if self.progress():
                 idle_polls = 0
                 progress_at = 0.0
                 continue
             # A large message is moving, so its next packet is near.
-            if packets != self._completed_packets:
-                packets = self._completed_packets
+            if packets != (moved := self._received_packets + self.sends.completed):
+                packets = moved
                 progress_at = 0.0
                 continue
             idle_polls += 1
@@ -407,8 +408,8 @@ class MPIEngine(MPIMailbox):
         progressed = self._receive_first_packet()
         if self._incoming:
             progressed = self._complete_incoming() or progressed
-        if self._pending_sends:
-            self.release_sent()
+        if self.sends.posted:
+            self.sends.advance()
         if self.windows is not None:
             progressed = self.windows.progress() or progressed
         for key in self.shared_buffers.read:
@@ -544,14 +545,14 @@ class MPIEngine(MPIMailbox):
         self.meanwhile = []
         for rank in range(self.comm.size):
             if rank != self.comm.rank:
-                self.send(np.array([ending], np.uint8), rank, _wire.END)
+                self.sends.send(np.array([ending], np.uint8), rank, _wire.END)
 
     def _await_other_ranks(self) -> list[tuple[int, Channel]]:
         """Wait for all ranks to end; return (source, channel) of each unreceived message."""
         others = self.comm.size - 1
         # No particular message is awaited, so `tuple` serves as the empty list of missing ones.
         self.block(
-            lambda: len(self.ended) == others and not self._pending_sends and not self._incoming,
+            lambda: len(self.ended) == others and not self.sends.posted and not self._incoming,
             tuple,
         )
         counts = [(*key, len(messages)) for key, messages in self.unclaimed.items()]

@@ -6,7 +6,6 @@ Nothing here blocks. Messages are received only while the engine (`_engine.py`) 
 from __future__ import annotations
 
 import json
-import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -19,10 +18,11 @@ from dectool.backends._jobs._endings import (
 )
 from dectool.backends.mpi.memory._shared_buffers import SharedBuffers
 from dectool.backends.mpi.messages import _wire
-from dectool.backends.mpi.messages._incoming import IncomingMessage, begin
+from dectool.backends.mpi.messages._incoming import IncomingMessage, begin, receive_data
 from dectool.backends.mpi.messages._receipts import (
     MPIReceipt,
 )
+from dectool.backends.mpi.messages._sends import SendQueue
 from dectool.communicator import Channel, Message
 from dectool.communicator._report import is_point_to_point
 
@@ -52,7 +52,6 @@ class MPIMailbox:
         # At most one of these threads calls MPI while the program computes.
         self.progress_thread: ProgressThread | None = None
         self.send_flusher: SendFlusher | None = None
-        self._test_lock = threading.Lock()  # serializes the testing of `_pending_sends`
         self.recorder: TraceRecorder | None = None  # set if the run is traced
         self._status = MPI.Status()
         # By source and channel: messages that have arrived before their receipt, and receipts whose
@@ -63,9 +62,9 @@ class MPIMailbox:
         # in order of arrival. These channels never use shared buffers, so none is left out.
         self._senders: dict[Channel, OrderedDict[int, int]] = {}
         self._incoming: dict[int, deque[IncomingMessage]] = {}  # partly received, by source
-        self._completed_packets = 0  # grows while data move, which restarts a wait's timeout
-        # Each MPI request with its data, which must stay alive until it completes.
-        self._pending_sends: deque[tuple[Any, Any]] = deque()
+        self._received_packets = 0  # grows while data arrive, which restarts a wait's timeout
+        self.sends = SendQueue(comm)
+        self.release_sent = self.sends.advance
         # Called with the source and content of each control message of the deadlock detection.
         self.on_note: Callable[[int, Any], None] = lambda source, note: None
         # The step count of each rank that has told of its script's end.
@@ -106,9 +105,9 @@ class MPIMailbox:
             first, data_packets = _wire.encode(
                 message, channel, packet_size, *outbox.count_mpi_message(dest)
             )
-        self.send(first, dest, _wire.FIRST)
+        self.sends.send(first, dest, _wire.FIRST)
         for piece in data_packets:
-            self.send(piece, dest, _wire.DATA)
+            self.sends.send(piece, dest, _wire.DATA)
         self._keep_sending()
 
     def post_copy(
@@ -122,11 +121,11 @@ class MPIMailbox:
         first, packets = _wire.encode(message, channel, _wire.PIECE)
         for dest in dests:
             self._count(message, dest, channel, counted=True)
-            self.send(first, dest, _wire.FIRST)
+            self.sends.send(first, dest, _wire.FIRST)
         for packet, content in zip(packets, _wire.raw([values], _wire.PIECE), strict=True):
             np.copyto(packet, content)
             for dest in dests:
-                self.send(packet, dest, _wire.DATA)
+                self.sends.send(packet, dest, _wire.DATA)
         self._keep_sending()
 
     def count(self, messages: int, nbytes: int) -> None:
@@ -148,36 +147,19 @@ class MPIMailbox:
 
         MPI moves them only while it is called, and the program may now compute for a long time.
         """
-        self.release_sent()
-        if self._pending_sends and self.progress_thread is not None:
+        is_pending = not self.sends.advance()
+        if is_pending and self.progress_thread is not None:
             self.progress_thread.ensure_running()
-        elif self._pending_sends and self.send_flusher is not None:
+        elif is_pending and self.send_flusher is not None:
             self.send_flusher.wake()
-
-    def send(self, data: np.ndarray[Any, Any], dest: int, tag: int) -> None:
-        """Send a packet."""
-        self._pending_sends.append((self.comm.Isend([data, self._mpi.BYTE], dest, tag), data))
 
     def send_note(self, dest: int, note: object, tag: int = _wire.NOTE) -> None:
         """Send a small JSON control message, by default one of the deadlock detection.
 
         It arrives after the first packets of earlier messages, which that detection relies on.
         """
-        data = json.dumps(note).encode()
-        self._pending_sends.append((self.comm.Isend(data, dest, tag), data))
+        self.sends.send(json.dumps(note).encode(), dest, tag)
         self._keep_sending()
-
-    def release_sent(self) -> bool:
-        """Release completed sends; return whether all have completed. Thread-safe.
-
-        ``_completed_packets`` tells a waiting rank that data are moving. Control messages (notes),
-        the only data of type ``bytes``, are not counted, or they would keep a wait from timing out.
-        """
-        with self._test_lock:
-            while self._pending_sends and self._pending_sends[0][0].Test():
-                _, data = self._pending_sends.popleft()
-                self._completed_packets += type(data) is not bytes
-            return not self._pending_sends
 
     # -- receiving -------------------------------------------------------------------------------
 
@@ -225,8 +207,7 @@ class MPIMailbox:
         is_next = self._expected[receipt.source, receipt.channel][0] is receipt
         if not (is_next and queue and queue[0].header.channel == receipt.channel):
             return None, 0
-        # Each pending MPI request is for one packet of at most `piece` bytes.
-        return queue[0].message, len(queue[0].requests) * queue[0].header.piece
+        return queue[0].message, queue[0].missing * queue[0].header.piece
 
     def has_received_all(self, source: int) -> bool:
         """Return whether a rank has ended and all its messages have arrived."""
@@ -257,17 +238,19 @@ class MPIMailbox:
         return progressed
 
     def _receive_first_packet(self) -> bool:
-        """Receive the start of a message, or a rank's notice of its end; return whether one came.
+        """Receive a packet of a message, or a rank's notice of its end; return whether one came.
 
         Control messages (notes of the deadlock detection, and final step counts) are handled on the
         way, and do not affect the result.
         """
-        # Data receives are posted when the first packet arrives, so a probe never matches data.
         message = self.comm.Improbe(status=self._status)
         if message is None:
             return False
         source = self._status.Get_source()
         tag = self._status.Get_tag()
+        if tag == _wire.DATA:
+            receive_data(self._incoming[source], message)
+            return True
         first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
         message.Recv([first, self._mpi.BYTE])
         if tag in (_wire.NOTE, _wire.SCRIPT_ENDED):
@@ -332,14 +315,14 @@ class MPIMailbox:
         """Deliver the messages whose data have all arrived; return whether there were any."""
         progressed = False
         for source, queue in list(self._incoming.items()):
-            missing_packets = len(queue[0].requests)
+            missing_packets = queue[0].missing
             while queue and queue[0].advance():
                 first = queue.popleft()
                 self._on_message_complete(source, first.header, first.message)
                 progressed = True
             if queue:
                 # A partly received message that has advanced keeps the wait from timing out.
-                self._completed_packets += len(queue[0].requests) != missing_packets
+                self._received_packets += queue[0].missing != missing_packets
             else:
                 del self._incoming[source]
         return progressed

@@ -189,6 +189,7 @@ class ProgressThread:
             while self._submitted:
                 self._actions += 1
                 self._begin(*self._submitted.popleft())
+            self._program.sends.advance()  # MPI alone would not post the queued packets
             if engine.progress():
                 self._actions += 1
             else:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 import numpy as np
 
 from dectool.backends.mpi.messages import _wire
-from dectool.backends.mpi.messages._incoming import IncomingMessage, begin
+from dectool.backends.mpi.messages._incoming import IncomingMessage, begin, receive_data
 from dectool.backends.mpi.messages._receipts import MPIReceipt
+from dectool.backends.mpi.messages._sends import SendQueue
 from dectool.communicator import Message
 from dectool.communicator.windows._cells import Remote
 from dectool.errors import WindowError
@@ -96,10 +97,10 @@ class WindowTransport:
         self._near = near  # ranks on this node
         self._status = MPI.Status()
         self._incoming: dict[int, deque[IncomingMessage]] = {}  # not yet handled, by source
-        self._pending_sends: deque[tuple[Any, Any]] = deque()  # MPI requests with their data
-        # The rest of a large response, by destination: the MPI request after which it is sent, its
-        # packets, and the monotonic time at which it is sent anyway [s].
-        self._held: dict[int, tuple[Any, list[Any], float]] = {}
+        self._sends = SendQueue(comm)
+        # The rest of a large response, by destination: its packets, and the monotonic time at which
+        # it is sent even if the earlier ones have not arrived [s].
+        self._held: dict[int, tuple[list[Any], float]] = {}
         self._reading: dict[int, int] = {}  # ticket of the unanswered read, by rank
         # Ranks that have not yet announced that they send no more.
         self._running_ranks = set(range(comm.size)) - {comm.rank}
@@ -107,7 +108,7 @@ class WindowTransport:
     @property
     def sending(self) -> bool:
         """Whether a send is not complete yet."""
-        return bool(self._pending_sends or self._held)
+        return bool(self._sends.posted or self._held)
 
     @property
     def busy(self) -> bool:
@@ -134,11 +135,8 @@ class WindowTransport:
         self._send([first], dest, _wire.FIRST)
         self._send(data_packets[: _AHEAD - 1] if holds_back else data_packets, dest, _wire.DATA)
         if holds_back:
-            last = data_packets[_AHEAD - 1]
-            # A synchronous send completes only once the peer has begun to receive it.
-            received = self._comm.Issend([last, self._mpi.BYTE], dest, _wire.DATA)
-            self._pending_sends.append((received, last))
-            self._held[dest] = received, data_packets[_AHEAD:], time.monotonic() + _HOLD
+            self._sends.send(data_packets[_AHEAD - 1], dest, _wire.DATA, is_synchronous=True)
+            self._held[dest] = data_packets[_AHEAD:], time.monotonic() + _HOLD
         elif header.kind == "read":
             # The ticket (request number) identifies the response, on whose arrival the entry is
             # removed. The read has overtaken the held packets, so they can follow now.
@@ -147,12 +145,12 @@ class WindowTransport:
 
     def _send(self, packets: list[Any], dest: int, tag: int) -> None:
         for data in packets:
-            self._pending_sends.append((self._comm.Isend([data, self._mpi.BYTE], dest, tag), data))
+            self._sends.send(data, dest, tag)
 
     def _release(self, dest: int) -> None:
         """Send the packets that are held back for a rank."""
         if dest in self._held:
-            self._send(self._held.pop(dest)[1], dest, _wire.DATA)
+            self._send(self._held.pop(dest)[0], dest, _wire.DATA)
 
     def receive_first_packet(self) -> bool:
         """Receive one first packet, if one has arrived, and release sends that are complete.
@@ -160,17 +158,18 @@ class WindowTransport:
         The first packet has a message's header; :meth:`arrived` yields the message once its data
         are complete. Returns whether a packet was received.
         """
-        while self._pending_sends and self._pending_sends[0][0].Test():
-            self._pending_sends.popleft()
+        self._sends.advance()
         # Send the rest of a large response once its first packets have arrived, or time is up.
-        for dest, (received, _, limit) in list(self._held.items()):
-            if received.Test() or time.monotonic() > limit:
+        for dest, (_, limit) in list(self._held.items()):
+            if dest not in self._sends.posted or time.monotonic() > limit:
                 self._release(dest)
-        # Data receives are posted when the first packet arrives, so a probe never matches data.
         message = self._comm.Improbe(status=self._status)
         if message is None:
             return False
         source = self._status.Get_source()
+        if self._status.Get_tag() == _wire.DATA:
+            receive_data(self._incoming[source], message)
+            return True
         first = np.empty(self._status.Get_count(self._mpi.BYTE), np.uint8)
         message.Recv([first, self._mpi.BYTE])
         # END announces that the source sends no more messages.
