@@ -184,9 +184,10 @@ def run(
           second Ctrl-C kills the ranks at once.
         - A program's own handler decides what its signal does, and gets Ctrl-C as SIGTERM. The
           deadline of 30 s does not apply to a scheduler's warning that the program handles.
-        - If a scheduler signals every process, the workers of a ``DataLoader`` survive, and other
-          children do not. Have it warn with SIGUSR1, since SIGUSR2 becomes SIGTERM under Open MPI
-          and on other hosts. Under Open MPI, signal only the driver.
+        - If a scheduler signals every process, the workers of a ``DataLoader`` survive, as does a
+          fork server that starts during the run; other children need not. Have it warn with
+          SIGUSR1, since SIGUSR2 becomes SIGTERM under Open MPI and on other hosts. Under Open MPI,
+          signal only the driver.
         - With PyTorch's own DDP, the ranks take up to one more step. On GPUs, MPI ranks agree where
           to stop, or stop alone after 15 s. That agreement needs ``MPI_THREAD_MULTIPLE``, and does
           not cover a process group that the program creates.

@@ -324,12 +324,6 @@ LOADER_OPERATORS = Patch(
 
 # -- data loaders ------------------------------------------------------------------------------
 
-LOADER_WORKERS = Patch(
-    ("torch.utils.data._utils.worker._worker_loop",),
-    "Lets the workers of a `DataLoader` outlive a signal that stops the run. In a simulation, they "
-    "also report how long each batch took.",
-    _SCRIPT,
-)
 LOADER_ITERATORS = Patch(
     tuple(
         f"{_LOADER}._{kind}DataLoaderIter.{name}"

@@ -480,26 +480,14 @@ def get_running_node_number() -> int | None:
 
 # -- what dectool run changes for a script -----------------------------------------------------
 
-WORKER_LOOP: Callable[..., None] = _torch.utils.data._utils.worker._worker_loop
-"""Runs a loader's worker; its third and fourth arguments are its two queues."""
 
-
-def replace_worker_loop(work: Callable[..., None]) -> None:
-    """Let the workers of every loader run a function in place of :data:`WORKER_LOOP`."""
-    _script_patches.LOADER_WORKERS.set(_torch.utils.data._utils.worker, "_worker_loop", work)
-
-
-def wrap_loader_workers(
-    work: Callable[..., None], reset: Callable[..., Any], fetch: Callable[..., Any]
-) -> None:
+def wrap_loader_workers(reset: Callable[..., Any], fetch: Callable[..., Any]) -> None:
     """Change every loader with workers.
 
     Args:
-        work: Replaces :data:`WORKER_LOOP`.
         reset: Called as ``reset(iterator, run)`` to start a pass.
         fetch: Called as ``fetch(iterator, run)`` to return the next batch.
     """
-    replace_worker_loop(work)
     kind = _torch.utils.data.dataloader._MultiProcessingDataLoaderIter
     _wrap_iterator(kind, reset, fetch)
 

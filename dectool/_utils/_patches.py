@@ -171,6 +171,18 @@ CHILD_PICKLER = Patch(
     'a rank of `dectool.run` on `"mpi"`; a script',
     may_be_absent=True,
 )
+LOADER_WORKERS = Patch(
+    ("torch.utils.data._utils.worker._worker_loop",),
+    "Lets the workers of a `DataLoader` outlive a signal that stops the run. In a simulated "
+    "script, they also report how long each batch took.",
+    "a rank that is a process",
+)
+FORK_SERVER = Patch(
+    ("multiprocessing.forkserver.ForkServer.ensure_running",),
+    "Lets the fork server outlive a signal that stops the run. The workers of a `DataLoader` would "
+    "exit with it.",
+    "a rank that is a process",
+)
 RECORDED_WARNINGS = Patch(
     ("warnings.showwarning",),
     "Collects each `RuntimeWarning`, which the calling process then issues or reports.",

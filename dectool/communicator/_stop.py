@@ -13,8 +13,6 @@ moves that place once a stop has been requested.
 
 from __future__ import annotations
 
-import multiprocessing
-import os
 import signal
 import sys
 import threading
@@ -27,12 +25,11 @@ import greenlet
 
 from dectool._utils._processes import flush_files
 from dectool._utils._system import USER_SIGNALS, register_at_fork
+from dectool.communicator._shelter import SIGNALS, shelter_children
 from dectool.errors import DeadlockError, MessageLostError
 
 WARNINGS = USER_SIGNALS
 """The signals with which job schedulers announce the end of a job."""
-
-_SIGNALS = (signal.SIGTERM, *WARNINGS)
 
 _received: int | None = None
 _received_at = 0.0
@@ -79,15 +76,17 @@ class NativeGroups(Protocol):
 def install_handlers(*, interrupts: bool = False) -> None:
     """Let the signals that ask for a stop set the flag, unless the program handles them.
 
-    The caller is the code that then runs the program. Outside the main thread, nothing happens.
+    The caller is the code that then runs the program. Outside the main thread, no handler is
+    installed. The workers of its loaders outlive these signals.
 
     Args:
         interrupts: Whether SIGINT and SIGHUP count, since the launcher forwards them as they are.
     """
     global _program
+    shelter_children()
     if threading.current_thread() is threading.main_thread():
         _program = greenlet.getcurrent()
-        for number in (*_SIGNALS, signal.SIGHUP) if interrupts else _SIGNALS:
+        for number in (*SIGNALS, signal.SIGHUP) if interrupts else SIGNALS:
             if signal.getsignal(number) == signal.SIG_DFL:
                 signal.signal(number, _handle)
         if interrupts and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
@@ -96,7 +95,7 @@ def install_handlers(*, interrupts: bool = False) -> None:
 
 def remove_handlers() -> None:
     """Undo :func:`install_handlers`, and clear the flag."""
-    for number in _SIGNALS:
+    for number in SIGNALS:
         if signal.getsignal(number) is _handle:
             signal.signal(number, signal.SIG_DFL)
     reset()
@@ -104,7 +103,7 @@ def remove_handlers() -> None:
 
 def list_own_handlers() -> dict[int, Callable[[int, Any], object]]:
     """Return the handlers that the program has installed for the signals that ask for a stop."""
-    handlers = {number: signal.getsignal(number) for number in _SIGNALS}
+    handlers = {number: signal.getsignal(number) for number in SIGNALS}
     return {k: own for k, own in handlers.items() if callable(own) and own is not _handle}
 
 
@@ -280,30 +279,6 @@ def running_program() -> Iterator[None]:
 
 
 # -- children of a rank ----------------------------------------------------------------------------
-
-
-def shelter_loader_worker() -> None:
-    """Let this worker of a ``DataLoader`` outlive the signals that ask its rank to stop.
-
-    Job schedulers signal every process, and a dead worker would raise an error in a rank that is
-    ending its step. The worker still obeys a SIGTERM of the process that has started it.
-    """
-    owner = multiprocessing.parent_process()
-    if owner is None or not hasattr(signal, "sigwaitinfo"):
-        return
-
-    def exit_on_request() -> None:
-        while (sent := signal.sigwaitinfo(_SIGNALS)).si_pid != owner.pid or (
-            sent.si_signo != signal.SIGTERM
-        ):
-            pass
-        os._exit(0)
-
-    if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS):
-        threading.Thread(target=exit_on_request, daemon=True).start()
-    for number in WARNINGS:  # a library's thread that is older than the mask may get them
-        if signal.getsignal(number) == signal.SIG_DFL:
-            signal.signal(number, _handle)
 
 
 def _before_fork() -> None:

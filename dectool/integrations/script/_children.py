@@ -19,7 +19,7 @@ from typing import final
 from dectool._training._script_patches import CHILD_PROCESSES
 from dectool._utils._processes import start_method
 from dectool.backends._jobs._definitions import send_definitions_to_children
-from dectool.integrations.script import _source, _stop_in_server
+from dectool.integrations.script import _source
 
 
 @final
@@ -70,4 +70,4 @@ def install(preparation: Callable[[], CallOnLoad]) -> None:
 
     CHILD_PROCESSES.set(multiprocessing.spawn, "get_preparation_data", get_preparation_data)
     # By default the server would import the script, unpatched.
-    multiprocessing.set_forkserver_preload([_stop_in_server.__name__])
+    multiprocessing.set_forkserver_preload([])

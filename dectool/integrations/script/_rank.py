@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, cast, final
 from dectool._runtime._init import torchrun_variables
 from dectool._runtime._nodes import Nodes
 from dectool._utils._torch_versions import noting_untested_torch
-from dectool.communicator import Communicator, _ambient, _stop, when_imported
+from dectool.communicator import Communicator, _ambient, _shelter, _stop, when_imported
 from dectool.communicator._step_counts import get_counter
 from dectool.compat import install
 from dectool.errors import BackendError, ContractError, DectoolError
@@ -54,6 +54,7 @@ def prepare(options: Options, *, own_group: bool = False) -> None:
 
     ``own_group`` says that the script keeps PyTorch's own process group, as it does on real GPUs.
     """
+    _shelter.shelter_children()  # first, since the simulated clock replaces the workers' loop again
     if options.compat is not None:
         install(options.compat)
     if options.simulated:

@@ -116,14 +116,8 @@ def close_groups(error: BaseException) -> None:
     gc.collect()
 
 
-def run_loader_worker(*args: object, **named: object) -> None:
-    """Run a worker of a ``DataLoader`` that outlives a request to stop."""
-    _stop.shelter_loader_worker()
-    _torch_compat.WORKER_LOOP(*args, **named)
-
-
 def install(*, keeps_ddp: bool, own_group: bool) -> None:
-    """Follow the steps of all optimizers, and shelter the workers of all loaders.
+    """Follow the steps of all optimizers.
 
     Args:
         keeps_ddp: Whether PyTorch's DDP stands in for the strategy.
@@ -135,4 +129,3 @@ def install(*, keeps_ddp: bool, own_group: bool) -> None:
     watch = _StepWatch(has_native_groups=has_native_groups)
     _training_events.subscribe_to_backward(watch.before_backward)
     _training_events.enclose_steps(before=watch.before_step, after=watch.after_step)
-    _torch_compat.replace_worker_loop(run_loader_worker)

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from typing import Any, final
 
 from dectool._training import _torch_compat
+from dectool.communicator._shelter import replace_worker_loop, run_loader_worker
 from dectool.communicator._timeline import Number, maximum
 from dectool.integrations.script._children import CallOnLoad
-from dectool.integrations.script._stopping import run_loader_worker
 from dectool.integrations.script.clock import _clock, _readings
 from dectool.sim.processes._stopwatch import own_time
 
@@ -138,4 +138,5 @@ def _fetch(iterator: object, fetch: Callable[[], object], *, restart: bool) -> o
 def install() -> None:
     """Time the workers of every loader."""
     reset, fetch = (functools.partial(_fetch, restart=first) for first in (True, False))
-    _torch_compat.wrap_loader_workers(_run_worker, reset, fetch)
+    replace_worker_loop(_run_worker)
+    _torch_compat.wrap_loader_workers(reset, fetch)

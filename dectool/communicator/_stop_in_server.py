@@ -1,4 +1,4 @@
-"""Preloaded by a script's ``multiprocessing`` fork server, so that it outlives a request to stop.
+"""Preloaded by a rank's ``multiprocessing`` fork server, so that it outlives a request to stop.
 
 The workers of a ``DataLoader`` exit when their parent does, and that is the server.
 """
@@ -9,5 +9,5 @@ import sys
 
 from dectool.communicator import _stop
 
-if sys.orig_argv[-1].startswith("from multiprocessing.forkserver import main"):
+if any("from multiprocessing.forkserver import main" in part for part in sys.orig_argv):
     _stop.install_handlers()
