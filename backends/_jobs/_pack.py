@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import linecache
 import marshal
+import os
 import pickle
 import random
 import sys
@@ -62,10 +63,12 @@ def _pack_in_parts(
             )
     file = io.BytesIO()
     pickler = pickler_class()(file)
+    pickler.files = set()
     pickler.dump(sent)
     ends = []
     for value in values:
         dump_with_names(pickler, value)
+        pickler.dump(_read_cells(pickler.files))
         ends.append(file.tell())
     return file.getvalue(), ends[0]
 
@@ -79,7 +82,11 @@ def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
     unpickler = create_unpickler(io.BytesIO(packed), channel)
     apply(unpickler.load())
     while True:
-        yield load_with_names(unpickler)
+        value = load_with_names(unpickler)
+        # Tracebacks can then show the lines of code that has no file.
+        for name, lines in unpickler.load().items():
+            linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
+        yield value
 
 
 def pack_job(
@@ -249,14 +256,18 @@ def pickler_class() -> Any:
         """Preserves the file names of code objects, for reports and tracebacks."""
 
         by_value: dict[tuple[str, str], Any] | None = None
+        files: set[str] | None = None
 
         def reducer_override(self, value: Any) -> Any:
             """Return how to rebuild code objects, cached functions and the global RNGs.
 
             While ``by_value`` is a dictionary, it also collects there the module-level classes and
             functions that are pickled by value, so that the receiver can register their names.
+            If ``files`` is a set, it collects there the file names of the code.
             """
             if isinstance(value, CodeType):
+                if self.files is not None:
+                    self.files.add(value.co_filename)
                 return marshal.loads, (marshal.dumps(value),)
             # "By value" means with its code, instead of as a name for the receiver to import. A
             # cached function is rebuilt with an empty cache.
@@ -304,10 +315,9 @@ def _wrap_in_cache(function: Callable[..., Any], parameters: dict[str, Any]) -> 
     return lru_cache(**parameters)(function)
 
 
-def source_of(program: Callable[..., Any]) -> dict[str, list[str]]:
-    """Return the source lines of a program that has no file, as in a notebook, by file name."""
-    name = getattr(getattr(program, "__code__", None), "co_filename", "")
-    return {} if Path(name).exists() else {name: linecache.getlines(name)}
+def _read_cells(names: set[str]) -> dict[str, list[str]]:
+    """Return the source lines for those file names that name no file, as in a notebook."""
+    return {name: linecache.getlines(name) for name in sorted(names) if not os.path.exists(name)}
 
 
 def _explain_unpicklable(value: Any) -> str | None:

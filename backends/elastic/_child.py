@@ -8,7 +8,6 @@ It talks to its launcher in pickles over a socket pair, which no other process c
 
 from __future__ import annotations
 
-import linecache
 import logging
 import mmap
 import os
@@ -60,7 +59,6 @@ class Assignment(NamedTuple):
 
     Attributes:
         job: The pickled program, arguments and settings.
-        source: The lines of a program without a file, by its name.
         observes: ``None`` without an observer; else whether that may end the run.
         directory: The launcher's private directory.
         manifest: What the job uses of the user's modules.
@@ -71,7 +69,6 @@ class Assignment(NamedTuple):
     options: ElasticOptions
     location: Location
     job: bytes
-    source: dict[str, list[str]]
     observes: bool | None
     directory: str
     cwd: str
@@ -189,9 +186,6 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         os.environ.setdefault(name, "lo")  # these libraries connect only the GPUs of this machine
     os.chdir(assignment.cwd)
     sys.path[:] = assignment.path
-    # Tracebacks can then show the source of a program that has no file.
-    for name, lines in assignment.source.items():
-        linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
     worker = None
     try:
         assign_gpu(assignment.local_rank)

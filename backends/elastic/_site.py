@@ -19,7 +19,7 @@ from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._forkserver import ForkServer
 from dectool.backends._jobs._manifest import create_manifest, find_used
 from dectool.backends._jobs._output import forward_output
-from dectool.backends._jobs._pack import dumps, pack_job, source_of
+from dectool.backends._jobs._pack import dumps, pack_job
 from dectool.backends.elastic._checkpoint_site import find_run_directory
 from dectool.backends.elastic._child import Assignment
 from dectool.backends.elastic._completion import check_incomplete
@@ -104,7 +104,6 @@ def run_site(
             options=options,
             location=keys.location,
             job=job,
-            source=source_of(program),
             observes=observes,
             directory=directory,
             cwd=os.getcwd(),

@@ -116,7 +116,7 @@ def select_frames(error: BaseException) -> list[TracebackType]:
     """Return the places of an error's traceback to show, outermost first.
 
     These are the user's, and what they call of other libraries. If dectool fails otherwise than by
-    an error of its own, the place where it does is among them.
+    an error of its own or an interrupt, the place where it does is among them.
     """
     kept: list[TracebackType] = []
     own: TracebackType | None = None
@@ -131,7 +131,8 @@ def select_frames(error: BaseException) -> list[TracebackType]:
         place = place.tb_next
     origin = find_origin(error)
     elsewhere = origin is not None and origin.lines
-    if own is not None and not (elsewhere or _is_relay(own) or isinstance(error, DectoolError)):
+    is_expected = isinstance(error, DectoolError | KeyboardInterrupt)
+    if own is not None and not (elsewhere or _is_relay(own) or is_expected):
         kept.append(own)
     if len(kept) > _MOST:
         kept = [*(place for place in kept[:-1] if not _of_library(place)), kept[-1]]

@@ -20,7 +20,7 @@ from dectool.errors import BackendError
 STOP_TIMEOUT = 30.0
 """Seconds between a request to stop and SIGKILL, as with torchrun."""
 
-_ECHO = 0.1
+ECHO = 0.1
 """Time within which another SIGINT is a copy, as ``timeout`` and other wrappers send one [s]."""
 
 _ANNOUNCEMENT = 5.0
@@ -108,7 +108,7 @@ class Supervisor:
         elif (
             number == signal.SIGINT
             and self.is_stopping
-            and time.monotonic() > self._stopping_since + _ECHO
+            and time.monotonic() > self._stopping_since + ECHO
         ):
             self._is_abandoned = True
             raise KeyboardInterrupt

@@ -1,6 +1,7 @@
 """``solve`` on the elastic backend: local data, an honest clock, and requeued jobs."""
 
 import os
+import signal
 import time
 
 import numpy as np
@@ -34,6 +35,25 @@ def test_stop_lets_asynchronous_ranks_run_ahead(elastic, tmp_path):
 @pytest.mark.nightly
 def test_signals_save_the_step_that_the_ranks_have_reached(elastic, tmp_path):
     facts.check_signals_save(elastic(), tmp_path / "run.npz", create(facts.load_own), rank=2)
+
+
+@pytest.mark.nightly
+def test_a_run_that_cannot_save_at_a_signal_says_what_is_lost(elastic, tmp_path, capfd):
+    def preempt(record):
+        if record["step"] == 10:
+            signal.raise_signal(signal.SIGTERM)
+
+    file = tmp_path / "run.npz"
+    options = {"steps": 2000, "record_every": 5, "checkpoint": file, "checkpoint_every": 5}
+    options |= {"backend": elastic(), "missing": "self", "on_record": preempt}
+    previous = signal.signal(signal.SIGTERM, lambda *_: None)
+    try:
+        with pytest.raises(dectool.errors.BackendError, match="stopped early"):
+            dectool.solve(facts.Signaled(), create(), **options)
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    assert "repeats the steps since the last checkpoint" in "".join(capfd.readouterr())
+    assert dectool.History.load(file).step >= 5
 
 
 def lose_two_in_one_step(comm, directory):

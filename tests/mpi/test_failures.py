@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import linecache
 import os
 import signal
 import subprocess
@@ -377,3 +378,16 @@ def test_no_process_is_left(number: signal.Signals, floods: bool, tmp_path: Path
     while processes_of(mark) and time.monotonic() < deadline:
         time.sleep(0.1)
     assert processes_of(mark) == []
+
+
+def test_a_traceback_has_the_lines_of_each_cell_that_it_passes(cluster, monkeypatch):
+    cells = {
+        "<cell 1>": "def divide(rank):\n    return 125 / (rank - rank)\n",
+        "<cell 2>": "def program(comm):\n    return divide(comm.rank)\n",
+    }
+    variables = {"__name__": "__main__"}
+    for name, text in cells.items():
+        monkeypatch.setitem(linecache.cache, name, (len(text), None, text.splitlines(True), name))
+        exec(compile(text, name, "exec"), variables)
+    with pytest.raises(ZeroDivisionError, match=r"(?s)divide\(comm.rank\).*125 / \(rank - rank\)"):
+        dectool.run(variables["program"], 2, backend=cluster)

@@ -3,7 +3,9 @@
 import os
 import signal
 import time
+from contextlib import suppress
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import numpy as np
 import psutil
@@ -130,3 +132,28 @@ def test_asynchronous_ranks_keep_their_records(length, caller):
     with pytest.raises(KeyboardInterrupt) as caught:
         dectool.solve(Asynchronous(10, caller, 0.02), PROBLEM, backend="mpi", **length)
     assert len(caught.value.history) >= 5
+
+
+@pytest.mark.parametrize(("is_monitor", "expected"), [(True, 20), (False, 1)])
+def test_only_slow_measuring_costs_records_after_a_stop(is_monitor, expected, monkeypatch):
+    from dectool.backends._jobs._records import StepRecord
+    from dectool.backends.mpi.messages import _records
+
+    clock = SimpleNamespace(now=0.0)
+    clock.monotonic = lambda: clock.now
+    steps = []
+
+    def collect(observation):
+        steps.append(observation.step)
+        clock.now += 5.0
+        observer.monitor_time += 5.0 * is_monitor
+
+    def give_up():
+        raise InterruptedError
+
+    observer = SimpleNamespace(collect=collect, monitor_time=0.0)
+    monkeypatch.setattr(_records, "time", clock)
+    monkeypatch.setattr(_records._stop, "is_requested", lambda: True)
+    with suppress(InterruptedError):
+        _records.deliver(observer, [[StepRecord(k, None, 0.0, 0, 0) for k in range(20)]], give_up)
+    assert len(steps) == expected

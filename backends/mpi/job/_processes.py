@@ -26,7 +26,7 @@ from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._hosts import Host
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of, line_of_stack, unpack_history
-from dectool.backends._jobs._pack import pack_job_and_observer, source_of, unpack_values
+from dectool.backends._jobs._pack import pack_job_and_observer, unpack_values
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
 from dectool.backends.mpi.job._execute import JobSpec, RankOptions
 from dectool.backends.mpi.job._handover import map_result
@@ -127,7 +127,6 @@ class Processes:
         options = RankOptions(settings.stall_timeout, settings.timeout, settings.local_size)
         spec = JobSpec(
             paths=list(sys.path),
-            sources=source_of(program),
             options=options,
             modules=set(find_loaded()),
             job=job,

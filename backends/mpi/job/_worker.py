@@ -8,7 +8,6 @@ guard dies, the kernel kills the rank too (on Linux).
 from __future__ import annotations
 
 import faulthandler
-import linecache
 import os
 import pickle
 import signal
@@ -195,9 +194,6 @@ class _RankProcess:
 
     def _run(self, spec: JobSpec, world: MPI.Intracomm) -> None:
         """Run a job on ``world``, and report the outcome or the failure."""
-        # Tracebacks can then show the lines of a program that has no file, as in a notebook.
-        for name, lines in spec.sources.items():
-            linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
         # The ranks must find the modules that the driver can import.
         sys.path[:] = [path for path in spec.paths if path not in sys.path] + sys.path
         # Only rank 0 reports its module-level values, which the driver compares with its own.

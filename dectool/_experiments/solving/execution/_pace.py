@@ -20,6 +20,7 @@ from dectool.communicator.altered._access import unaltered
 from dectool.communicator.operations._membership import Membership
 
 if TYPE_CHECKING:
+    from dectool._experiments.solving.execution._deferred_interrupt import DeferredInterrupt
     from dectool.algorithms import State
 
 Step = Callable[[int, "State"], "State"]
@@ -29,15 +30,19 @@ Observe = Callable[[int, "State"], None]
 def by_steps(
     comm: Communicator,
     step: Step,
-    observe: Observe,
+    observe: Callable[..., None],
     state: State,
     *,
     first: int,
     stop: int,
     record_every: int,
     fresh: bool,
+    interrupt: DeferredInterrupt | None,
 ) -> None:
-    """Do steps ``first`` to ``stop``; observe a fresh state, and every ``record_every``-th one."""
+    """Do steps ``first`` to ``stop``; observe a fresh state, and every ``record_every``-th one.
+
+    After Ctrl-C, the last state is observed like one that a scheduler's signal saves.
+    """
     begun = comm._operations.enter(first)
     if fresh and begun == 0:
         observe(0, state)
@@ -45,7 +50,11 @@ def by_steps(
         if k > begun:
             comm._operations.enter(k)
         state = step(k, state)
-        if (k + 1) % record_every == 0 or k + 1 == stop:
+        is_regular = (k + 1) % record_every == 0 or k + 1 == stop
+        if interrupt is not None and interrupt.is_due(k + 1):
+            observe(k + 1, state, is_saved=True, is_extra=not is_regular)
+            return
+        if is_regular:
             observe(k + 1, state)
 
 
