@@ -130,7 +130,7 @@ def _save(
                 return f"{divergence} after {step} steps"
         strategy = _serialization.identity(optimizer._strategy)
         about = {"ranks": comm.size, "strategy": strategy, "step": step, "owner": owner}
-        _keep_earlier_version(directory, comm)
+        group.run(lambda: _keep_earlier_version(directory, comm))
         commit(group, directory, *captured[0], about)
         return None
 
@@ -155,14 +155,15 @@ def _keep_earlier_version(directory: Path, comm: Communicator) -> None:
     is_process = ops.site is not None or _file_routes.active is not None
     if not is_process or ops.training is None or ops.training.restarted_at is None:
         return
+    names = []
     with suppress(OSError, DataError):  # the save reports those, on all ranks
         if (manifest := _manifest.read_manifest(directory)) is None:
             return
-        names = []
         for name in filter(None, [*manifest.files, manifest.frozen, _manifest.MANIFEST]):
             # A file may still be staged, or be on another node.
             places = os.path.join(manifest.staging, name), name
             names += [place for place in places if (directory / place).exists()][:1]
+    if names:
         versions.keep_files(os.path.realpath(directory), names, ops.training.restarted_at)
 
 

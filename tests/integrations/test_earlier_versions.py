@@ -12,7 +12,8 @@ import pytest
 import safetensors.torch
 import torch
 
-from dectool._training.replay._earlier_versions import is_version, versions
+from dectool._training.replay._earlier_versions import EarlierVersions, is_version, versions
+from dectool.errors import DataError
 from tests.integrations.launch import DECTOOL, call, written
 from tests.integrations.test_replay import contents, rank as rank
 
@@ -82,7 +83,7 @@ def test_the_oldest_and_the_two_newest_versions_stay(rank, caplog):
 
 
 @pytest.mark.slow
-def test_changes_that_keep_no_version(rank, caplog):
+def test_changes_that_keep_no_version(rank):
     longest = "x" * 255
     for name in ("log", "step-1.pt", "last.pt", longest):
         write(1, name)
@@ -94,10 +95,26 @@ def test_changes_that_keep_no_version(rank, caplog):
         os.replace("missing", "last.pt")
     with pytest.raises(NotADirectoryError):
         os.rmdir("last.pt")
-    write(2, longest)
+    with pytest.raises(DataError, match="earlier version cannot be kept"):
+        write(2, longest)
     rank.train()
-    assert contents() == {"log": b"12", "last.pt": b"1", longest: b"2"}
-    assert "cannot keep the earlier version" in caplog.text
+    assert contents() == {"log": b"12", "last.pt": b"1", longest: b"1"}
+
+
+def test_a_checkpoint_in_a_read_only_parent_keeps_its_version_inside(tmp_path, monkeypatch):
+    write(1, tmp_path / "manifest")
+    monkeypatch.setattr(os, "access", lambda path, mode: False)
+    EarlierVersions().keep_files(str(tmp_path), ["manifest"], time.time() + 1)
+    assert [path.read_text() for path in tmp_path.glob("*.earlier-*/manifest")] == ["1"]
+
+
+def test_a_checkpoint_whose_version_cannot_be_kept_is_refused_each_time(tmp_path):
+    folder = tmp_path / ("x" * 255)
+    write(1, folder / "manifest")
+    kept = EarlierVersions()
+    for _ in range(2):
+        with pytest.raises(DataError, match="earlier version cannot be kept"):
+            kept.keep_files(str(folder), ["manifest"], time.time() + 1)
 
 
 @pytest.mark.slow

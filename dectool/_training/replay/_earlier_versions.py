@@ -4,7 +4,7 @@ A restart resets the variables that are not registered, such as a best loss, so 
 replace its best model by a worse one. An *earlier* path was last modified before ``restarted_at``,
 a wall-clock time [s], and this process has not replaced it yet.
 
-Invariant: no error in keeping a version reaches the program.
+Invariant: a path whose version cannot be kept is not replaced, unless the disk has no room for both.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import TypeVar, final
+
+from dectool.errors import DataError
 
 _T = TypeVar("_T")
 _logger = logging.getLogger("dectool.elastic")
@@ -62,6 +64,13 @@ def _read_time(path: str) -> float:
     with suppress(OSError):
         return os.path.getmtime(path)
     return float("inf")
+
+
+def _refuse(path: str, error: OSError) -> DataError:
+    return DataError(
+        f"the restarted program would replace {path}, whose earlier version cannot be kept: "
+        f"{error}. Move it away, or write to another path"
+    )
 
 
 def _is_out_of_space(error: Exception) -> bool:
@@ -126,13 +135,18 @@ class EarlierVersions:
         """Keep a version of a directory that stays in use, with hard links to some of its files.
 
         The last file dates the version, so ranks that share the directory make only one.
+
+        Raises:
+            DataError: The version cannot be created.
         """
         self.watch(folder)
         last = os.path.join(folder, names[-1])
         if folder in self._replaced or not _predates(last, restarted_at):
             return
-        self._replaced.add(folder)
-        version = _name_version(folder, min(_read_time(last), restarted_at))
+        # The parent of a mounted volume may be read-only.
+        is_beside = os.access(os.path.dirname(folder), os.W_OK)
+        stem = folder if is_beside else os.path.join(folder, os.path.basename(folder))
+        version = _name_version(stem, min(_read_time(last), restarted_at))
         try:
             os.mkdir(version, os.stat(folder).st_mode)
             for name in names:
@@ -142,18 +156,25 @@ class EarlierVersions:
                 except OSError:
                     shutil.copyfile(*paths)
         except FileExistsError:
-            return
+            pass
         except OSError as error:
             shutil.rmtree(version, ignore_errors=True)
-            _logger.warning("cannot keep the earlier version of %s: %s", folder, error)
+            if not _is_out_of_space(error):
+                raise _refuse(folder, error) from error
+            _logger.warning("kept no earlier version of %s, since a save needs its space", folder)
         else:
-            self._keep(folder, version)
+            self._keep(stem, version)
+        self._replaced.add(folder)
 
     def _is_own(self, path: str) -> bool:
         return path in self._replaced and path not in self._origins
 
     def _set_aside(self, path: str, restarted_at: float) -> str | None:
-        """Rename a path if it is an earlier one, and return its new name."""
+        """Rename a path if it is an earlier one, and return its new name.
+
+        Raises:
+            DataError: It cannot be renamed.
+        """
         if self._is_own(path) or is_version(path) or not _predates(path, restarted_at):
             return None
         version = _name_version(self._origins.get(path, path), restarted_at)
@@ -165,7 +186,7 @@ class EarlierVersions:
         except FileNotFoundError:
             pass
         except OSError as error:
-            _logger.warning("cannot keep the earlier version of %s: %s", path, error)
+            raise _refuse(path, error) from error
         return None
 
     def _keep(self, path: str, version: str) -> None:

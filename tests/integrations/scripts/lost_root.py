@@ -26,7 +26,10 @@ for _ in range(7):
     filled = [k if k in live else live[0] for k in range(3)]
     dist.broadcast(x := mine.clone(), 0)
     dist.broadcast_object_list(word := ["a" * rank], 0)
-    dist.scatter(part := mine.clone(), None if rank else [mine * k for k in (5, 6, 7)], 0)
+    try:
+        dist.scatter(part := mine.clone(), None if rank else [mine * k for k in (5, 6, 7)], 0)
+    except dectool.errors.PeerLostError:
+        part = None
     dist.scatter_object_list(item := [None], None if rank else ["a", "bb", "ccc"], 0)
     dist.gather(mine, rows := [mine * 0 for _ in range(3)] if rank == 2 else None, 2)
     dist.gather(mine, None if rank else [mine * 0 for _ in range(3)], 0)
@@ -54,7 +57,7 @@ for _ in range(7):
     assert torch.cat(gathered).tolist() == [k + 1 for k in filled]
     assert x == live[0] + 1
     assert word == ["a" * live[0]]
-    assert part == (5 + rank if 0 in live else 0)
+    assert part == (5 + rank if 0 in live else None)
     assert item == (["a", "bb", "ccc"][rank : rank + 1] if 0 in live else [None])
     assert everyone == ["c" * k for k in filled]
     assert share == sum(k + 1 for k in live) * 10**rank

@@ -23,7 +23,7 @@ from dectool._training._torch_compat import (
     in_ddp_optimizer_hook,
 )
 from dectool.communicator import Communicator, Request, _stop
-from dectool.errors import ArgumentError
+from dectool.errors import ArgumentError, PeerLostError
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.clock import _clock
@@ -399,6 +399,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         sources: Sequence[int] | None = None,
         *,
         substitute: bool = False,
+        is_required: bool = False,
     ) -> AsyncOperation:
         """Send tensors of any sizes to some ranks, and receive those of others.
 
@@ -409,6 +410,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
             sends: The tensors by destination.
             sources: Default: all ranks.
             substitute: Whether a lost source gives the first survivor's tensor, instead of zeros.
+            is_required: Whether a lost source raises a ``PeerLostError`` instead.
         """
         me = self.comm.rank
         senders = range(self.comm.size) if sources is None else sources
@@ -428,6 +430,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
         def finish(received: dict[int, Tensor]) -> list[Tensor]:
             """Return a tensor for each source, with a replacement for those that are lost."""
+            if is_required and not received:
+                raise PeerLostError(
+                    f"scatter has no data, since its root, rank {senders[0]}, is lost; let each "
+                    "rank load its own part"
+                )
             return [
                 received[k]
                 if k in received
@@ -489,7 +496,8 @@ class ScriptProcessGroup(dist.ProcessGroup):
             return AsyncOperation(outputs, [], lambda _: recorded)
         for dest, x in sends.items():
             record.write([x], dest)
-        return self._exchange(outputs, sends, [opts.rootRank])
+        is_real = not _dry_calls.is_alone(comm)  # the result of a dry step is discarded
+        return self._exchange(outputs, sends, [opts.rootRank], is_required=is_real)
 
     @_operation
     def alltoall(self, outputs: _Tensors, inputs: _Tensors, opts: object = None) -> AsyncOperation:
