@@ -157,6 +157,16 @@ def test_a_script_on_mpi(tmp_path):
 
 @linux
 @pytest.mark.nightly
+def test_a_script_that_keeps_the_process_group_of_pytorch(tmp_path, monkeypatch):
+    monkeypatch.setitem(ENV, "DECTOOL_DEVICE", "gloo")  # as on GPUs
+    text = "\n    import torch; torch.distributed.init_process_group('gloo')" + REPORT
+    output = call(*DECTOOL, written(tmp_path, text), "-n", 2, "--backend", "mpi")
+    # Each rank has a port of Gloo, and rank 0 the store.
+    assert parse_reports(output) == [["127.0.0.1"] * 2, ["127.0.0.1"]]
+
+
+@linux
+@pytest.mark.nightly
 def test_the_torch_transport():
     def program(comm):
         import torch

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, cast, final
 
 from dectool._runtime._init import torchrun_variables
 from dectool._runtime._nodes import Nodes
+from dectool._runtime._port import serve_on_loopback
 from dectool._utils._torch_versions import noting_untested_torch
 from dectool.communicator import Communicator, _ambient, _shelter, _stop, when_imported
 from dectool.communicator._step_counts import get_counter
@@ -219,6 +220,9 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
     # A launcher's variables describe a real rank; a simulated one has inherited its parent's.
     if "RANK" not in os.environ or options.simulated:
         os.environ.update(torchrun_variables(comm, reachable=rank.own_group, nodes=rank.nodes))
+        if rank.own_group and comm.rank == 0 and os.environ["GROUP_WORLD_SIZE"] == "1":
+            port = int(os.environ["MASTER_PORT"])
+            when_imported("torch", lambda _: serve_on_loopback(port))
     _source.rebind_ranks(comm.rank)
     sys.argv = [options.target, *options.args]
     sys.path.insert(0, _find_root(options))
