@@ -40,27 +40,30 @@ def pack_code(value: Any, changes: Mapping[QualifiedName, Any] | None = None) ->
     The definitions of scripts and notebooks go by value. Modules are imported by the receiver,
     which applies ``changes`` to them; default: those of the modules that the value uses.
     """
-    return _pack_in_parts([value], changes)[0]
+    return _pack_in_parts([value], changes, is_strict=False)[0]
 
 
 def _pack_in_parts(
-    values: Sequence[Any], changes: Mapping[QualifiedName, Any] | None
+    values: Sequence[Any], changes: Mapping[QualifiedName, Any] | None, *, is_strict: bool = True
 ) -> tuple[bytes, int]:
-    """Pickle values that may share objects; also return the length that suffices for the first."""
-    if changes is None:
-        from dectool.backends._jobs._manifest import find_used  # ranks need not import it
+    """Pickle values that may share objects; also return the length that suffices for the first.
 
+    With ``is_strict``, a change that the values use must be picklable. A study needs no error: it
+    finds such a difference on its workers, and then runs in the caller's process.
+    """
+    from dectool.backends._jobs._manifest import find_used  # ranks need not import it
+
+    if changes is None:
         changes = find_used(values).changes
     sent = []
     for name, change in changes.items():
         try:
             sent.append(dumps((name, change)))
         except Exception as error:
-            warnings.warn(
-                f"{'.'.join(name)} was changed, but cannot be sent to other processes "
-                f"({error}); they use the value from its source file",
-                stacklevel=2,
-            )
+            text = f"{'.'.join(name)} was changed, but cannot be sent to other processes ({error})"
+            if is_strict and name[:2] in find_used(values).variables:
+                raise ArgumentTypeError(f"{text}; make this change inside the program") from error
+            warnings.warn(f"{text}; they use the value from its source file", stacklevel=2)
     file = io.BytesIO()
     pickler = pickler_class()(file)
     pickler.files = set()

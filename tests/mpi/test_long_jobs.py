@@ -36,6 +36,36 @@ def launch(tmp_path, code, *args):
     return done.stdout.split()
 
 
+def test_runs_of_a_job_free_their_communicators_and_outlast_a_failed_start(tmp_path):
+    code = """
+    from unittest import mock
+    from mpi4py import MPI
+    import dectool
+    from dectool.backends.mpi.job import _execute
+
+    def list_free():
+        made = [MPI.COMM_WORLD.Dup() for _ in range(8)]
+        numbers = {each.py2f() for each in made}
+        for each in reversed(made):
+            each.Free()
+        return numbers
+
+    def run():
+        return dectool.run(lambda comm: comm.allreduce(1.0), 1, backend="mpi").values[0]
+
+    run()
+    before = list_free()
+    print(sum(run() for _ in range(10)), list_free() == before)
+    with mock.patch.object(_execute, "WindowService", side_effect=MemoryError):
+        try:
+            run()
+        except MemoryError:
+            print("failed")
+    print(run())
+    """
+    assert launch(tmp_path, code) == ["10.0", "True", "failed", "1.0"]
+
+
 LOADING = """
 import multiprocessing, os, signal, subprocess, sys
 import torch

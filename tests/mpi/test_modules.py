@@ -6,6 +6,7 @@ import importlib
 import os
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
@@ -16,6 +17,7 @@ import pytest
 
 import dectool
 from dectool._user_code import _modules
+from dectool.errors import ArgumentTypeError
 
 pytestmark = pytest.mark.slow
 
@@ -177,6 +179,18 @@ def test_a_warning_names_values_that_ranks_compute_differently(
     assert values[0][1] != settings.START
     named = re.findall(r"computed_made_here\.(\w+)", str(caught[0].message))
     assert named == ["SEED", "UNCHANGED", "START"]
+
+
+def test_a_change_that_cannot_be_sent_raises_if_the_program_uses_it(
+    load: Load, cluster: dectool.Cluster
+) -> None:
+    settings: Any = load("locked_here", SETTINGS)
+    lock = threading.Lock()
+    settings.double = lambda x: lock.locked()
+    with pytest.raises(ArgumentTypeError, match=r"locked_here\.double was changed.*lock"):
+        cluster.run(lambda comm: settings.state())
+    with pytest.warns(UserWarning, match=r"locked_here\.double was changed"):
+        assert cluster.run(lambda comm: comm.rank, 2).values == [0, 1]
 
 
 VERSION = "def program(comm):\n    return 'version {}'\n\nLIMIT = {}\n"

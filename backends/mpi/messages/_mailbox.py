@@ -64,7 +64,6 @@ class MPIMailbox:
         self._incoming: dict[int, deque[IncomingMessage]] = {}  # partly received, by source
         self._received_packets = 0  # grows while data arrive, which restarts a wait's timeout
         self.sends = SendQueue(comm)
-        self.release_sent = self.sends.advance
         # Called with the source and content of each control message of the deadlock detection.
         self.on_note: Callable[[int, Any], None] = lambda source, note: None
         # The step count of each rank that has told of its script's end.
