@@ -316,7 +316,7 @@ def test_frozen_weights_exist_once_and_a_returned_model_has_its_own():
         ({"dataset": [{"input": x} for x in INPUTS]}, "returns no loss.*compute_loss"),
         ({"dataset": {"input": INPUTS}}, "a dict for each sample"),
         ({"dataset": (INPUTS, INPUTS, LABELS)}, "must be a pair.*compute_loss"),
-        ({"dataset": lambda rank: []}, r"dataset\(0\) has no samples"),
+        ({"dataset": lambda rank: []}, "no samples for any rank"),
         ({"dataset": lambda rank: (INPUTS, LABELS + rank)}, "labels from 1 to 3"),
         ({"n": None}, "number of ranks as n="),
         ({"partition": "by_class"}, "omit partition"),

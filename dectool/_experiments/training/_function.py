@@ -69,7 +69,7 @@ class TrainingFunction(Trainable):
             is_logged = settings.get("backend", "sim") == "sim"
             with (
                 logging_run(has_processes=False) if is_logged else nullcontext() as log,
-                use_study_seeds([settings["seed"]]),
+                use_study_seeds([settings.get("seed", 0)]),
             ):
                 result = run(_follow_inputs, args=(self.train, strategy, dict(values)), **settings)
         finally:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Si
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple, final
+from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,6 @@ from dectool._user_code._caches import (
     has_lost_source,
 )
 from dectool._user_code._files import ReadFiles
-from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._inputs import Change
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
@@ -26,6 +25,9 @@ from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems.data._names import Names, align, find_names, unite
 from dectool.problems.objectives._overlap import Sketch, check_overlap, sketch_samples
+
+if TYPE_CHECKING:
+    from dectool._user_code._generators import OwnGenerators
 
 NO_SAMPLES = "the function that loads the shards returns no samples for any rank"
 
@@ -225,6 +227,8 @@ class Loader(CacheOwner):
         from dectool.communicator._generators import seed_globals  # it imports the compressors
 
         if self._generators is None:
+            from dectool._user_code._generators import OwnGenerators  # it imports all compressors
+
             self._generators = OwnGenerators(self.function, self.seed)
         try:
             self._generators.turn(holder)
