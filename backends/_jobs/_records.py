@@ -128,6 +128,9 @@ class WallClock(Clock):
             StopRun: The observer has ended the run.
         """
 
+    def keep_work(self, steps: int, gradients: int, rounds: int) -> None:
+        """Keep the rank's counters where they outlive it, if the run goes on after a crash."""
+
     def get_sent(self, record: int) -> tuple[int, int]:
         """Return the messages and payload bytes that belong in the record being taken."""
         return self.sent if self.alarm is None else self.alarm.get_sent(record)

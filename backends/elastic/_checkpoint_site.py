@@ -66,6 +66,7 @@ class CheckpointSite:
         self.options = options.checkpoints
         self.command = options.command or Command("run", {})
         self.script_hash = self.command.hash_code([self.command.script])[self.command.script]
+        self.inputs = worker.host.inputs
         self.directory = find_run_directory(options)
         self.has_stopped = False
         self.save_at = 0  # the highest step that a member has proposed for a checkpoint

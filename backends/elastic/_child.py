@@ -41,6 +41,11 @@ from dectool.topology._study_seed import use_study_seeds
 PROGRESS = struct.Struct("qq")
 """A worker's number and steps, in a nameless file that the launcher reads after it has died."""
 
+WORK = struct.Struct("5q")
+"""The counts of :meth:`WorkerProcess.record_work`, in the same file."""
+WORK_AT = PROGRESS.size + 8
+"""Their offset, behind the steps that the slot's workers have taken at their own pace [byte]."""
+
 Ending = Literal["returned", "stopped", "failed", "refused", "late", "cut off", "left", "dismissed"]
 """How a worker has ended.
 
@@ -135,6 +140,9 @@ class _LauncherConnection(WorkerProcess, logging.Handler):
     def record_own_steps(self, steps: int) -> None:
         os.pwrite(self._progress_file, (self.earlier_steps + steps).to_bytes(8), PROGRESS.size)
 
+    def record_work(self, *counts: int) -> None:
+        os.pwrite(self._progress_file, WORK.pack(*counts), WORK_AT)
+
     def was_terminated(self) -> bool:
         return self._signals.read()
 
@@ -189,6 +197,7 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
     worker = None
     try:
         assign_gpu(assignment.local_rank)
+        launcher.inputs.watch()  # before the job imports the user's modules
         program, args, settings = unpack_job(assignment.job)
         if assignment.local_rank == 0 and (other := assignment.manifest.find_differences()):
             logging.getLogger("dectool").warning(

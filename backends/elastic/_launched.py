@@ -127,6 +127,7 @@ class LaunchedWorker(WorkerProcess):
             self._rank = rank
             local_rank = int(env["LOCAL_RANK"])
             settings = settings._replace(size=size)
+            self.inputs.watch()
             self._worker = Worker(
                 rank, local_rank, options, settings, location, token, self._directory, self
             )

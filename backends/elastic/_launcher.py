@@ -31,7 +31,15 @@ from dectool.backends._jobs._forkserver import ForkServer, preload_libraries
 from dectool.backends._jobs._pack import unpack_values
 from dectool.backends._jobs._records import StepRecord, observation
 from dectool.backends._jobs._trace import TraceRecorder, merged_trace
-from dectool.backends.elastic._child import PROGRESS, Assignment, Ending, RankResult, run_child
+from dectool.backends.elastic._child import (
+    PROGRESS,
+    WORK,
+    WORK_AT,
+    Assignment,
+    Ending,
+    RankResult,
+    run_child,
+)
 from dectool.backends.elastic._child_process import ChildProcess, describe_exit
 from dectool.backends.elastic._departure import RECOVERED, RemainingRun
 from dectool.backends.elastic._errors import LeftBehindError
@@ -106,6 +114,7 @@ class Launcher:
         self._kill_at: float | None = None
         self._last_observed_step = -1
         self._sent: dict[ChildProcess, tuple[int, int]] = {}  # messages and bytes, as last observed
+        self._last_work: dict[ChildProcess, tuple[int, ...]] = {}  # of ended workers, until counted
         self._observer_stops = False  # whether the observer has ended the run
         self._dead: list[ChildProcess] = []  # ended, with records yet to reach the observer
         self._has_ended = threading.Event()
@@ -228,6 +237,7 @@ class Launcher:
         # Reset the slot's progress; start -1 means "not registered yet". Otherwise an early death
         # would be recorded for the slot's previous worker.
         os.pwrite(self._progress[rank], PROGRESS.pack(-1, 0), 0)
+        os.pwrite(self._progress[rank], bytes(WORK.size), WORK_AT)
         launcher_end, worker_end = socket.socketpair()
         # The observer waits for this worker from the start only if it has seen no step yet.
         process = ChildProcess(
@@ -414,6 +424,7 @@ class Launcher:
         rank = process.rank
         # Its records for the observer may not have been passed on yet.
         self._dead.append(self._processes.pop(rank))
+        self._last_work[process] = WORK.unpack(os.pread(self._progress[rank], WORK.size, WORK_AT))
         process.connection.close()
         kind = process.ending
         value = process.outcome
@@ -529,8 +540,12 @@ class Launcher:
                     records[process.rank] = record
                     self._sent[process] = record.messages, record.bytes
                 seen = observation(records)
-                if not observer.waits:  # what lost workers have sent stays in the counts
-                    seen.messages, seen.bytes = map(sum, zip(*self._sent.values(), strict=True))
+                # What a lost worker has done stays in the counts, also after its last record.
+                for process in [p for p in self._last_work if not (p.records or p in at_step)]:
+                    *counts, messages, sent = self._last_work.pop(process)
+                    self._sent[process] = max(self._sent.get(process, (0, 0)), (messages, sent))
+                    seen.ended += ((process.rank, *counts),)
+                seen.messages, seen.bytes = map(sum, zip(*self._sent.values(), strict=True))
                 self._last_observed_step = step
                 self._observer_stops = observer.collect(seen)
             answered = list(at_step) if observer.live else []

@@ -88,6 +88,10 @@ class ElasticClock(WallClock):
         """Messages and payload bytes that this worker has sent."""
         return self._worker.mailbox.messages, self._worker.mailbox.bytes
 
+    def keep_work(self, steps: int, gradients: int, rounds: int) -> None:
+        """Write the counters to the file that the launcher reads when this worker has ended."""
+        self._worker.host.record_work(steps, gradients, rounds, *self.sent)
+
     @property
     def has_stopped(self) -> bool:
         """Whether the launcher has ended the run; a peer that has finished has heard so first."""

@@ -86,8 +86,8 @@ def run_site(
         # "auto" means that neither --resume nor --restart was given, so the command is first
         # compared with the one that wrote the checkpoints.
         if options.command is not None and options.checkpoints.resume == "auto":
-            run_directory.check_command(options.command, settings.size)  # before the program runs
-            run_directory.warn_of_values(options.command)
+            changed = run_directory.list_changed_values(options.command)
+            run_directory.check_command(options.command, settings.size, changed)
         directory = stack.enter_context(create_private_directory())
         # A run on one machine keeps its keys in a file, and needs no server.
         if not options.join:

@@ -9,9 +9,10 @@ from __future__ import annotations
 import abc
 import time
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import NoReturn, final
 
+from dectool._user_code._run_inputs import RunInputs
 from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.devices import Session, has_device, own_device
 from dectool.backends.elastic import _rendezvous
@@ -62,6 +63,11 @@ class WorkerProcess(abc.ABC):
     def end(self, *, restarts: bool) -> NoReturn:
         """End the process at once."""
 
+    @cached_property
+    def inputs(self) -> RunInputs:
+        """What the program reads, once the process has begun to watch it."""
+        return RunInputs()
+
     def record_progress(self, start: int, steps: int) -> None:  # noqa: B027 (only a launcher keeps them)
         """Keep the worker's number and its steps where they outlive it."""
 
@@ -70,6 +76,9 @@ class WorkerProcess(abc.ABC):
 
     def record_own_steps(self, steps: int) -> None:  # noqa: B027 (as above)
         """Keep the steps that the worker has taken at its own pace, for its successor."""
+
+    def record_work(self, *counts: int) -> None:  # noqa: B027 (as above)
+        """Keep the worker's steps, gradients, rounds, messages and bytes, for the observer."""
 
     def was_terminated(self) -> bool:
         """Return whether the process has received SIGTERM; called in every step."""

@@ -15,7 +15,6 @@ import os
 import re
 import shutil
 import time
-import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -31,14 +30,16 @@ FORMAT = 2
 
 RECORD = "run.json"
 MANIFEST = "checkpoint.json"
+INPUTS = "inputs-"
+"""Begins the name of the file that lists what a rank has read; the rank follows."""
 FORMAT_1_FILE = re.compile(r"run-([0-9a-f]{12})-step-(\d+)\.safetensors")
 
 RESUME = "--resume (resume='force')"
 RESTART = "--restart (resume=False)"
 
 VALUE = "value of "
-"""Begins the name of a variable in :attr:`Command.sent_code`. A change of one does not stop a run,
-since a variable such as a start time differs at every start."""
+"""Begins the name of a variable in :attr:`Command.sent_code`. Only a launcher compares those, since
+its workers all get the values that it had at its start."""
 
 UNSAVED = "has not saved step"
 """Part of each log message about a failed save, by which a launcher recognizes it."""
@@ -221,32 +222,27 @@ class RunDirectory:
         others.sort(key=lambda other: _read_time(other[0]), reverse=True)
         return [text for _, text in others]
 
-    def check_command(self, command: Command, workers: int) -> None:
-        """Raise an ``ArgumentError`` if it holds an unfinished run of another command."""
+    def check_command(self, command: Command, workers: int, edits: Sequence[str] = ()) -> None:
+        """Raise an ``ArgumentError`` if it holds an unfinished run of another command.
+
+        ``edits`` names the inputs that the caller has found to differ from the run's.
+        """
         record = self.read_record()
         newest = self.find_newest()
         if record is None or newest is None or record.finished:
             return
-        if differences := record.list_differences(command, workers):
+        differences = record.list_differences(command, workers)
+        if differences := differences + [f"another {name}" for name in edits[:3]]:
             raise self.ask(newest.step, f"with {' and '.join(differences)}")
 
-    def warn_of_values(self, command: Command) -> None:
-        """Warn if it holds an unfinished run whose code has read other values."""
+    def list_changed_values(self, command: Command) -> list[str]:
+        """Return the Python variables of a command that had other values in the run."""
         record = self.read_record()
-        if record is None or record.finished or self.find_newest() is None:
-            return
-        changed = [
-            name.removeprefix(VALUE)
+        return [
+            name
             for name, digest in command.sent_code.items()
-            if name.startswith(VALUE) and record.code.get(name, digest) != digest
+            if record and name.startswith(VALUE) and record.code.get(name, digest) != digest
         ]
-        if changed:
-            warnings.warn(
-                f'run "{self.path.name}" resumes, although the value of {", ".join(changed)} has '
-                f"changed. If that affects training, pass {RESTART} to start from step 0",
-                RuntimeWarning,
-                stacklevel=2,
-            )
 
     def ask(self, step: int, difference: str) -> ResumeError:
         """Return the error for a run that may or may not be the one that the user means."""
@@ -341,7 +337,7 @@ class RunDirectory:
         """Delete the directory, and then its parent, unless they have a checkpoint."""
         with suppress(OSError):
             names = list_names(self.path)
-            if names and {*names} <= {RECORD, _LOCK}:
+            if names and all(name in (RECORD, _LOCK) or name.startswith(INPUTS) for name in names):
                 shutil.rmtree(self.path, ignore_errors=True)
                 self.path.parent.rmdir()
 

@@ -70,9 +70,10 @@ class Elastic(BaseCluster):
         name: The name of that directory; default: one from the program and its arguments. The name
             of a live run is refused; an unnamed second run instead warns, and keeps no checkpoints.
         checkpoint_every: Time [s] between checkpoints. One is also written when a site stops early.
-        resume: Whether a run continues from its checkpoint. With ``True``, another script, number
-            of workers or learning rate raises an error, and a finished run is followed by a new
-            one; ``"force"`` continues in both cases. ``False`` sets the checkpoint aside.
+        resume: Whether a run continues from its checkpoint. With ``True``, another script, input
+            file, variable, number of workers or learning rate raises an error, and a finished run
+            is followed by a new one; ``"force"`` continues in both cases. ``False`` sets the
+            checkpoint aside.
 
     Raises:
         ArgumentError: An argument is invalid.
@@ -130,8 +131,7 @@ class Elastic(BaseCluster):
         - If only absent sites hold the checkpoint, the run waits for them. A late site with a later
           step joins the others at their step, unless they have begun anew; it then needs
           ``resume=False``.
-        - A rank that restarts with edited code does not rejoin. If only a variable that the program
-          reads has changed, the run resumes with a warning.
+        - A rank that restarts with edited code or edited input files does not rejoin.
 
     Example:
         >>> import dectool

@@ -16,7 +16,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import CodeType, FrameType
 from typing import Any, final
@@ -41,7 +41,12 @@ _HASHED_TO_STORE = 1 << 30
 _NO_DATA = ("/proc/", "/sys/", os.path.join(os.path.dirname(os.path.dirname(__file__)), ""))
 _ABSENT = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
 _EVENTS = frozenset({"open", "sqlite3.connect", "os.rename", *EVENTS})
-_READERS = ("dectool._io", "dectool.problems.data", "dectool.topology.io")
+_READERS = (
+    "dectool._io",
+    "dectool.problems.data",
+    "dectool.topology.io",
+    "dectool._training.replay",
+)
 """The packages that read a file for their caller."""
 
 _watching: list[ReadFiles] = []  # not a context variable, since a loader may read in threads
@@ -53,6 +58,8 @@ class ReadFiles:
 
     Args:
         only_users: Whether to leave out what dectool and imports read, for a block with a run.
+        with_sources: Whether a Python file counts if the user's code opens it, as for ``exec``.
+        on_change: Gets the path and the digest of each new input, and ``None`` for each write.
 
     Attributes:
         digests: The digest that each of them, or a search, had at first, by path.
@@ -64,15 +71,25 @@ class ReadFiles:
         "_folder",
         "_missing",
         "_names_left",
+        "_on_change",
         "_only_users",
         "_other_threads",
         "_relative",
         "_skipped",
+        "_with_sources",
         "digests",
         "is_partial",
     )  # fmt: skip
 
-    def __init__(self, *, only_users: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        only_users: bool = False,
+        with_sources: bool = False,
+        on_change: Callable[[str, str | None], None] | None = None,
+    ) -> None:
+        self._with_sources = with_sources
+        self._on_change = on_change
         self.digests: dict[str, str] = {}
         self.is_partial = False
         self._only_users = only_users
@@ -156,7 +173,12 @@ class ReadFiles:
 
     def _note_variable(self, path: str, digest: str) -> None:
         self.digests.setdefault(path, digest)
+        self._announce(path, digest)
+
+    def _announce(self, path: str, digest: str) -> None:
         note_input(path, digest)
+        if self._on_change is not None:
+            self._on_change(path, digest)
 
     def _note_read(self, name: str, event: str, caller: FrameType) -> None:
         if self.is_partial and len(self.digests) >= MOST_FILES:
@@ -164,7 +186,9 @@ class ReadFiles:
         path = _locate(name)
         if path in self.digests or path in self._skipped:
             return
-        if path.endswith((".py", ".pyc")) or path.startswith(_NO_DATA):
+        # Python reads a source through tokenize to print a warning or a traceback.
+        counts_source = self._with_sources and caller.f_globals.get("__name__") != "tokenize"
+        if (path.endswith((".py", ".pyc")) and not counts_source) or path.startswith(_NO_DATA):
             return
         is_missing = event == "open" and not os.path.exists(path)
         is_search = event in EVENTS
@@ -185,7 +209,7 @@ class ReadFiles:
         else:
             self._note_contents(path)
         if path in self.digests:
-            note_input(path, self.digests[path])
+            self._announce(path, self.digests[path])
 
     def _note_search(self, search: str) -> None:
         if self._names_left < 0:
@@ -209,6 +233,8 @@ class ReadFiles:
     def _note_write(self, path: str) -> None:
         self.digests.pop(path, None)
         self._skipped.add(path)
+        if self._on_change is not None:
+            self._on_change(path, None)
 
 
 @functools.cache

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 import typer
 
 import dectool
-from dectool._runtime._command import describe_script
+from dectool._runtime._command import describe_script, hash_used
 from dectool._runtime._run import DETECTION
 from dectool._user_code._loading import annotate_errors, extend_path, import_file
 from dectool._utils._optional import require
@@ -196,11 +196,6 @@ def run(
         workers = ranks_per_worker, worker_topology
         what = module and file, args, function, strategy, compat, workers, curve, trace
         _elastic.set_fingerprint(chosen, Path(source).read_bytes(), *what)
-        if not is_script:
-            command = describe_script(source, args, function=function, seed=seed)
-            # Workers get this file's code from the launcher, so a later edit does not reach them.
-            command = command._replace(script="", sent_code=command.hash_code([command.script]))
-            chosen = chosen._with_command(command)
         ending = _elastic.report_ending(as_json=as_json, debug=debug)
     # With --json, standard output must hold only JSON, so the ranks print to standard error.
     with ending, redirect_stdout(sys.stderr) if as_json else nullcontext(), _elastic.print_log():
@@ -252,6 +247,11 @@ def _call(
     """Run a function defined in a file on every rank."""
     with extend_path(file), annotate_errors(file), _set_argv(argv):
         program = _bind_argv(_find_function(file, function), argv, backend)
+        if not isinstance(backend, str):
+            command = describe_script(file, argv[1:], function=function, seed=settings["seed"])
+            # Workers get this file's code and values from the launcher, so no edit reaches them.
+            sent_code = command.hash_code([command.script]) | hash_used(program, ())
+            backend = backend._with_command(command._replace(script="", sent_code=sent_code))
         return dectool.run(program, backend=backend, **settings)
 
 

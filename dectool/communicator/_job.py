@@ -20,6 +20,8 @@ class Observation:
         time: Latest clock of all ranks [s].
         bytes: Payload bytes sent by all ranks so far.
         messages: Messages sent by all ranks so far.
+        ended: The rank, steps, gradients and rounds of each process that has ended since the
+            previous observation.
     """
 
     step: int
@@ -29,6 +31,7 @@ class Observation:
     time: float
     messages: int
     bytes: int
+    ended: tuple[tuple[int, ...], ...] = ()
 
 
 class Observer(Protocol):

@@ -158,6 +158,7 @@ class ElasticRun:
         site.command = Command("run", {})
         site.options = SimpleNamespace(every=1.0, resume="auto", name="run")
         site.find_announced.return_value = None
+        site.inputs.list_edits.return_value = []
 
         def program(comm):
             member = mock.Mock(_operations=mock.Mock(site=site))

@@ -4,7 +4,7 @@ A restart resets the variables that are not registered, such as a best loss, so 
 replace its best model by a worse one. An *earlier* path was last modified before ``restarted_at``,
 a wall-clock time [s], and this process has not replaced it yet.
 
-Invariant: a path whose version cannot be kept is not replaced, unless the disk has no room for both.
+Invariant: a path whose version cannot be kept is not replaced, unless the disk is full.
 """
 
 from __future__ import annotations

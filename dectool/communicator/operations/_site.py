@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from dectool._io._run_directory import Command, RunDirectory
+    from dectool._user_code._run_inputs import RunInputs
     from dectool.communicator.operations._operations import Operations
 
 
@@ -85,6 +86,7 @@ class Site(Protocol):
         options: The user's choices.
         command: What the site runs.
         script_hash: That of :attr:`Command.script` when this process began.
+        inputs: The files and environment variables that this process's program reads.
         directory: The run's directory.
     """
 
@@ -92,6 +94,7 @@ class Site(Protocol):
     options: CheckpointOptions
     command: Command
     script_hash: str
+    inputs: RunInputs
     directory: RunDirectory
 
     @property

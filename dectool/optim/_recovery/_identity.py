@@ -144,7 +144,7 @@ class RunIdentity:
                 self._take_directory(group, session)
             else:
                 self._mention_others()
-            self._write_record(session)
+            self._write_record(session, is_new=not self._find_step())
         loaded_steps = [survey.loaded_step for survey in surveys]
         # Only the first rank has asked the store for the latest announced checkpoint.
         return Founding(session, self.mode, has_files, loaded_steps, surveys[0].announced)
@@ -271,7 +271,8 @@ class RunIdentity:
             return
         if record is None and (newest := self._directory.find_newest()) is not None:
             raise self._directory.ask(newest.step, "and has lost the run.json that describes it")
-        self._directory.check_command(self._site.command, self._size)
+        edits = self._site.inputs.list_edits(self._directory.path, self._rank)
+        self._directory.check_command(self._site.command, self._size, edits)
 
     def _set_aside(self, record: RunRecord | None, paths: Sequence[Path], step: int) -> None:
         """Move the checkpoints of an earlier run to another directory, and log how to resume it."""
@@ -305,10 +306,11 @@ class RunIdentity:
                 ", and ".join(fixes),
             )
 
-    def _write_record(self, session: RunSession) -> None:
+    def _write_record(self, session: RunSession, *, is_new: bool) -> None:
         """Write the run's id, settings and hashes of the user's code to the directory.
 
-        A later start compares itself with this record, to tell whether it may resume.
+        A later start compares itself with this record, to tell whether it may resume. If the run
+        ``is_new`` to this directory, the inputs that the rank has listed there are forgotten.
         """
         site = self._site
         command = site.command
@@ -320,6 +322,7 @@ class RunIdentity:
         self._is_recorded = False
         with suppress(OSError):  # each save tries again, and reports the error
             self.restore_record()
+        site.inputs.record(self._directory.path, self._rank, is_new=is_new)
 
     def restore_record(self) -> None:
         """Write the record if that has not succeeded yet, or the user has deleted it."""
@@ -360,7 +363,8 @@ class RunIdentity:
         has asked for a restart.
 
         Raises:
-            ResumeError: The code was edited, or the members have begun anew without this site.
+            ResumeError: The code or an input was edited, or the members have begun anew without
+                this site.
         """
         # The members are the ranks that train already. This rank joins alone, so it logs its own
         # warnings.
@@ -373,11 +377,12 @@ class RunIdentity:
         record = directory.read_record()
         if record is not None and record.id == session.run:
             edits = record.list_edits(self._site.command)
+            edits += self._site.inputs.list_edits(directory.path, self._rank, is_live=True)
             if edits and self.mode == "auto":
                 raise ResumeError(
                     f'run "{directory.path.name}" trains with another {listing(edits)}, so this '
                     f"worker does not rejoin. Undo the edit and start this site again, or stop "
-                    f"the run and pass {RESUME} to continue with the new code"
+                    f"the run and pass {RESUME} to continue with the change"
                 )
         elif paths := self._list_checkpoints():
             step = self._find_step()
@@ -389,7 +394,7 @@ class RunIdentity:
                 )
             self._set_aside(record, paths, step)
         self.retire_later_steps(session)
-        self._write_record(session)
+        self._write_record(session, is_new=record is None or record.id != session.run)
 
 
 def _list_modules(root: str) -> Mapping[str, None]:

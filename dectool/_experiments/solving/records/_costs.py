@@ -70,7 +70,8 @@ class Total:
     """
 
     def __init__(self, size: int, *, fills_in: bool, start: Any = 0) -> None:
-        self._counts = np.full(size, start, np.int64)
+        self._start = np.full(size, start, np.int64)
+        self._counts = self._start.copy()
         self._fills_in = fills_in
         self._total: float = 0
 
@@ -84,6 +85,12 @@ class Total:
         self._counts[ranks] = now
         self._total += increase * size / len(now) if self._fills_in else increase
         return self._total
+
+    def end(self, rank: int, count: int, *, is_back: bool) -> None:
+        """Add the last count of a rank's process; ``is_back`` if another one reports already."""
+        if is_back or not self._fills_in:
+            self._total += max(count - int(self._counts[rank]), 0)
+        self._counts[rank] = self._start[rank]
 
     def restart(self, ranks: np.ndarray[Any, Any]) -> None:
         """Expect the ranks in a mask to count from 0 again."""
@@ -116,6 +123,11 @@ class Costs:
             self._gradients.restart(~alive)
             self._rounds.restart(~alive)
         return self._gradients.update(gradients, alive), self._rounds.update(rounds, alive)
+
+    def end(self, rank: int, gradients: int, rounds: int, *, is_back: bool) -> None:
+        """Add what a process has done after its last record; see :meth:`Total.end`."""
+        self._gradients.end(rank, gradients, is_back=is_back)
+        self._rounds.end(rank, rounds, is_back=is_back)
 
     def add_up(
         self,
