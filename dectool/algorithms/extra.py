@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, final
@@ -10,6 +9,7 @@ from typing import Any, ClassVar, final
 from dectool.algorithms._algorithm import Algorithm, Gradient, State, StepSize
 from dectool.algorithms._needs import STATIC_ABOVE_MINUS_ONE, Needs
 from dectool.communicator import Communicator
+from dectool.errors import ArgumentError
 
 
 @dataclass(frozen=True)
@@ -38,13 +38,10 @@ class KeptGradient(Algorithm):
         if isinstance(last, str):  # a function, of which only the repr is stored
             last = self.at(step - 1).lr
             if not callable(self.lr):
-                warnings.warn(
+                raise ArgumentError(
                     f"the history of {self.name} was created with lr={parameters['lr']} and does "
-                    f"not store its value at step {step - 1}; assuming {last}. If that is wrong, "
-                    f"resume with a function that returns the old step size before step {step} "
-                    "and the new one from there on",
-                    RuntimeWarning,
-                    stacklevel=4,
+                    f"not store its value at step {step - 1}; resume with a function that returns "
+                    f"the old step size before step {step} and the new one from there on"
                 )
         return {**state, "lr_prev": last}
 

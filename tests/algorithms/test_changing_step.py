@@ -92,7 +92,7 @@ def test_a_state_made_with_a_function_goes_on_with_it(name):
     begun = stored_before(solve(made(name, changing), steps=CHANGE), repr(changing))
     resumed = solve(made(name, changing), steps=40, resume=begun)
     assert resumed.x.tobytes() == solve(made(name, changing), steps=40).x.tobytes()
-    with pytest.warns(RuntimeWarning, match="does not store its value at step 7; assuming"):
+    with pytest.raises(dectool.errors.ArgumentError, match="does not store its value at step 7"):
         solve(made(name, LAST), steps=40, resume=begun)
 
 

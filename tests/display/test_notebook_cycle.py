@@ -113,7 +113,7 @@ def test_results_follow_edits_and_survive_interrupts(backend, cell, tmp_path):
         values |= edit
         if edit:
             (tmp_path / "mine.py").write_text(MODULE.format(**values))
-            cell("solve(resume='run.npz')", raises="RuntimeWarning")
+            cell("solve(resume='run.npz')", raises="ArgumentError")
             (tmp_path / "run.npz").unlink()
         cell(f"check(solve(checkpoint='run.npz', checkpoint_every=5), **{values})")
         cell(f"check(solve(resume='run.npz'), **{values})")

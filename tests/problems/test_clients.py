@@ -107,11 +107,12 @@ def test_a_run_on_clients_resumes_bitwise(tmp_path):
     np.testing.assert_array_equal(resumed["gradients"], whole["gradients"])
 
 
-def test_a_resume_with_another_number_of_clients_warns():
+def test_a_resume_with_another_number_of_clients_is_refused():
     first, other = (create_problem(partition="contiguous", clients=count) for count in (1, 2))
-    with pytest.warns(RuntimeWarning) as caught:
+    with pytest.raises(
+        dectool.errors.ArgumentError, match="resume has clients=1, but this run has 2"
+    ):
         call(lambda local: 0, other, steps=2, resume=call(lambda local: 0, first))
-    assert any("resume has clients=1, but this run has 2" in str(w.message) for w in caught)
 
 
 def test_a_named_partition_divides_the_samples_among_the_clients():

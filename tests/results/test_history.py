@@ -181,10 +181,10 @@ def test_saved_without_pickle(history, tmp_path):
         assert json.loads(archive["head"].tobytes())["status"] == "completed"
 
 
-def test_saving_under_the_name_of_a_table_says_how_to_get_one(history, tmp_path):
-    with pytest.warns(RuntimeWarning, match=r"to_pandas\(\).to_csv"):
-        path = history.save(tmp_path / "out.csv")
-    same(History.load(path), history)
+def test_saving_under_the_name_of_a_table_writes_one(history, tmp_path):
+    table = np.genfromtxt(history.save(tmp_path / "out.csv"), delimiter=",", names=True)
+    assert table.dtype.names == tuple(history.records)
+    np.testing.assert_array_equal(table["objective"], history["objective"])
 
 
 def test_a_saved_file_can_be_read_by_others(history, tmp_path):

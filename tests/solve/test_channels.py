@@ -302,9 +302,11 @@ def scaled(x, source, dest, step, factor):
 
 
 @pytest.mark.parametrize("other", [None, identity, functools.partial(scaled, factor=0.9)])
-def test_a_resumed_run_warns_of_another_channel(other) -> None:
+def test_a_resumed_run_refuses_another_channel(other) -> None:
     first = solve("DGD", channel=functools.partial(scaled, factor=0.5), steps=1)
-    with pytest.warns(RuntimeWarning, match=r"resume has channel=scaled\(factor=0.5\), but this"):
+    with pytest.raises(
+        dectool.errors.ArgumentError, match=r"resume has channel=scaled\(factor=0.5\), but this"
+    ):
         solve("DGD", channel=other, resume=first, steps=2)
     with warnings.catch_warnings(action="error"):
         resumed = solve("DGD", channel=other, resume=first, steps=2, check=False)

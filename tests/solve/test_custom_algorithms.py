@@ -291,10 +291,10 @@ def test_a_rank_is_no_batch(backend):
 def test_a_resume_with_other_settings_or_data_is_reported():
     method = algorithms.DGD(0.1)
     half = solve(method, 5, seed=3)
-    with pytest.warns(RuntimeWarning, match="resume has seed=3, but this run has 0"):
+    with pytest.raises(dectool.errors.ArgumentError, match="resume has seed=3, but this run has 0"):
         solve(method, resume=half)
     other = problems.Quadratic.random(N, N, seed=1)
-    with pytest.warns(RuntimeWarning, match="resume ends with the objective"):
+    with pytest.raises(dectool.errors.ArgumentError, match="resume ends with the objective"):
         dectool.solve(method, other, topology=STAR, steps=9, seed=3, resume=half)
 
 

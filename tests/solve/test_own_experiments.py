@@ -194,7 +194,9 @@ def test_among_is_restricted_to_the_survivors():
 def test_among_resumes_and_is_not_forgotten():
     first = solve(among=HONEST, steps=7)
     same_records(solve(among=HONEST[::-1], resume=first), solve(among=HONEST))
-    with pytest.warns(RuntimeWarning, match=r"resume has among=\[1, 2, 4, 5, 6, 7\], but"):
+    with pytest.raises(
+        dectool.errors.ArgumentError, match=r"resume has among=\[1, 2, 4, 5, 6, 7\], but"
+    ):
         solve(resume=first)
     with pytest.raises(ArgumentError, match="run without among="):
         theory.compare(first, theory.predict(algorithms.EXTRA(lr=0.1), quadratic(), RING))

@@ -48,23 +48,29 @@ EDITS = {
 }
 
 
-@pytest.mark.parametrize("part", EDITS)
+def test_a_finished_checkpoint_warns_of_another_start(tmp_path):
+    old = requeue(tmp_path)
+    with pytest.warns(RuntimeWarning, match="x0") as caught:
+        assert requeue(tmp_path, x0=EDITS["x0"]).about == old.about
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize("part", [part for part in EDITS if part != "x0"])
 def test_a_finished_checkpoint_names_the_edited_part(part, tmp_path):
     old = requeue(tmp_path)
-    with pytest.warns(RuntimeWarning, match=part) as caught:
-        assert requeue(tmp_path, **{part: EDITS[part]}).about == old.about
-    assert len(caught) == 1
-    requeue(tmp_path, **{part: EDITS[part]}, check=False)
+    with pytest.raises(dectool.errors.ArgumentError, match=part):
+        requeue(tmp_path, **{part: EDITS[part]})
+    assert requeue(tmp_path, **{part: EDITS[part]}, check=False).about == old.about
     requeue(tmp_path, backend="sim")
 
 
-def test_a_continued_run_warns_once_of_all_parts(tmp_path):
+def test_a_continued_run_names_all_parts_at_once(tmp_path):
     requeue(tmp_path)
     with pytest.warns(RuntimeWarning, match=r"this run has lr=0\.2"):
         requeue(tmp_path, algorithm=algorithms.DGD(0.2), steps=6)
-    with pytest.warns(RuntimeWarning, match="sampler.*algorithm.*problem.*topology") as caught:
+    with pytest.raises(dectool.errors.ArgumentError, match=r"sampler.*algorithm.*problem.*topo"):
         requeue(tmp_path, **EDITS, steps=8)
-    assert len(caught) == 1
+    requeue(tmp_path, **EDITS, steps=8, check=False)
     requeue(tmp_path, **EDITS, steps=10)
 
 
@@ -100,7 +106,7 @@ def test_data_that_cannot_be_hashed_hide_no_edit(tmp_path):
     method = algorithms.DGD(lambda k: table[k] * len(deep))
     requeue(tmp_path, algorithm=method)
     table[3] = 0.2
-    with pytest.warns(RuntimeWarning, match=r"algorithm \(table\)"):
+    with pytest.raises(dectool.errors.ArgumentError, match=r"algorithm \(table\)"):
         requeue(tmp_path, algorithm=method)
 
 
@@ -133,11 +139,10 @@ def test_a_study_stores_a_run_that_starts_from_another(is_file, tmp_path):
     def experiment(method, seed):
         start = path if is_file else dectool.solve(algorithms.DGD(0.1), create(), steps=4)
         graph = topology.star(3)
-        return dectool.solve(algorithms.DGD(0.1), create(), topology=graph, steps=6, resume=start)
+        options = {"topology": graph, "steps": 6, "resume": start, "check": False}
+        return dectool.solve(algorithms.DGD(0.1), create(), **options)
 
-    with pytest.warns(RuntimeWarning, match="topology") as caught:
-        study(experiment, tmp_path / "study")
-    assert not any("not stored" in str(warning.message) for warning in caught)
+    study(experiment, tmp_path / "study")
     assert len([*tmp_path.glob("study/runs/*/result.json")]) == 1
 
 
@@ -186,7 +191,7 @@ def test_stored_runs_outlive_their_data(load, tmp_path):
 def test_a_resume_names_an_edited_shard(load, tmp_path):
     requeue(tmp_path, problem=create(load))
     np.save(tmp_path / "1.npy", shard(1)[::-1])  # the objective is the same
-    with pytest.warns(RuntimeWarning, match=r"problem \(the file .*1\.npy"):
+    with pytest.raises(dectool.errors.ArgumentError, match=r"problem \(the file .*1\.npy"):
         requeue(tmp_path, problem=create(load))
 
 

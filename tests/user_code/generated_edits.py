@@ -12,6 +12,7 @@ import warnings
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 import dectool
 from dectool import algorithms, problems, theory, topology
@@ -187,12 +188,15 @@ def check_repetition(notebook, call, expected):
     assert notebook.list_stored() == stored
 
 
-def check_warning(notebook, parts):
+def check_refusal(notebook, parts):
     """Check that a resume names the edited parts and no other, and delete its checkpoint."""
-    with warnings.catch_warnings(record=True, action="always") as caught:
+    with (
+        warnings.catch_warnings(record=True, action="always") as named,
+        pytest.raises(dectool.errors.ArgumentError, match="resume") as refusal,
+    ):
         notebook.resume()
-    named = [warning for warning in caught if list_named([warning])]
-    (text,) = (str(warning.message) for warning in caught if warning not in named)
+    text = str(refusal.value)
+    assert all(list_named([warning]) for warning in named)
     assert {part for part in ("problem", "topology") if part in text} == parts, text
     (notebook.folder / "run.npz").unlink()
     return named
@@ -227,7 +231,7 @@ def run_session(seed, processes=1):
                     assigned.add(NAMES.get(edit))
             try:
                 if call == "resume" and edited:
-                    caught += check_warning(notebook, edited)
+                    caught += check_refusal(notebook, edited)
                     edited.clear()
                 expected = getattr(Notebook(root, cells), call)()
                 np.testing.assert_equal(getattr(notebook, call)(), expected)

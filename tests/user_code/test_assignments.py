@@ -179,7 +179,7 @@ def test_a_field_that_may_be_read_is_an_edit(setup, read, tmp_path):
     resume(problem, tmp_path, 1)
     scope["args"].other = 1.0
     assert problem.optimum == pytest.approx([2])
-    with pytest.warns(RuntimeWarning, match=r"differs in problem \(other\)"):
+    with pytest.raises(dectool.errors.ArgumentError, match=r"differs in problem \(other\)"):
         resume(problem, tmp_path, 2)
 
 

@@ -346,7 +346,7 @@ def test_shards_whose_source_is_freed_outlive_other_changes_but_no_new_code():
         solve(problem)
 
 
-def test_resume_after_the_source_is_deleted_warns_only_of_other_shards(tmp_path):
+def test_resume_after_the_source_is_deleted_refuses_only_other_shards(tmp_path):
     scope = {"__name__": "__main__", "raw": np.ones((4, 2))}
     problem = from_shards(eval("lambda rank: raw[rank].copy()", scope))
     path = tmp_path / "run.npz"
@@ -357,7 +357,7 @@ def test_resume_after_the_source_is_deleted_warns_only_of_other_shards(tmp_path)
     scope["raw"] = np.zeros((4, 2))
     solve(problem)
     del scope["raw"]
-    with pytest.warns(RuntimeWarning, match="differs in problem"):
+    with pytest.raises(dectool.errors.ArgumentError, match="differs in problem"):
         solve(problem, steps=9, resume=path, **options)
 
 

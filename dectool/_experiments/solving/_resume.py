@@ -1,14 +1,15 @@
-"""Compares a run with the history that it resumes, and warns once of what differs."""
+"""Compares a run with the history that it resumes, and refuses the history of another run."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._identity import METRIC, RECORDS
+from dectool._experiments.solving._identity import DEFINING, METRIC, RECORDS, has_all_keys
 from dectool._experiments.solving._inputs import current_sources
 from dectool._experiments.solving.arguments._among import create_judge
 from dectool._experiments.solving.arguments._checkpoint import (
@@ -20,6 +21,7 @@ from dectool._experiments.solving.arguments._checkpoint import (
 )
 from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, warn
+from dectool.errors import ArgumentError
 from dectool.history import History
 from dectool.metrics import measure
 from dectool.problems.torch._judging import use_model
@@ -39,6 +41,10 @@ _OF_STEPS = (
     "version",
 )
 """The entries of ``about`` that stay those of the history if no step remains."""
+REMEDY = (
+    "pass the same arguments to resume that run, another file to start a new one, or check=False "
+    "if the change is intended"
+)
 
 
 @final
@@ -75,7 +81,7 @@ class Resumption:
         self._objective = self._compare_objective() if checks_objective else None
         keys = get_keys(request.options.resume)
         parts = {}
-        if request.identity is not None and history._identity is not None:
+        if request.place.records_here and history._identity is not None:
             has_x0 = request.resumes_own and not keys  # compare has checked x0, and omits it
             # A run that continues from another file may change a schedule, as it may a number.
             is_same_call = request.resumes_own or self._is_finished
@@ -83,10 +89,8 @@ class Resumption:
             parts = request.identity.continue_from(
                 history._identity, has_x0=has_x0, schedules=schedules
             )
-            # It may also build the problem in another way, which the objective then judges.
-            is_rebuilt = "problem" in parts and not (is_same_call or _is_named(parts["problem"]))
-            if is_rebuilt and checks_objective and not self._objective:
-                del parts["problem"]
+            if not (self._is_finished or has_all_keys(history)):  # the next stage of a run
+                parts.pop("algorithm", None)
         self._has_other_records = parts.pop(RECORDS, None) is not None
         self._metrics = [name for name in request.metrics if METRIC + name in parts]
         self._parts = {name: where for name, where in parts.items() if not name.startswith(METRIC)}
@@ -94,12 +98,10 @@ class Resumption:
             self._metrics = list_edited_metrics(history, keys)
             self.history = blank_columns(history, self._metrics)
         is_unchecked = checks_objective and (request.is_spread or request.keeps_states)
-        if "problem" in parts and request.place.tasks is None:  # tasks must all decide alike
-            is_unchecked = False
         self.expected = history.last["objective"] if is_unchecked else None
 
     def _compare_objective(self) -> str | None:
-        """Return a warning of other data, which keys may be missing for or may not cover."""
+        """Return a message about other data, which keys may be missing for or may not cover."""
         request = self._request
         if request.is_spread or request.keeps_states or not request.place.records_here:
             return None
@@ -119,7 +121,13 @@ class Resumption:
         return other
 
     def warn(self) -> None:
-        """Issue one warning with all differences, if there are any."""
+        """Refuse the history of another run, or else issue one warning with all differences.
+
+        Raises:
+            ArgumentError: The run differs in a part that defines it, or in any setting of its steps
+                if no step remains.
+        """
+        request = self._request
         found = [*self._settings.values()]
         parts = [
             f"{name} ({where})" if _is_named(where) else name
@@ -128,13 +136,21 @@ class Resumption:
             if name not in self._settings and (name != "x0" or self._is_finished)
         ]
         if parts:
-            found.append(
-                f"resume holds the checkpoint of a run that differs in {listing(parts, len(parts))}"
-            )
+            found.append(f"resume holds a run that differs in {listing(parts, len(parts))}")
+        if self._objective:
+            found.append(self._objective)
         # Other numbers alone may be the next stage of a step size.
-        is_advice = not (found or self._is_finished or self._objective or self._metrics)
-        if self._is_finished or self._request.resumes_own:
+        is_advice = not (found or self._metrics)
+        if self._is_finished or request.resumes_own:
             found += self._numbers.values()
+        certain = request.identity.certain
+        is_other = self._settings or self._objective or certain.intersection(DEFINING)
+        is_ignored = self._is_finished and (certain or self._numbers)
+        refusal = "; ".join([*found, REMEDY]) if is_other or is_ignored else ""
+        if (tasks := request.place.tasks) is not None:  # only rank 0 knows all differences
+            refusal = tasks.gather(refusal)[0]
+        if refusal:
+            raise ArgumentError(refusal)
         if found and self._is_finished:
             found.append(
                 "the result is that of the old run, so use another file to start a new one"
@@ -143,8 +159,6 @@ class Resumption:
             found.append(
                 "pass the same arguments to continue that run, or check=False to change them"
             )
-        if self._objective:
-            found.append(self._objective)
         is_blanked = bool(get_keys(self._request.options.resume))
         values = "are NaN" if is_blanked else "may have another meaning"
         found += [
@@ -180,11 +194,9 @@ class Resumption:
             names.update(METRIC + name for name in self._metrics)
             if self._has_other_records and self._is_finished:
                 names.add(RECORDS)
-        if request.identity is not None:
-            request.identity.mixed |= names
-            names = request.identity.mixed
+        request.identity.mixed |= names
         if sources is not None:
-            sources.differences |= names
+            sources.differences |= request.identity.mixed
 
 
 def _is_named(where: str) -> bool:
@@ -213,8 +225,10 @@ def _compare_numbers(
     """Return a message for each numeric hyperparameter that differs."""
     found = {}
     for name, stored in before.items():
-        given = now.get(name)
-        if isinstance(stored, int | float) and isinstance(given, int | float) and given != stored:
+        given: Any = now.get(name)
+        are_numbers = isinstance(stored, int | float) and isinstance(given, int | float)
+        # A step size such as 1 / L may be rounded differently on another machine.
+        if are_numbers and not math.isclose(given, stored, rel_tol=1e-9):
             found[name] = (
                 f"resume holds a finished run with {name}={stored!r}, so no step is taken with "
                 f"{name}={given!r}"

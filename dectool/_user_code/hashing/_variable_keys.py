@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import os
 import random
 import sys
 import time
@@ -15,6 +16,7 @@ import zlib
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
+from pathlib import PurePath
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, final
 
@@ -47,16 +49,23 @@ _LARGE = 64 << 10
 """Size above which an array has its own key, so that data leave time for the code [byte]."""
 _FIELDS = 64
 """Size up to which the items of a dict count as variables."""
+_OFF_ROUND = 0.9876543
+"""A factor that moves round numbers away from the points at which rounding jumps."""
 _GENERATORS = (np.random.RandomState, np.random.BitGenerator, random.Random)
 
 
-def hash_variables(value: Any, ignored: Collection[Any] = ()) -> dict[str, str]:
+def hash_variables(
+    value: Any, ignored: Collection[Any] = (), *, is_coarse: bool = False
+) -> dict[str, str]:
     """Return the key of a value under "", and those of its variables under paths, as "/lr/DECAY".
 
     A variable that cannot be hashed, or not in time, is missing. The states of generators and
     iterators do not count, nor do the objects in ``ignored``.
+
+    Coarse keys leave out what may differ on another machine: paths, and the last digits of numbers.
+    An array then counts by its shape and a few entries.
     """
-    return _Walk(ignored).hash_all(value)
+    return _Walk(ignored, is_coarse=is_coarse).hash_all(value)
 
 
 def list_unread(value: Any, uses: Uses) -> set[str]:
@@ -77,7 +86,8 @@ def list_edited(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
 class _Walk:
     """Hashes one variable at a time, and queues those that it meets."""
 
-    def __init__(self, ignored: Collection[Any]) -> None:
+    def __init__(self, ignored: Collection[Any], *, is_coarse: bool = False) -> None:
+        self._simplify = _coarsen if is_coarse else lambda part: part
         self._ignored = {*map(id, ignored)}
         self._pending: deque[tuple[str, Any]] = deque()
         self._arrays: list[tuple[str, Any]] = []
@@ -95,9 +105,9 @@ class _Walk:
         self._pending.append(("", root))
         while self._pending and len(keys) < _VARIABLES:
             self._count = 0
-            self._path, value = self._pending.popleft()
-            self._value = value
+            self._path, self._value = self._pending.popleft()
             with suppress(Exception):  # a check must not fail the run
+                value = self._simplify(self._value)
                 is_empty = isinstance(value, dict) and not value
                 keys[self._path] = EMPTY if is_empty else hasher.digest(value).hex()[:16]
         keys.update(self._sum_arrays())
@@ -135,7 +145,7 @@ class _Walk:
     def _list_parts(self, value: Any) -> Iterator[Any]:
         if time.thread_time() > self._deadline:
             raise TimeoutError
-        for part in self._describe(value):
+        for part in map(self._simplify, self._describe(value)):
             self._count += 1
             if self._count > _PARTS:
                 raise TimeoutError
@@ -215,6 +225,20 @@ class _Walk:
                         variables[full] = vars(module)[name]
                         modules.append(variables[full])
         self._queue({name: one for name, one in variables.items() if not name.startswith("__")})
+
+
+def _coarsen(part: Any) -> Any:
+    """Return what counts of a part in a coarse key."""
+    if isinstance(part, PurePath) or (type(part) is str and os.sep in part):
+        return "a path"
+    if isinstance(part, float | np.floating):
+        return f"{float(part) * _OFF_ROUND:.3g}"
+    if isinstance(part, np.ndarray) and part.dtype.kind in "iuf" and part.size:
+        sample = np.nan_to_num(np.asarray(part.flat[:: part.size // 16 | 1], np.float64))
+        levels = np.floor(sample / (np.abs(sample).max() or 1.0) * 100 * _OFF_ROUND + 0.5)
+        return part.shape, levels.astype(np.int16).tobytes()
+    is_tensor = "torch" in sys.modules and isinstance(part, sys.modules["torch"].Tensor)
+    return tuple(part.shape) if is_tensor or type(part) is Pieces else part
 
 
 def _is_cache(part: Any) -> bool:

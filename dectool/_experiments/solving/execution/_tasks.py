@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, final
 
 import numpy as np
 
-from dectool._experiments.solving._streams import SideStreams
+from dectool._experiments.solving._probes import differ, probe_graphs, probe_shards, project
 from dectool._experiments.solving.arguments._checkpoint import is_missing, read_resume
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._utils._tasks import may_be_task
 from dectool._utils._text import listing
 from dectool.communicator import Settings
 from dectool.errors import ArgumentError
-from dectool.problems import Network
-from dectool.problems._overrides import values_of
 from dectool.problems.objectives._absent import NoProblem
 
 if TYPE_CHECKING:
@@ -27,8 +24,6 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 _Array = np.ndarray[Any, Any]
 
-_GRAPHS = 8
-"""Number of steps whose graphs are compared."""
 _CAUSES = {
     "topology": "a random graph or random weights may lack a seed",
     "x0": "a random x0, or the initial weights of a model, may lack a seed",
@@ -100,7 +95,7 @@ class Tasks:
     def list_differences(
         self, settings: Mapping[str, Any], program: Program, start: _Array, problem: Problem
     ) -> list[str]:
-        """Return a warning for each part of the run that a task has built unlike rank 0.
+        """Return a message for each part of the run that a task has built unlike rank 0.
 
         Rank 0 records the run. So a rank's own shard and initial point are compared with what rank
         0 takes them to be, and no other rank reads a shard that is not its own.
@@ -112,17 +107,18 @@ class Tasks:
             problem: The problem, as it is evaluated on the CPU.
         """
         ranks = [self.rank] if self.rank else range(problem.size)
-        graphs = map(program.schedule.at, range(program.first, program.steps)[:_GRAPHS])
+        graphs = probe_graphs(program.schedule, range(program.first, program.steps))
         common = {name: _describe(value) for name, value in settings.items()}
         common |= {"steps": str(program.steps), "record_every": str(program.record_every)}
         parts: dict[str, list[Any]] = {name: [text] * len(ranks) for name, text in common.items()}
-        parts["topology"] = [np.array([_project(graph.W) for graph in graphs])] * len(ranks)
+        parts["topology"] = [graphs] * len(ranks)
         if program.resume is None:
-            points = [_project(start[rank % len(start), :, None]) for rank in ranks[: len(start)]]
+            points = [project(start[rank % len(start), :, None]) for rank in ranks[: len(start)]]
             parts["x0"] = points * (len(ranks) // len(points))
         point = self.call_on_first(lambda: start[0])
         if not (program.is_spread or isinstance(problem, NoProblem)):
-            parts["data"] = _probe_shards(problem, point, ranks)
+            shards = probe_shards(problem, point, slice(ranks[0], ranks[-1] + 1))
+            parts["data"] = shards or [None] * len(ranks)
         first, *others = self.gather(parts)
         messages = []
         for name, expected in first.items():
@@ -133,8 +129,7 @@ class Tasks:
                     "be random without a seed, or depend on the rank or the host"
                 )
                 messages.append(
-                    f"the tasks have built different runs: rank {listing(differing, 4)} differs "
-                    f"from rank 0 in {name}; {cause}. Pass check=False if this is intended"
+                    f"rank {listing(differing, 4)} differs from rank 0 in {name}; {cause}"
                 )
         return messages
 
@@ -145,39 +140,8 @@ def _describe(value: Any) -> str:
     return re.sub(r"\d+\.\d{10,}", lambda number: f"{float(number[0]):.9g}", text)
 
 
-def _project(matrix: Any) -> _Array:
-    """Return two numbers that change with any entry of a matrix, and with their order."""
-    rows, columns = matrix.shape
-    left = np.sin(np.arange(1.0, rows + 1))
-    right = 2.0 + np.cos(np.arange(columns))
-    product = matrix @ right
-    return np.array([left @ product, np.linalg.norm(product)])
-
-
-def _probe_shards(problem: Problem, point: _Array, ranks: Any) -> list[_Array | None]:
-    """Return numbers that depend on the shards of some ranks; ``None`` if those are random."""
-    smooth, source = problem.smooth, problem._source
-    if isinstance(source, Network):  # a pass of the model may be slow, or need a GPU
-        return [source._sketch_shard(k) if source.size == problem.size else None for k in ranks]
-    # At the origin, many losses do not depend on the data.
-    X = (point + np.random.default_rng(0).uniform(0.0, 0.1, point.size)).reshape(1, 1, -1)
-
-    def evaluate() -> list[_Array | None]:
-        *values, again = (values_of(smooth, X, slice(k, k + 1)) for k in (*ranks, ranks[0]))
-        is_random = not np.array_equal(values[0], again, equal_nan=True)
-        return [None if is_random else value for value in values]
-
-    with np.errstate(all="ignore"):
-        return SideStreams(problem, 0, problem.size).call(evaluate)
-
-
 def _differ(first: Any, second: Any) -> bool:
     """Return whether two probes differ by more than the rounding of different processors."""
     if first is None or second is None:
         return False
-    if isinstance(first, str):
-        return bool(first != second)
-    if first.shape != second.shape:
-        return True
-    tolerance = math.sqrt(np.finfo(first.dtype).eps) * np.abs(np.nan_to_num(first)).max(initial=0.0)
-    return not np.allclose(first, second, 0.0, tolerance, equal_nan=True)
+    return bool(first != second) if isinstance(first, str) else differ(first, second)
