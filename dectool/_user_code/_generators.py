@@ -19,8 +19,8 @@ import numpy as np
 
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_dectool
-from dectool._utils._warnings import warn
 from dectool.compression import Compressor
+from dectool.errors import ArgumentError
 
 _CREATING = {
     "default_rng",
@@ -49,12 +49,16 @@ class OwnGenerators:
         seed: Seed of the run.
         setup: A function of the code that is called only before the run.
         reseeds: Whether to seed all generators, whatever their states before the run.
+        check: Whether :meth:`restore` refuses the states of other generators, or ignores them.
 
     Attributes:
         unseeded: Says where the code has generators that do not follow the seed; else empty.
     """
 
-    def __init__(self, root: Any, seed: int, setup: Any = None, *, reseeds: bool = False) -> None:
+    def __init__(
+        self, root: Any, seed: int, setup: Any = None, *, reseeds: bool = False, check: bool = True
+    ) -> None:
+        self._check = check
         self._root, self._seed, self._reseeds = root, seed, reseeds
         reached = find_reachable(root)
         found = _select(reached)
@@ -120,21 +124,24 @@ class OwnGenerators:
         return _freeze(self.save())
 
     def restore(self, states: list[Any] | None) -> None:
-        """Set the present states to a result of :meth:`save`; warn if that is of other generators.
+        """Set the present states to a result of :meth:`save`.
 
         A later release may find more generators, which then follow those that have states.
+
+        Raises:
+            ArgumentError: They are the states of other generators.
         """
         states = states or []
         kinds = [_name_kind(one) for one, _ in self._initial[: len(states)]]
-        if [*map(_name_kind, states)] != kinds:
-            warn(
+        if [*map(_name_kind, states)] == kinds:
+            for generator, state in zip(self._generators, states, strict=False):
+                _set_state(generator, state)
+        elif self._check:
+            raise ArgumentError(
                 f"resume has the states of {len(states)} random generators that do not match the "
-                f"{len(self._initial)} of this code, so its draws differ from those of an "
-                f"uninterrupted run; {USE_RNG}"
+                f"{len(self._initial)} of this code, so their draws cannot continue; resume with "
+                "the same generators, or pass check=False to start them anew"
             )
-            return
-        for generator, state in zip(self._generators, states, strict=False):
-            _set_state(generator, state)
 
 
 def find_creators(reached: list[Any], setup: Any = None) -> list[Any]:

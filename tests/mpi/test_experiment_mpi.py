@@ -92,7 +92,7 @@ def test_the_ranks_notice_other_data_after_a_resume(cluster):
     past = dectool.solve(algorithms.DGD(0.1), create(), steps=3)
     options = {"steps": 5, "resume": past, "backend": cluster}
     dectool.solve(algorithms.DGD(0.1), create(load_own), **options)
-    with pytest.warns(RuntimeWarning, match="resume ends with the objective"):
+    with pytest.raises(dectool.errors.ArgumentError, match="resume ends with the objective"):
         dectool.solve(algorithms.DGD(0.1), create(lambda rank: load(rank + 1)), **options)
 
 
@@ -231,9 +231,8 @@ def test_a_users_handler_decides_what_follows_the_save(exits, tmp_path):
 # -- tasks that build the run themselves -----------------------------------------------------------
 
 
-def test_tasks_warn_of_what_they_have_built_differently(job):  # noqa: F811
+def test_tasks_refuse_what_they_have_built_differently(job):  # noqa: F811
     status, errors, told = job("""
-        import warnings
         import numpy as np
 
         A, y = np.random.default_rng(0).normal(size=(40, 3)), np.arange(40) % 2
@@ -256,9 +255,12 @@ def test_tasks_warn_of_what_they_have_built_differently(job):  # noqa: F811
         for change in changes:
             options = {"algorithm": algorithms.DGD(lr=0.1), "steps": 2, "backend": "mpi"}
             options["problem"] = problems.LogisticRegression(A, y, n=2, l2=0.1)
-            with warnings.catch_warnings(record=True, action="always") as caught:
+            try:
                 dectool.solve(**options | change)
-            tell([str(one.message).split("rank 0 in ")[1].split(";")[0] for one in caught])
+            except dectool.errors.ArgumentError as error:
+                tell([text.split(";")[0] for text in str(error).split("rank 0 in ")[1:]])
+            else:
+                tell([])
     """)
     assert status == 0, errors
     names = ["algorithm", "seed", "x0", "topology", "data", "data"]

@@ -145,6 +145,9 @@ def test_generators_that_cannot_continue_are_refused():
     def create(rng):
         @dataclass(frozen=True)
         class Noisy(algorithms.Algorithm):
+            def init(self, comm, x, grad):
+                return algorithms.State(x=x)
+
             def step(self, comm, s, grad):
                 return algorithms.State(x=comm.neighbor_allreduce(s.x) + rng.random())
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -20,6 +21,26 @@ _Array = np.ndarray[Any, Any]
 
 GRAPHS = 8
 """Number of steps whose graphs are compared."""
+REMEDY = (
+    "pass the same arguments to resume that run, another file to start a new one, or check=False "
+    "if the change is intended"
+)
+
+
+class Objective(NamedTuple):
+    """The last objective of a history, and the relative error up to which it is reproduced."""
+
+    stored: float
+    tolerance: float
+
+    def describe_other(self, evaluate: Callable[[], float]) -> str | None:
+        """Return a message if a problem has another objective there, which is not random."""
+        with np.errstate(all="ignore"):
+            now = evaluate()
+            is_close = math.isclose(now, self.stored, rel_tol=self.tolerance, abs_tol=1e-7)
+            if is_close or not math.isfinite(self.stored) or evaluate() != now:
+                return None
+        return f"resume ends with the objective {self.stored:.6g}, but this problem has {now:.6g}"
 
 
 def project(matrix: Any) -> _Array:

@@ -11,11 +11,11 @@ import numpy as np
 
 from dectool._experiments.solving._identity import DEFINING, METRIC, RECORDS, has_all_keys
 from dectool._experiments.solving._inputs import current_sources
+from dectool._experiments.solving._probes import REMEDY, Objective
 from dectool._experiments.solving.arguments._among import create_judge
 from dectool._experiments.solving.arguments._checkpoint import (
     _check_path,
     blank_columns,
-    describe_other_objective,
     get_keys,
     list_edited_metrics,
 )
@@ -41,10 +41,6 @@ _OF_STEPS = (
     "version",
 )
 """The entries of ``about`` that stay those of the history if no step remains."""
-REMEDY = (
-    "pass the same arguments to resume that run, another file to start a new one, or check=False "
-    "if the change is intended"
-)
 
 
 @final
@@ -77,8 +73,11 @@ class Resumption:
         )
         checks_objective = request.options.check and "objective" not in request.metrics
         checks_objective &= "among" not in self._settings
+        # A GPU may compute with three digits.
+        is_precise = before.get("device", "cpu") == about["device"] == "cpu"
+        last = Objective(history.last.get("objective", math.nan), 1e-4 if is_precise else 2e-2)
         # This comes first, so that the identity leaves out what an evaluation changes.
-        self._objective = self._compare_objective() if checks_objective else None
+        self._objective = self._compare_objective(last) if checks_objective else None
         keys = get_keys(request.options.resume)
         parts = {}
         if request.place.records_here and history._identity is not None:
@@ -98,9 +97,9 @@ class Resumption:
             self._metrics = list_edited_metrics(history, keys)
             self.history = blank_columns(history, self._metrics)
         is_unchecked = checks_objective and (request.is_spread or request.keeps_states)
-        self.expected = history.last["objective"] if is_unchecked else None
+        self.expected = last if is_unchecked else None
 
-    def _compare_objective(self) -> str | None:
+    def _compare_objective(self, last: Objective) -> str | None:
         """Return a message about other data, which keys may be missing for or may not cover."""
         request = self._request
         if request.is_spread or request.keeps_states or not request.place.records_here:
@@ -108,8 +107,7 @@ class Resumption:
         judged = request.judged
         X = judged.models(np.asarray(self.history.state["x"], np.float64))
         describe = partial(
-            describe_other_objective,
-            self.history.last["objective"],
+            last.describe_other,
             lambda: measure(judged.problem, X, optimum=False)["objective"],
         )
         other = describe()
@@ -120,7 +118,7 @@ class Resumption:
                 return describe()
         return other
 
-    def warn(self) -> None:
+    def check(self) -> None:
         """Refuse the history of another run, or else issue one warning with all differences.
 
         Raises:
