@@ -341,12 +341,13 @@ def test_a_run_that_has_met_its_thresholds_takes_no_more_steps(tmp_path):
     same_records(solve(stop={"gap": 1e-6}, **options), solve(stop={"gap": 1e-6}, steps=400))
 
 
-def test_a_finished_run_warns_of_other_hyperparameters_and_keeps_its_own(tmp_path):
+def test_a_finished_run_refuses_other_hyperparameters_and_keeps_its_own(tmp_path):
     file, problem = tmp_path / "run.npz", dectool.problems.Quadratic.random(4, 3)
     options = {"steps": 4, "checkpoint": file, "checkpoint_every": 2, "resume": file}
     dectool.solve(algorithms.DGD(lr=0.01), problem, **options)
-    with pytest.warns(RuntimeWarning, match="lr=0.01, so no step is taken with lr=0.02"):
-        again = dectool.solve(algorithms.DGD(lr=0.02), problem, **options)
+    with pytest.raises(ArgumentError, match=r"lr=0\.01, so no step is taken with lr=0\.02"):
+        dectool.solve(algorithms.DGD(lr=0.02), problem, **options)
+    again = dectool.solve(algorithms.DGD(lr=0.02), problem, **options, check=False)
     assert again.about["parameters"]["lr"] == 0.01
 
 
