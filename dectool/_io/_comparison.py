@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copyreg
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,9 @@ import numpy as np
 _ATOMS = (type(None), bool, int, float, complex, str, bytes)
 
 
-def find_difference(live: Any, restored: Any, name: str) -> str | None:
+def find_difference(
+    live: Any, restored: Any, name: str, *, skips: Callable[[Any], bool] | None = None
+) -> str | None:
     """Describe the first difference between two values; return ``None`` if there is none.
 
     It compares exact types, attributes, values, which mutable parts are one object, and which
@@ -22,6 +24,7 @@ def find_difference(live: Any, restored: Any, name: str) -> str | None:
         live: The value that is to be saved.
         restored: The value that decoding has returned.
         name: How the description names ``live``, such as ``"state"``.
+        skips: Returns whether a part of ``live`` needs no comparison.
 
     Example:
         >>> find_difference({"k": [True]}, {"k": [1]}, "state")
@@ -32,6 +35,8 @@ def find_difference(live: Any, restored: Any, name: str) -> str | None:
     pending = [(name, live, restored)]
     while pending:
         path, old, new = pending.pop()
+        if skips is not None and skips(old):
+            continue
         if type(old) is not type(new):
             kinds = type(old).__qualname__, type(new).__qualname__
             return f"{path} has the type {kinds[0]}, but would be restored as {kinds[1]}"
