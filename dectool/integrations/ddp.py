@@ -24,7 +24,7 @@ from dectool.backends.devices._cuda import use_torch_stream
 from dectool.communicator._random import generator
 from dectool.compression import Compressor
 from dectool.compression._relative_error import measure_error
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from dectool.integrations._group_mean import GroupMean
 from dectool.optim._engine._scaling import flag_overflow
 from dectool.optim.strategies._options import as_compressor
@@ -220,7 +220,7 @@ class _Hook:
                 f"compression_hook: rank {owner[0]} of {owner[1]} has loaded the state of rank "
                 f"{state['owner'][0]} of {state['owner'][1]}, or of other nodes, so its error "
                 "feedback restarts from zero; to keep it, save and load one state for each rank",
-                RuntimeWarning,
+                AdviceWarning,
                 stacklevel=1,
             )
             errors = dict.fromkeys(errors, ())

@@ -260,24 +260,14 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         This is the wrapped optimizer's dict with one more key, ``"distributed"``, for the step
         count and a copy of the strategy's state. ``torch.load(weights_only=True)`` reads it.
-        """
-        return self._state_dict(strict=False)
 
-    def _state_dict(self, *, strict: bool = True) -> dict[str, Any]:
-        """Return the wrapped optimizer's state plus the strategy's, and run the state-dict hooks.
-
-        If the strategy's state cannot be serialized, ``strict`` raises the error. Otherwise that
-        state is omitted, with a warning.
+        Raises:
+            ArgumentTypeError: The strategy's state would not be restored as it is.
         """
         for hook in optimizer_hooks(self, "state_dict_pre"):
             hook(self)
         result = dict(self._inner.state_dict())
-        try:
-            result[_serialization.KEY] = self._stepper.state_dict()
-        except ArgumentTypeError as error:
-            if strict:
-                raise
-            warnings.warn(f"state_dict() omits the strategy: {error}", RuntimeWarning, stacklevel=3)
+        result[_serialization.KEY] = self._stepper.state_dict()
         for hook in optimizer_hooks(self, "state_dict_post"):
             result = hook(self, result) or result
         return result
@@ -287,11 +277,11 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
         Load the model's weights before or after this call. The run continues exactly if each rank
         loads what it saved. From another rank's state, the strategy keeps what ranks share, such
-        as the outer momentum. From another strategy's, only the wrapped optimizer is loaded, with
-        a warning.
+        as the outer momentum. To change the strategy, delete the key ``"distributed"`` first.
 
         Raises:
-            ArgumentError: The state was saved for parameters of other sizes.
+            ArgumentError: The state was saved for parameters of other sizes, or by another strategy
+                whose state would be lost.
             DataError: The state was saved in a later format.
         """
         state_dict = dict(state_dict)
@@ -329,7 +319,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 restored in place; and random generators.
 
         Raises:
-            ArgumentTypeError: An object cannot be restored in place, such as a number.
+            ArgumentTypeError: An object cannot be restored in place, such as a number, or a
+                container holds a value that a checkpoint would change.
 
         Example:
             >>> import torch, dectool

@@ -36,8 +36,10 @@ def save(path: str | os.PathLike[str], optimizer: DistributedOptimizer, **others
 
     It holds the model's and the optimizer's ``state_dict``, including the strategy's state, the
     objects of :meth:`DistributedOptimizer.register`, and the global RNG states of PyTorch, NumPy
-    and Python. Gradients are not saved, so call it after ``step()``. What cannot be stored of a
-    registered object is left out, with a warning.
+    and Python. Gradients are not saved, so call it after ``step()``.
+
+    The strategy's state, the registered objects and ``others`` are first restored in memory. If one
+    would change, such as an ``IntEnum`` into an ``int``, all ranks raise and nothing is written.
 
     A tensor that is equal on all ranks is stored once.
 
@@ -63,7 +65,7 @@ def save(path: str | os.PathLike[str], optimizer: DistributedOptimizer, **others
 
     Raises:
         ArgumentError: ``path`` is a URL.
-        ArgumentTypeError: A value cannot be stored.
+        ArgumentTypeError: A value cannot be stored, or would not be restored as it is.
         OSError: A rank cannot write, for example because its disk is full.
         UnsupportedOperation: Called inside ``averaged()``.
 
@@ -187,7 +189,7 @@ def load(
     """Restore the last complete checkpoint in a directory; every rank must call it.
 
     Registered objects are restored in place, also those that are registered between this call and
-    the next step. One that the checkpoint lacks or does not fit causes a warning.
+    the next step. Register an object that the checkpoint lacks after this call.
 
     With another world size, all ranks start from the mean of the saved models, and each gets the
     optimizer state and the registered objects of one saved rank. The strategy keeps the state that
@@ -209,7 +211,8 @@ def load(
         The remaining entries that were passed to :func:`save`, such as ``{"step": 100}``.
 
     Raises:
-        ArgumentError: The strategy or the model differs, or a keyword was not saved.
+        ArgumentError: The strategy, the model or a registered object differs, or a keyword or a
+            registered object was not saved.
         DataError: There is no checkpoint, it has a newer format, or one of its files is missing,
             corrupt or from another save (format 1 has no checksums to detect that).
         OSError: The file system fails.

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from dectool import optim
-from dectool.errors import ArgumentError
+from dectool.errors import AdviceWarning, ArgumentError
 from dectool.integrations.ddp import compression_hook
 
 SIZES = (301, 70, 5, 200)
@@ -118,7 +118,7 @@ def resumes(comm, where):
         average(wrap(where, {} if comm.rank else load(), "qsgd:64,block=50"), g)
     with pytest.raises(ArgumentError, match=r"shape \[576\] is not in the hook's state"):
         average(wrap(where, load(), "qsgd:64,block=50", sizes=[576]), g)
-    with pytest.warns(RuntimeWarning, match="state of rank 7 of 8"):
+    with pytest.warns(AdviceWarning, match="state of rank 7 of 8"):
         average(wrap(where, load() | {"owner": [7, 8, 8]}, "qsgd:64,block=50"), g)
 
 

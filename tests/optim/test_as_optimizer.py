@@ -171,7 +171,7 @@ def test_a_checkpoint_of_the_bare_algorithm_is_told_apart():
         )
         wrapped.load_state_dict(bare.state_dict())
 
-    with pytest.warns(RuntimeWarning, match=r"saved with algorithms\.Tracking.*AsOptimizer"):
+    with pytest.warns(AdviceWarning, match=r"saved with algorithms\.Tracking.*AsOptimizer"):
         dectool.run(program, 1, backend="sim")
 
 

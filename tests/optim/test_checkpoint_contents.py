@@ -141,7 +141,7 @@ def test_a_mistake_on_one_rank_raises_on_all_and_changes_nothing(tmp_path):
         optimizer = wrap(comm, model)
         optim.save(tmp_path, optimizer, step=1)
         nn.init.ones_(model.weight)
-        with pytest.raises(ArgumentTypeError, match=r"others\.step has type object"):
+        with pytest.raises(ArgumentTypeError, match="step has type object"):
             optim.save(tmp_path, optimizer, step=object() if comm.rank else 2)
         with pytest.raises(ArgumentError, match="has no 'ema'"):
             optim.load(tmp_path, optimizer, **({"ema": model} if comm.rank else {}))

@@ -10,6 +10,7 @@ import torch
 
 import dectool
 from dectool import optim, sim
+from dectool.errors import ArgumentError
 from dectool.optim._checkpoint import _state
 from dectool.optim._engine._registry import get_registry
 
@@ -120,23 +121,37 @@ def test_objects_that_a_load_leaves_alone(tmp_path, monkeypatch):
     assert dectool.run(resume, n=1).values == [[2, 3]]
 
 
-def test_what_cannot_be_stored_or_restored_causes_a_warning(tmp_path):
-    def train(comm):
+@pytest.mark.parametrize(
+    ("objects", "message"),
+    [
+        ({"new": [1]}, "has no registered 'new'"),
+        ({"rng": random.Random(0)}, "has no registered 'rng'"),
+        ({"sized": np.ones(3)}, r"does not fit the registered 'sized' .* shape \[1\]"),
+        ({"sized": torch.ones(3)}, "does not fit the registered 'sized'"),
+    ],
+)
+def test_a_load_raises_for_an_object_that_it_cannot_restore(tmp_path, objects, message):
+    def save(comm):
         optimizer = create(comm)
-        partial = Holder(function=print, k=1)
-        optimizer.register(partial=partial, meta=Holder(x=torch.ones(1, device="meta")))
-        optimizer.register(sized=np.ones(2))
-        with pytest.warns(RuntimeWarning) as caught:
-            optim.save(tmp_path, optimizer)
-        assert [str(w.message).split("'")[1] for w in caught] == ["partial", "meta"]
-        partial.state = {"function": len, "k": 2}
-        optimizer.register(sized=np.ones(3))
-        with pytest.warns(RuntimeWarning) as caught:
-            optim.load(tmp_path, optimizer)
-        assert [str(w.message).split("'")[1] for w in caught] == ["meta", "sized"]
-        return partial.state
+        optimizer.register(sized=np.ones(1))
+        step(optimizer)
+        optim.save(tmp_path, optimizer)
 
-    assert dectool.run(train, n=1).values == [{"function": len, "k": 1}]
+    def load(comm):
+        optimizer = create(comm)
+        optim.load(tmp_path, optimizer)
+        optimizer.register(added=[1])  # as the messages advise
+        optim.save(tmp_path / "next", optimizer)
+        optimizer = create(comm)
+        step(optimizer)
+        step(optimizer)
+        optimizer.register(**objects)
+        with pytest.raises(ArgumentError, match=message):
+            optim.load(tmp_path / "next", optimizer)
+        return optimizer.param_groups[0]["params"][0].item()
+
+    dectool.run(save, n=2)
+    assert dectool.run(load, n=2).values == [-3.0] * 2
 
 
 def test_each_start_of_a_rank_has_one_registry_which_ends_with_the_run():

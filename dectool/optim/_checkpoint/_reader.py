@@ -10,7 +10,7 @@ from typing import Any, final
 
 import torch
 
-from dectool.errors import UnsupportedOperation
+from dectool.errors import AdviceWarning, UnsupportedOperation
 from dectool.optim._checkpoint import _storage
 from dectool.optim._checkpoint._locate import locate
 from dectool.optim._checkpoint._manifest import Manifest, ShardPosition, rank_file
@@ -99,7 +99,7 @@ class CheckpointReader:
                 f"{self._directory} may mix two saves: its ranks stored different values of step= "
                 f"({steps}), and format 1 has no checksums; if they should be equal, load another "
                 "checkpoint",
-                RuntimeWarning,
+                AdviceWarning,
                 stacklevel=2,
             )
         return tree

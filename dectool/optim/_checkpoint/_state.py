@@ -11,6 +11,7 @@ import torch
 from dectool._training._torch_compat import unwrap_compiled
 from dectool._utils._origin import get_version
 from dectool.errors import ArgumentError, UnsupportedOperation
+from dectool.optim._checkpoint import _round_trip
 from dectool.optim._checkpoint._generators import capture_rng
 from dectool.optim._checkpoint._storage import Flat, address, flatten
 from dectool.optim._engine import _serialization
@@ -36,23 +37,38 @@ def capture(
         optimizer: The optimizer.
         others: Further state.
         base_model: Whether to include frozen weights that no optimizer has.
+
+    Raises:
+        ArgumentTypeError: A value would not be restored as it is.
     """
     named_optimizers = distributed_optimizers(others)
     optimizers = [optimizer, *named_optimizers.values()]
     parameters = [parameter for member in optimizers for parameter in parameters_of(member)]
     kept = None if base_model else set(parameters)
+    values: _Tree = {
+        "others": {
+            name: value.state_dict() if hasattr(value, "state_dict") else value
+            for name, value in others.items()
+            if name not in named_optimizers
+        },
+        "registered": get_registry(optimizer._comm).capture_storable(),
+    }
+    for name, value in values["others"].items():
+        restored = _round_trip.read_back(value, name)
+        _round_trip.check_restored(value, restored, name, _round_trip.is_data)
     flat = flatten(
         {
             **_capture_optimizer(optimizer, kept),
             "optimizers": {
                 name: _capture_optimizer(member, kept) for name, member in named_optimizers.items()
             },
-            "others": {
-                name: value.state_dict() if hasattr(value, "state_dict") else value
-                for name, value in others.items()
-                if name not in named_optimizers
+            **values,
+            "aliases": {
+                (key, name): aliases
+                for key, entries in values.items()
+                for name, value in entries.items()
+                if (aliases := _round_trip.list_aliases(value))
             },
-            "registered": get_registry(optimizer._comm).capture_storable(),
             "rng": capture_rng(optimizer._comm, optimizer._replica.trained[0].device),
             "version": get_version(),
         }
@@ -77,7 +93,7 @@ def _capture_optimizer(optimizer: DistributedOptimizer, kept: Collection[Any] | 
     model = (
         parameters if optimizer._model is None else unwrap_compiled(optimizer._model).state_dict()
     )
-    tree: _Tree = {"model": model, "parameters": parameters, "optimizer": optimizer._state_dict()}
+    tree: _Tree = {"model": model, "parameters": parameters, "optimizer": optimizer.state_dict()}
     if kept is not None and optimizer._model is not None:
         omitted_addresses = {
             address(p) for p in optimizer._model.parameters() if not (p.requires_grad or p in kept)
@@ -102,6 +118,9 @@ def check(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any
                 f"the checkpoint has no {name!r}; besides the optimizer it has "
                 f"{', '.join(saved) or 'nothing'}; use the keywords that were passed to optim.save"
             )
+    get_registry(optimizer._comm).check_saved(
+        tree.get("registered"), (tree["rng"] or {}).get("registered"), _list_stateful(others)
+    )
     for target, part in _parts(tree, optimizer, others):
         _check_not_averaged(target, "load")
         identity = part["optimizer"][_serialization.KEY]["strategy"]
@@ -131,6 +150,8 @@ def check(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any
 
 def restore(tree: _Tree, optimizer: DistributedOptimizer, others: Mapping[str, Any]) -> _Tree:
     """Load the state into the objects; return the entries for which there is no object."""
+    for (key, name), aliases in tree.get("aliases", {}).items():
+        tree[key][name] = _round_trip.restore_aliases(tree[key][name], aliases)
     named_optimizers = distributed_optimizers(others)
     rest = {
         n: part["optimizer"] for n, part in tree["optimizers"].items() if n not in named_optimizers
@@ -181,9 +202,13 @@ def _restore_registered(
     get_registry(optimizer._comm).load(
         tree.get("registered"),
         (tree["rng"] or {}).get("registered", {}),
-        skipped=[value for value in others.values() if hasattr(value, "load_state_dict")],
+        skipped=_list_stateful(others),
         has_stepped=lambda: (r := replica()) is None or r.k != step,
     )
+
+
+def _list_stateful(others: Mapping[str, Any]) -> list[object]:
+    return [value for value in others.values() if hasattr(value, "load_state_dict")]
 
 
 def _parts(

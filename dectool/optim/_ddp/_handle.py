@@ -14,7 +14,6 @@ import torch
 
 from dectool.errors import ArgumentError
 from dectool.optim._ddp._engine import DDPEngine
-from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._step import FoundInf, StrategyStepper
 from dectool.optim._optimizer import DistributedOptimizer
 
@@ -89,15 +88,9 @@ class OptimizerHandle(DistributedOptimizer):
             )
         return optimizer
 
-    def _state_dict(self, *, strict: bool = True) -> dict[str, Any]:
-        """Return the plain optimizer's ``state_dict``, to which a hook adds the strategy's state.
-
-        That hook only warns if the strategy cannot be saved. With ``strict``, this raises instead.
-        """
-        result: dict[str, Any] = self._live_optimizer.state_dict()
-        if strict and KEY not in result:
-            self._stepper.state_dict()  # raises the reason
-        return result
+    def state_dict(self) -> dict[str, Any]:
+        """Call the optimizer's method, to which a hook adds the strategy's state."""
+        return self._live_optimizer.state_dict()
 
     def _unscale(self, scaler: torch.amp.GradScaler, unscale: Callable[[], FoundInf]) -> FoundInf:
         return unscale()  # the hooks of the plain optimizer take the vote

@@ -11,14 +11,13 @@ the further entries in a list, under "others".
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Collection
 from typing import Any
 
 import torch
 
 from dectool._training._torch_compat import distributed_checkpoint_options
-from dectool.errors import ArgumentTypeError
+from dectool._utils._warnings import Advice, warn
 from dectool.optim._ddp import _worker_state
 from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._module import WrappedModule, find_modules
@@ -73,11 +72,7 @@ def _add_state(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> None:
     known = _known_handles(optimizer)
     for module, handle in known:
         stepper = handle.engine.stepper
-        try:
-            entry = stepper.state_dict()
-        except ArgumentTypeError as error:
-            warnings.warn(f"state_dict() omits the strategy: {error}", RuntimeWarning, stacklevel=3)
-            continue
+        entry = stepper.state_dict()
         parameters = stepper.r.parameters.all
         names = stepper.model.names
         # Under FSDP the stepper has copies of the shards, which the optimizer does not know.
@@ -116,7 +111,7 @@ def _load_pending_entries(
     """Load the strategy state from an optimizer's ``load_state_dict`` into a module's engine.
 
     There is one entry per wrapped module of the optimizer. Entries for other modules stay pending.
-    One that fits no module is dropped, with a warning if it has any state.
+    One that fits no module is dropped, with advice if it has any state.
     """
     # An entry names a parameter by its index in the optimizer, or else by its name.
     parameter_by_key: dict[Any, Any] = dict(module.module.named_parameters())
@@ -141,12 +136,11 @@ def _load_pending_entries(
         elif first not in module.members and any(first in other.members for other in other_modules):
             remaining.append(entry)
         elif entry["state"] or entry["windows"]:
-            warnings.warn(
+            message = (
                 f"state_dict has the state of {module.strategy.name} for other parameters than the "
-                "optimizer trains in this module, so the strategy restarts from the loaded weights",
-                RuntimeWarning,
-                stacklevel=1,
+                "optimizer trains in this module, so the strategy restarts from the loaded weights"
             )
+            warn(Advice(message))
     if remaining:
         plain.loaded[optimizer] = plain.join_entries(remaining)
 

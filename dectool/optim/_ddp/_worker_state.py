@@ -25,6 +25,7 @@ import torch
 from dectool._training._script_patches import WORKER_STATE
 from dectool._training._torch_compat import is_planner_of_everything
 from dectool.communicator import when_imported
+from dectool.errors import AdviceWarning
 from dectool.optim._engine import _dcp, _plain_optimizers as plain
 from dectool.optim._engine._fsdp import local, localize, shard_like
 from dectool.optim._engine._loads import fingerprint
@@ -76,7 +77,7 @@ def add_record(
 
     That package stores only worker 0's shards. The record has the rest, as bytes: the strategy's
     ``entry``, and on other workers their weights and optimizer state. Shapes and an index identify
-    the optimizer when it is loaded. A full state dict gets no record, only a warning.
+    the optimizer when it is loaded. A full state dict gets no record, only advice.
     """
     if options.full_state_dict:
         if workers.world.rank == 0:
@@ -84,7 +85,7 @@ def add_record(
                 "a full state dict has worker 0's weights and optimizer, from which the strategy "
                 "starts anew; to resume exactly, save the sharded state dicts with "
                 'torch.distributed.checkpoint (Trainer: "state_dict_type": "SHARDED_STATE_DICT")',
-                RuntimeWarning,
+                AdviceWarning,
                 stacklevel=1,
             )
         return
@@ -204,7 +205,7 @@ def _select_records(planner: Any, workers: WorkerGroups) -> list[str]:
                 f"the checkpoint has the strategy's state for workers of {saved_shards} ranks, and "
                 f"these have {workers.own.size}, so it starts anew from worker 0's weights; to "
                 f"keep it, pass --ranks-per-worker {saved_shards}",
-                RuntimeWarning,
+                AdviceWarning,
                 stacklevel=1,
             )
     return keys

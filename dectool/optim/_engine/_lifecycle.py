@@ -6,17 +6,18 @@ loaded takes effect at the next collective call, where the ranks first agree on 
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import Any, cast, final
 
 import numpy as np
 import torch
 
+from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError, ContractError, DataError, MessageLostError
+from dectool.optim._checkpoint._round_trip import restore_aliases
 from dectool.optim._engine import _serialization
 from dectool.optim._engine._connectivity import ConnectivityCheck
 from dectool.optim._engine._loads import LoadDetector, WeightLoad, fingerprint
@@ -63,6 +64,7 @@ class Lifecycle:
         """Hold a strategy's state, which is empty until :meth:`start` creates it."""
         self._r = r
         self._model = model
+        self._follows_module = follows_module
         # Whether the optimizer's update happens within the strategy's step. It comes afterwards if
         # DistributedDataParallel only averages gradients, so changed weights then imply no load.
         self._sees_updates = not (follows_module and strategy.only_averages_gradients)
@@ -239,7 +241,7 @@ class Lifecycle:
         """Return the state, without communication; without ``copy``, it shares the tensors.
 
         Raises:
-            ArgumentTypeError: The strategy's state contains an object that cannot be saved.
+            ArgumentTypeError: The strategy's state would not be restored as it is.
         """
         self.finish_average()
         # A loaded state that has not taken effect yet is returned as it is.
@@ -256,9 +258,7 @@ class Lifecycle:
         load = self._loads.poll(consume=False) if self._loads and detects_loads else WeightLoad.NONE
         windows = {name: window.state_dict() for name, window in r.windows.items()}
         encoded = {
-            "state": _serialization.encode(
-                self._strategy.saved(r, self.state), "strategy", copy=copy
-            ),
+            **_serialization.encode_state(self._strategy.saved(r, self.state), copy=copy),
             "windows": _serialization.encode(windows, "windows"),
         }
         # A rank that has rejoined holds a peer's message in flight. Sent again after a resume, it
@@ -281,10 +281,11 @@ class Lifecycle:
         }
 
     def accepts(self, saved: Mapping[str, Any]) -> bool:
-        """Return whether a result of :meth:`state_dict` is of this strategy; warn if it is not.
+        """Return whether a result of :meth:`state_dict` is of this strategy; advise if it is not.
 
         Raises:
-            ArgumentError: It was saved for other parameters.
+            ArgumentError: It was saved for other parameters, or a ``DistributedOptimizer`` would
+                drop the state of another strategy.
             DataError: It has a later format.
         """
         if saved["format"] > _serialization.FORMAT:
@@ -293,12 +294,13 @@ class Lifecycle:
                 f"{_serialization.FORMAT}; upgrade dectool"
             )
         if difference := _serialization.mismatch(saved["strategy"], self._strategy):
-            warnings.warn(
-                f"state_dict was {difference}, so only the wrapped optimizer's state is loaded; "
-                f"if that is intended, delete state_dict[{_serialization.KEY!r}] first",
-                RuntimeWarning,
-                stacklevel=3,
-            )
+            # A DistributedDataParallel script cannot know of the entry, and may be fine-tuning.
+            if saved["step"] and saved["state"] and not self._follows_module:
+                raise ArgumentError(
+                    f"state_dict was {difference}; use the same strategy, or delete "
+                    f"state_dict[{_serialization.KEY!r}] to load only the wrapped optimizer's state"
+                )
+            warn(Advice(f"state_dict was {difference}, so the strategy starts anew"))
             return False
         sizes = dict(enumerate(p.numel() for p in parameters_of(self._r.optimizer)))
         # The sizes matter only to a strategy with state, which has a load detector.
@@ -384,6 +386,7 @@ class Lifecycle:
         if layout_changed:
             self.state = r.start(strategy.init)
         state = _serialization.decode(saved["state"], r, to_host=strategy._state_on_host)
+        state = restore_aliases(state, saved.get("aliases"))
         if is_from_other_rank:
             self.state = strategy.resharded(r, state)
         else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -24,6 +25,19 @@ def merge(own: Any, received: Any, *, keeps_keys: bool = True) -> Any:
         received: The decoded value.
         keeps_keys: Whether a dict keeps the entries that only ``own`` has.
     """
+    # By id, so that a part which occurs twice stays one object. The entries keep the parts alive.
+    results: dict[int, tuple[Any, Any]] = {}
+
+    def merge_once(mine: Any, part: Any) -> Any:
+        if id(part) not in results:
+            results[id(part)] = part, _merge(mine, part, merge_once, keeps_keys=keeps_keys)
+        return results[id(part)][1]
+
+    return merge_once(own, received)
+
+
+def _merge(own: Any, received: Any, inner: Callable[[Any, Any], Any], *, keeps_keys: bool) -> Any:
+    """Do :func:`merge` for the outermost container; ``inner`` merges its parts."""
     if isinstance(received, Opaque):
         return own
     if isinstance(received, torch.Tensor):
@@ -35,7 +49,7 @@ def merge(own: Any, received: Any, *, keeps_keys: bool = True) -> Any:
         merged = copy.copy(own if isinstance(own, type(received)) else received)
         merged.clear()
         for key, value in received.items():
-            merged[key] = merge(own_entries.get(key), value, keeps_keys=keeps_keys)
+            merged[key] = inner(own_entries.get(key), value)
         for key in own_entries if keeps_keys else ():
             merged.setdefault(key, own_entries[key])
         return merged
@@ -47,7 +61,7 @@ def merge(own: Any, received: Any, *, keeps_keys: bool = True) -> Any:
             return own if any(isinstance(item, Opaque) for item in received) else received
         own_parts = take_apart(own)
         own_content = own if own_parts is None else own_parts.content
-        content = merge(own_content, parts.content, keeps_keys=keeps_keys)
+        content = inner(own_content, parts.content)
         return rebuild(parts.kind, parts.about, content, own)
     if isinstance(received, (list, tuple)):
         # The received sequence decides the length; extra items have no live counterpart.
@@ -55,5 +69,5 @@ def merge(own: Any, received: Any, *, keeps_keys: bool = True) -> Any:
             own if isinstance(own, (list, tuple)) else (), itertools.repeat(None)
         )
         pairs = zip(padded, received, strict=False)
-        return type(received)(merge(mine, item, keeps_keys=keeps_keys) for mine, item in pairs)
+        return type(received)(inner(mine, item) for mine, item in pairs)
     return received

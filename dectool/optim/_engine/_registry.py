@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import random
 import re
-import warnings
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping, Sequence
@@ -17,11 +16,12 @@ from typing import Any, final
 import numpy as np
 import torch
 
-from dectool._io._containers import take_apart
+from dectool._io._containers import map_items, take_apart
 from dectool._training.replay._frames import read_variables
 from dectool.communicator import Communicator
-from dectool.errors import ArgumentTypeError
-from dectool.optim._checkpoint._storage import Opaque, address, flatten, unflatten
+from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.optim._checkpoint import _round_trip
+from dectool.optim._checkpoint._storage import Opaque, address
 from dectool.optim._engine._fsdp import is_sharded, local, localize
 from dectool.optim._engine._iterations import _get_rng_state, _set_rng_state, _to_plain
 from dectool.optim._engine._merge import merge
@@ -55,7 +55,7 @@ def _check_registered(objects: Mapping[str, object]) -> None:
             value
         ):
             # Called only to raise if the content cannot be saved.
-            flatten({name: value})
+            _read_checked(name, value, value)
         elif not (_has_state(value) or isinstance(value, GENERATORS)):
             raise ArgumentTypeError(
                 f"register({name}=...) got a {type(value).__name__}, which cannot be restored in "
@@ -86,6 +86,9 @@ class ObjectRegistry:
         # were found among its variables; both by name.
         self._objects: dict[str, Any] = {}
         self._model_copies: MutableMapping[str, Any] = weakref.WeakValueDictionary()
+        # The registered containers as a program that resumes has them before its load, but without
+        # their arrays. A load takes from them the classes that a file cannot name.
+        self._initial: dict[str, Any] = {}
         # Registered random generators, whose state belongs to this rank alone.
         self.generators: dict[str, Any] = {}
         # For warnings: the names of copies that cannot be restored, and how to register an object,
@@ -113,11 +116,14 @@ class ObjectRegistry:
             if isinstance(value, GENERATORS):
                 self.generators[name] = value
                 if name in self._unclaimed_generators:
-                    _load_or_warn(name, value, self._unclaimed_generators.pop(name))
+                    _load(name, value, self._unclaimed_generators.pop(name))
             elif not any(hasattr(type(value), mark) for mark in ("_move_to", "consensus_distance")):
                 self._objects[name] = value
+                self._initial[name] = (
+                    None if _has_state(value) else merge(value, _drop_arrays(value))
+                )
                 if name in self._unclaimed and not _is_saved_by_framework(value):
-                    _load_or_warn(name, value, self._unclaimed.pop(name))
+                    _load(name, value, self._unclaimed.pop(name))
 
     def capture(self) -> dict[str, object]:
         """Return the states by name; tensors are not copied."""
@@ -134,16 +140,37 @@ class ObjectRegistry:
     def capture_storable(self) -> dict[str, object]:
         """Return the states of the program's registered objects for ``optim.save``.
 
-        What a file cannot hold is left out, with a warning.
+        Raises:
+            ArgumentTypeError: One would not be restored as it is.
         """
         self._drop_stale_states()
         objects = {n: x for n, x in self._objects.items() if not _is_saved_by_framework(x)}
-        return self._unclaimed | _capture_or_warn(objects)
+        return self._unclaimed | {
+            name: _read_checked(name, value, self._initial[name]) for name, value in objects.items()
+        }
 
     def capture_generators(self) -> dict[str, object]:
         """Return the states of the registered generators."""
         self._drop_stale_states()
-        return self._unclaimed_generators | _capture_or_warn(self.generators)
+        return self._unclaimed_generators | {n: _read_state(x) for n, x in self.generators.items()}
+
+    def check_saved(
+        self,
+        states: Collection[str] | None,
+        generators: Collection[str] | None,
+        skipped: Collection[object],
+    ) -> None:
+        """Raise an ``ArgumentError`` if a checkpoint lacks a registered object or generator.
+
+        The arguments are those of :meth:`load`, or ``None`` if the checkpoint cannot have any.
+        """
+        for objects, saved in ((self._objects, states), (self.generators, generators)):
+            for name, value in objects.items() if saved is not None else ():
+                if name not in (saved or ()) and _is_loaded(value, skipped):
+                    raise ArgumentError(
+                        f"the checkpoint has no registered {name!r}; use the name under which it "
+                        "was saved, or register it after optim.load to keep its present value"
+                    )
 
     def load(
         self,
@@ -153,25 +180,23 @@ class ObjectRegistry:
         skipped: Collection[object],
         has_stepped: Callable[[], bool],
     ) -> None:
-        """Restore a checkpoint's states for ``optim.load``; warn of objects that keep their value.
+        """Restore a checkpoint's states for ``optim.load``.
 
         Args:
             states: The objects' states; ``None`` if the checkpoint's format has none.
             generators: The states of the generators that this rank has saved.
             skipped: Objects that the caller restores.
             has_stepped: Returns whether training has gone on since this call.
+
+        Raises:
+            ArgumentError: A state does not fit its object.
         """
         objects = {**self._model_copies, **self._objects}
         for name, value in objects.items():
-            if states is None or _is_saved_by_framework(value) or any(value is x for x in skipped):
-                continue
-            if name in states:
-                _load_or_warn(name, value, states[name])
-            # Only a registered object warns; a model copy was found without being asked for.
-            elif name in self._objects:
-                _warn(f"the checkpoint has no registered {name!r}, which keeps its value")
+            if states is not None and name in states and _is_loaded(value, skipped):
+                _load(name, value, states[name])
         for name in self.generators.keys() & generators.keys():
-            _load_or_warn(name, self.generators[name], generators[name])
+            _load(name, self.generators[name], generators[name])
         # Keep the states of objects that the program may still register before its next step.
         self._unclaimed = {n: state for n, state in (states or {}).items() if n not in objects}
         self._unclaimed_generators = {
@@ -273,8 +298,9 @@ def _is_saved_by_framework(value: object) -> bool:
     return hasattr(type(value), "_is_saved_by_framework")
 
 
-def _warn(message: str) -> None:
-    warnings.warn(message, RuntimeWarning, stacklevel=2)
+def _is_loaded(value: object, skipped: Collection[object]) -> bool:
+    """Return whether ``optim.load`` leaves it to the registry to restore an object."""
+    return not _is_saved_by_framework(value) and all(value is not x for x in skipped)
 
 
 def _read_state(value: Any) -> object:
@@ -285,39 +311,40 @@ def _read_state(value: Any) -> object:
     return localize(state) if any(map(is_sharded, _list_tensors(value))) else state
 
 
-def _capture_or_warn(objects: Mapping[str, object]) -> dict[str, object]:
-    """Return the states that a file can hold; one object must not cost the whole checkpoint."""
-    states = {}
-    for name, value in objects.items():
-        try:
-            states[name] = _make_storable(name, _read_state(value))
-        except Exception as error:
-            _warn(f"the checkpoint omits the registered {name!r}: {error!r}")
-    return states
+def _drop_arrays(value: object) -> object:
+    return None if isinstance(value, (torch.Tensor, np.ndarray)) else map_items(_drop_arrays, value)
 
 
-def _make_storable(name: str, state: object) -> object:
-    """Return a state with :class:`Opaque` for the parts that cannot be stored."""
-    # flatten() is the serializer of checkpoints; here it only tests whether the state fits.
-    try:
-        flatten({name: state})
-    except ArgumentTypeError as error:
-        # A lenient round trip replaces the parts that cannot be stored by placeholders.
-        state = unflatten(*flatten(state, lenient=True))
-        flatten({name: state})  # raises for meta tensors, which only a message can carry
-        _warn(f"the checkpoint omits a part of the registered {name!r}: {error}")
+def _read_checked(name: str, value: object, initial: object) -> object:
+    """Return an object's state, after a round trip in memory.
+
+    Args:
+        name: The name under which it is registered.
+        value: The object.
+        initial: For a container, the one into which the state would be loaded.
+
+    Raises:
+        ArgumentTypeError: It would not be restored as it is.
+    """
+    state = _read_state(value)
+    stored = _round_trip.read_back(state, name)
+    # A container gets new tensors, whereas other objects copy the elements into their own.
+    copies = _has_state(value) or isinstance(value, torch.Tensor)
+    restored = merge(state if copies else initial, stored, keeps_keys=False)
+    skips = _round_trip.is_data if copies else _round_trip.is_constant
+    _round_trip.check_restored(state, restored, name, skips)
     return state
 
 
-def _load_or_warn(name: str, target: object, state: object) -> None:
-    """Restore an object if its state fits, which one with an entry per rank may not."""
+def _load(name: str, target: object, state: object) -> None:
+    """Restore an object; raise an ``ArgumentError`` if its state does not fit."""
     try:
         _restore(target, state)
-    except Exception as error:
-        _warn(
-            f"the registered {name!r} is not restored, or only in part: {error!r}; create it as "
-            "it was when it was saved"
-        )
+    except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+        raise ArgumentError(
+            f"the checkpoint does not fit the registered {name!r} ({error}); create it as it was "
+            "when it was saved, or register it under a new name after optim.load"
+        ) from error
 
 
 def _restore(target: Any, state: Any) -> None:
@@ -329,6 +356,8 @@ def _restore(target: Any, state: Any) -> None:
         _set_rng_state(target, state)
     elif _has_state(target):
         target.load_state_dict(merge(target.state_dict(), state))
+    elif isinstance(target, (torch.Tensor, np.ndarray)) and local(target).shape != np.shape(state):
+        raise ArgumentError(f"it was saved with the shape {list(np.shape(state))}")
     elif isinstance(target, torch.Tensor):
         local(target.detach()).copy_(state)
     elif isinstance(target, np.ndarray):

@@ -21,6 +21,7 @@ from dectool.communicator.arrays._devices import lives_on_device
 from dectool.compression import Compressor
 from dectool.errors import ArgumentTypeError
 from dectool.optim._as_optimizer import AsOptimizer
+from dectool.optim._checkpoint import _round_trip
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import ByAlgorithm
@@ -139,6 +140,20 @@ def encode(value: Any, path: str, *, copy: bool = True) -> Any:
     )
 
 
+def encode_state(state: Mapping[str, Any], *, copy: bool) -> dict[str, Any]:
+    """Return the entries that hold a strategy's saved state, after a round trip in memory.
+
+    Raises:
+        ArgumentTypeError: The state would not be restored as it is.
+    """
+    encoded = encode(state, "strategy", copy=copy)
+    aliases = _round_trip.list_aliases(state)
+    decoded = decode(_round_trip.read_back(encoded, "strategy", lenient=True), None)
+    restored = _round_trip.restore_aliases(decoded, aliases)
+    _round_trip.check_restored(state, restored, "strategy", _round_trip.is_constant)
+    return {"state": encoded} | ({"aliases": aliases} if aliases else {})
+
+
 def find_format(encoded: object) -> int:
     """Return the oldest format that holds a result of :func:`encode`, for older versions' sake."""
     return FORMAT if _is_typed(encoded) else 1
@@ -150,10 +165,11 @@ def _is_typed(encoded: object) -> bool:
     return isinstance(encoded, (list, tuple)) and any(map(_is_typed, encoded))
 
 
-def decode(value: Any, r: Replica, *, to_host: bool = False) -> Any:
+def decode(value: Any, r: Replica | None, *, to_host: bool = False) -> Any:
     """Invert :func:`encode`; buckets get the layout and device of the model.
 
-    With ``to_host``, nothing is copied to the model's GPU.
+    With ``to_host``, nothing is copied to the model's GPU. Without ``r``, buckets and the tensors
+    of a GPU become ``None``, which takes no memory.
     """
     inner = functools.partial(decode, r=r, to_host=to_host)
     if isinstance(value, (list, tuple)):
@@ -168,11 +184,13 @@ def decode(value: Any, r: Replica, *, to_host: bool = False) -> Any:
         return dict(inner(value["__pairs__"]))
     if "__array__" in value:
         return value["__array__"].cpu().numpy()
+    if "__device__" not in value and "__buckets__" not in value:
+        return {key: inner(item) for key, item in value.items()}
+    if r is None:
+        return None
     device = "cpu" if to_host and r.on_device else r.trained[0].device
     if "__device__" in value:
         return value["__device__"].to(device)
-    if "__buckets__" not in value:
-        return {key: inner(item) for key, item in value.items()}
     flats = inner(value["__buckets__"])
     # Arrays of the model's size get its padding back; others, such as fragments, stay flat.
     if [len(flat) for flat in flats] == [_flat.numel(bucket) for bucket in r.x]:

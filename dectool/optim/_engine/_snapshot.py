@@ -14,7 +14,8 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from dectool._io._atomic import written_whole
-from dectool.errors import ContractError
+from dectool._utils._warnings import warn
+from dectool.errors import ArgumentTypeError, ContractError
 from dectool.optim._engine import _plain_optimizers, _serialization
 from dectool.optim._engine._fsdp import localize, shard_like, unwrap
 from dectool.optim._engine._merge import merge
@@ -33,11 +34,16 @@ def save(stepper: StrategyStepper, path: Path) -> None:
     stepper.lifecycle.finish_average()
     stepper.read_shards()
     module = stepper.model.module
-    local_optimizer = stepper.r.optimizer
-    states = [optimizer.state_dict() for optimizer in stepper.model.list_optimizers()]
-    # The optimizers of a DistributedDataParallel module add the strategy's state themselves.
-    if not isinstance(unwrap(local_optimizer), ModuleOptimizer):
-        states[0][_serialization.KEY] = stepper.state_dict()
+    optimizers = stepper.model.list_optimizers()
+    try:
+        states = [optimizer.state_dict() for optimizer in optimizers]
+        # The optimizers of a DistributedDataParallel module add the strategy's state themselves.
+        if not isinstance(unwrap(stepper.r.optimizer), ModuleOptimizer):
+            states[0][_serialization.KEY] = stepper.state_dict()
+    except ArgumentTypeError as error:
+        # The run is over, so an error would lose its weights too.
+        warn(f"{path} lacks the strategy's state: {error}")
+        states = [*map(_capture_optimizer, optimizers)]
     checkpoint = {
         # Without a module, or under FSDP, save this rank's own tensors by name.
         "model": module.state_dict()

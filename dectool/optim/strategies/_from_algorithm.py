@@ -17,6 +17,7 @@ from dectool.algorithms.asynchronous.model_average import EVERYBODY
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import brief_work
 from dectool.errors import ArgumentTypeError, UnsupportedOperation
+from dectool.optim._checkpoint._round_trip import list_aliases, restore_aliases
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim._traits import ASYNCHRONY, GOSSIP, OTHER, Traits
@@ -126,12 +127,14 @@ class OfAlgorithm(Strategy[State]):
         saved = {**past._asdict(), "state": None if past.state is None else dict(past.state)}
         if past.lr is None:
             del saved["lr"]
-        return saved if r.array_device is None else to_stored(r, saved)
+        if r.array_device is None:
+            return saved
+        return restore_aliases(to_stored(r, saved), list_aliases(saved))
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Run the algorithm from the stored state to where it waited for a gradient."""
         use_arrays(r, on_host=self.algorithm.on_host)
-        saved = from_stored(r, saved)
+        saved = restore_aliases(from_stored(r, saved), list_aliases(saved))
         state = saved["state"]
         past = ReplayState(**{**saved, "state": None if state is None else State(**state)})
         return AlgorithmCoroutine(self.algorithm, r, past, self._create).start()
