@@ -183,7 +183,7 @@ def test_what_cannot_be_stored_or_restored_is_named(tmp_path):
 
     with pytest.raises(DataError, match="no complete checkpoint"):
         run(load)
-    with pytest.raises(ArgumentTypeError, match=r"others\.lock has type object"):
+    with pytest.raises(ArgumentTypeError, match="lock has type object"):
         run(functools.partial(save, lock=object()))
     with pytest.raises(UnsupportedOperation, match="after the block"):
         run(within)

@@ -142,7 +142,6 @@ def test_a_load_raises_for_an_object_that_it_cannot_restore(tmp_path, objects, m
         optim.load(tmp_path, optimizer)
         optimizer.register(added=[1])  # as the messages advise
         optim.save(tmp_path / "next", optimizer)
-        optimizer = create(comm)
         step(optimizer)
         step(optimizer)
         optimizer.register(**objects)
