@@ -39,7 +39,7 @@ def save(path: str | os.PathLike[str], optimizer: DistributedOptimizer, **others
     and Python. Gradients are not saved, so call it after ``step()``.
 
     The strategy's state, the registered objects and ``others`` are first restored in memory. If one
-    would change, such as an ``IntEnum`` into an ``int``, all ranks raise and nothing is written.
+    would change, as a subclass of ``dict`` would, all ranks raise and nothing is written.
 
     A tensor that is equal on all ranks is stored once.
 

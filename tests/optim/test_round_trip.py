@@ -24,6 +24,10 @@ class Phase(enum.IntEnum):
     WARM = 1
 
 
+class Count(int):
+    pass
+
+
 class Table(dict):
     pass
 
@@ -68,15 +72,17 @@ def reload(state):
     return torch.load(io.BytesIO(file.getvalue()), weights_only=True)
 
 
-CHANGED = {
-    "enum": Phase.WARM,
-    "mask": np.ma.array([1.0, 2.0], mask=[True, False]),
-    "subclass": Table(k=1),
-    "factory": defaultdict(lambda: 7),
-    "views": [(base := np.zeros(3))[:2], base[1:]],
-    "function": print,
-    "lock": threading.Lock(),
-}
+def list_changed():
+    base = np.zeros(3)
+    return {
+        "number": Count(1),
+        "mask": np.ma.array([1.0, 2.0], mask=[True, False]),
+        "subclass": Table(k=1),
+        "factory": defaultdict(lambda: 7),
+        "views": [base[:2], base[1:]],
+        "function": print,
+        "lock": threading.Lock(),
+    }
 
 
 @pytest.mark.parametrize("way", ["strategy", "registered", "keyword"])
@@ -87,7 +93,7 @@ def test_a_value_that_would_change_on_one_rank_leaves_the_checkpoint(tmp_path, w
         optimizer.register(registered=boxes["registered"])
         step(optimizer)
         optim.save(tmp_path, optimizer, step=1)
-        for name, value in CHANGED.items():
+        for name, value in list_changed().items():
             boxes[way].clear()
             boxes[way].update({name: value} if comm.rank else {})
             with pytest.raises(ArgumentTypeError, match=f"{way}.*{name}"):
@@ -102,7 +108,7 @@ def test_other_ways_to_save_refuse_too(tmp_path):
         optimizer = create(comm, optim.AWC())
         with pytest.raises(ArgumentTypeError, match=r"early\[0\] has the type Parameter"):
             optimizer.register(early=[torch.nn.Parameter(torch.ones(1))])
-        for value in (Phase.WARM, print):
+        for value in (Count(1), print):
             optimizer.register(holder=Holder(field=value))
             with pytest.raises(ArgumentTypeError, match=r"holder.*field"):
                 optim.save(tmp_path, optimizer)
@@ -144,9 +150,9 @@ def test_usual_values_are_accepted(tmp_path):
 
 
 @pytest.mark.parametrize("part", [np.ones(2), torch.ones(2), [1], {"k": deque([1])}, {1, 2}])
-def test_parts_that_are_one_object_stay_so(tmp_path, part):
+def test_enums_and_parts_that_are_one_object_are_restored(tmp_path, part):
     def train(comm):
-        box = {"first": (0, {3, (4, 5)}, part), "equal": [1], "second": [part]}
+        box = {"first": (0, {3, (4, 5)}, part), "equal": [Phase.WARM], "second": [part]}
         optimizer = create(comm, Keeper(box))
         optimizer.register(box=box)
         step(optimizer)
@@ -158,7 +164,7 @@ def test_parts_that_are_one_object_stay_so(tmp_path, part):
         keyword = optim.load(tmp_path, resumed)["keyword"]
         for copy in (keyword, registered, resumed._state.box, loaded._state.box):
             assert copy["first"][2] is copy["second"][0] is not part
-            assert copy["equal"] is not copy["second"][0]
+            assert copy["equal"][0] is Phase.WARM
 
     dectool.run(train, n=1)
 
