@@ -150,7 +150,7 @@ def test_a_load_raises_for_an_object_that_it_cannot_restore(tmp_path, objects, m
         return optimizer.param_groups[0]["params"][0].item()
 
     dectool.run(save, n=2)
-    assert dectool.run(load, n=2).values == [-3.0] * 2
+    assert dectool.run(load, n=2).values == [-4.0] * 2  # the gradients add up
 
 
 def test_each_start_of_a_rank_has_one_registry_which_ends_with_the_run():

@@ -312,7 +312,9 @@ def _read_state(value: Any) -> object:
 
 
 def _drop_arrays(value: object) -> object:
-    return None if isinstance(value, (torch.Tensor, np.ndarray)) else map_items(_drop_arrays, value)
+    """Return nested containers with ``None`` for their tensors, arrays and generators."""
+    is_dropped = isinstance(value, (torch.Tensor, np.ndarray, np.random.Generator))
+    return None if is_dropped else map_items(_drop_arrays, value)
 
 
 def _read_checked(name: str, value: object, initial: object) -> object:
