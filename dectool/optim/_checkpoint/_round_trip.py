@@ -79,8 +79,8 @@ def read_back(value: object, name: str, *, lenient: bool = False) -> Any:
 
 
 def is_data(value: object) -> bool:
-    """Return whether only the elements of a value matter, which a checkpoint always keeps."""
-    return isinstance(value, (torch.Tensor, torch.Size))
+    """Return whether only the numbers in a value matter, which a checkpoint always keeps."""
+    return isinstance(value, (torch.Tensor, torch.Size, np.random.Generator))
 
 
 def is_constant(value: object) -> bool:
