@@ -11,7 +11,6 @@ import json
 import re
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
-from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
@@ -202,7 +201,7 @@ class _Encoder:
 
     def encode(self, value: Any, path: str) -> Any:
         """Return the JSON node of a value, whose tensors are named after its ``path``."""
-        if isinstance(value, _PLAIN) and not isinstance(value, (np.generic, Enum)):
+        if isinstance(value, _PLAIN) and not isinstance(value, np.generic):
             return value
         if isinstance(value, torch.Tensor):
             return self._tensor(value.detach(), path)
