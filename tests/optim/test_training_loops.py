@@ -255,7 +255,7 @@ def test_state_of_another_rank_or_strategy():
 
     saved = run(save)[0]
     assert run(load, optim.AWC("sign")) == [5, 5]
-    with pytest.raises(ArgumentError, match="saved with AWC.*the optimizer has LocalSGD"):
+    with pytest.raises(ArgumentError, match=r"saved with AWC.*the optimizer has LocalSGD"):
         run(load, optim.LocalSGD(2))
     del saved["distributed"]
     assert run(load, optim.LocalSGD(2)) == [2, 2]
