@@ -47,7 +47,7 @@ def test_a_directed_graph_and_its_adjacency_matrix_have_one_direction():
 
 
 def test_edge_weights_that_may_be_mixing_weights_are_refused():
-    with pytest.raises(TopologyError, match="from_graph.*weight='weight'"):
+    with pytest.raises(TopologyError, match=r"from_graph.*weight='weight'"):
         topology.as_schedule(nx.Graph([(0, 1, {"weight": 0.25})]))
 
 
