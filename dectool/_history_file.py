@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,7 +19,6 @@ from dectool._io._atomic import sync_directory
 from dectool._io._json import from_json, to_json
 from dectool._io._parts import name_folder
 from dectool._io._paths import expand_home
-from dectool._utils._warnings import Advice, warn
 from dectool.errors import ArgumentTypeError, DataError
 from dectool.fault_report import FaultReport
 
@@ -65,6 +65,28 @@ def write_history(history: History, path: str | os.PathLike[str]) -> Path:
     head["norm"] = history._norm
     arrays["x0"] = starts if starts.strides[0] else starts[:1]
     return write_archive(path, _WITH_MEAN, head, {**arrays, "mean": history.mean})
+
+
+def drop_unstorable(history: _H) -> _H:
+    """Return a history without the fields that no file can hold; ``about["lost"]`` names a loss."""
+    from dectool.algorithms._states import encode
+
+    losses = [history._loss] if history._loss else []
+    state = dict(history.state if history._has_state else history._local_state or {})
+    own = {} if history._rank_states is None else history._rank_states.fields
+    for name, value in (state | own).items():
+        try:
+            encode(value, name, {})
+        except (ArgumentTypeError, RecursionError) as error:  # a value may contain itself
+            losses.append(str(error))
+            state.pop(name, None)
+    if not losses:
+        return history
+    kept = copy.copy(history)
+    vars(kept)["state" if history._has_state else "_local_state"] = state
+    kept._rank_states = None
+    kept.about = history.about | {"lost": losses[0]}
+    return kept
 
 
 def read_history(kind: type[_H], path: str | os.PathLike[str], *, with_values: bool) -> _H:
@@ -232,19 +254,13 @@ def _encode_state(state: Mapping[str, Any], arrays: dict[str, Any]) -> dict[str,
 
 
 def _encode_ranks(ranks: RankStates, arrays: dict[str, Any]) -> dict[str, Any]:
-    """Return the entry "ranks" of a head, without the fields that cannot be stored."""
+    """Return the entry "ranks" of a head."""
     from dectool.algorithms._states import encode
 
-    fields = {}
-    for name, values in ranks.fields.items():
-        try:
-            fields[name] = encode(values, name, arrays)
-        except ArgumentTypeError as error:
-            warn(Advice(f"{error}. It is left out, so a resumed run will lack that field"))
     return {
         "layouts": [to_json((*layout,), str) for layout in ranks.layouts],
         "values": encode(ranks.values, "numbers", arrays),
-        "fields": fields,
+        "fields": {name: encode(values, name, arrays) for name, values in ranks.fields.items()},
     }
 
 

@@ -9,6 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._origin import is_builtin
+
 _ATOMS = (type(None), bool, int, float, complex, str, bytes)
 
 
@@ -37,7 +39,7 @@ def find_difference(
         path, old, new = pending.pop()
         if skips is not None and skips(old):
             continue
-        if type(old) is not type(new):
+        if _get_type(old) is not _get_type(new):
             kinds = type(old).__qualname__, type(new).__qualname__
             return f"{path} has the type {kinds[0]}, but would be restored as {kinds[1]}"
         if type(old) is np.ndarray:
@@ -64,6 +66,12 @@ def find_difference(
     return None
 
 
+def _get_type(value: Any) -> type:
+    """Return the exact type; dectool's own subclasses of ``Generator`` only stand in for it."""
+    is_stand_in = issubclass(type(value), np.random.Generator) and is_builtin(type(value))
+    return np.random.Generator if is_stand_in else type(value)
+
+
 def _split(value: Any) -> tuple[Any, list[tuple[str, Any]]]:
     """Return what ``==`` can compare of a value, and its parts, each with the end of its path."""
     kind = type(value)
@@ -79,9 +87,11 @@ def _split(value: Any) -> tuple[Any, list[tuple[str, Any]]]:
         return None, [("", [*value]), *((f"[{key!r}]", item) for key, item in value.items())]
     if kind in (set, frozenset):
         return None, [("", sorted(value, key=repr))]
-    attributes = getattr(value, "__dict__", {}).items()
+    if isinstance(value, np.random.BitGenerator):  # its seed matters only for `spawn`
+        return getattr(value.seed_seq, "n_children_spawned", 0), [("", value.state)]
+    own = getattr(value, "__dict__", {})
     # Type arguments of a generic class are only annotations.
-    parts = [(f".{key}", item) for key, item in attributes if key != "__orig_class__"]
+    parts = [(f".{key}", item) for key, item in sorted(own.items()) if key != "__orig_class__"]
     if (torch := sys.modules.get("torch")) and isinstance(value, torch.Tensor):
         data = value.detach().cpu().to_dense().resolve_conj().flatten().contiguous()
         digits = data.view(torch.uint8).numpy().tobytes() if data.numel() else b""
@@ -94,8 +104,8 @@ def _split(value: Any) -> tuple[Any, list[tuple[str, Any]]]:
     if isinstance(reduced, str):
         return reduced, []
     content = [[*part] if isinstance(part, Iterator) else part for part in reduced[1:]]
-    own = getattr(value, "__dict__", None)
-    return None, parts + [("", part) for part in content if part is not own]
+    others = [part for part in content if not (own and type(part) is dict and [*part] == [*own])]
+    return None, parts + [("", part) for part in others]
 
 
 def _list_overlaps(arrays: Any) -> set[tuple[int, int, int]]:

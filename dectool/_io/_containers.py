@@ -10,12 +10,14 @@ rebuilding imports no module and calls no constructor that they name.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import inspect
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable, Iterator
+from enum import Enum
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
@@ -196,6 +198,13 @@ def _create_dataclass(module: str, name: str, fields: tuple[str, ...], is_frozen
     return cls
 
 
+def _build_member(about: Any, content: tuple[Any], like: object) -> Any:
+    """Return the member of an enum that has a value; without its class, that value."""
+    classes = (cls for cls in list_classes(about[0], about[1], like) if issubclass(cls, Enum))
+    members = (member for cls in classes for member in cls.__members__.values())
+    return next((member for member in members if member.value == content[0]), content[0])
+
+
 # -- other types ---------------------------------------------------------------------------------
 
 
@@ -221,11 +230,17 @@ def _read_array(description: Any, shape: Any, data: bytes) -> Any:
     return np.frombuffer(data, dtype).reshape(shape).copy()  # it refuses dtypes with objects
 
 
-def _build_generator(_: None, state: dict[str, Any], like: object) -> np.random.Generator:
+def _split_generator(value: Any) -> tuple[Any, dict[str, Any]]:
+    # A copy is an ordinary SeedSequence, also if the original computes its seed on demand.
+    seed = copy.copy(value.bit_generator.seed_seq)
+    return seed.state if type(seed) is np.random.SeedSequence else None, value.bit_generator.state
+
+
+def _build_generator(seed: Any, state: dict[str, Any], like: object) -> np.random.Generator:
     name = state["bit_generator"]
     if name not in ("MT19937", "PCG64", "PCG64DXSM", "Philox", "SFC64"):
         raise DataError(f"a stored generator uses {name!r}, which is not one of NumPy's")
-    bits = getattr(np.random, name)(0)
+    bits = getattr(np.random, name)(np.random.SeedSequence(**seed) if seed else 0)
     bits.state = state
     return np.random.Generator(bits)
 
@@ -240,6 +255,7 @@ def _collection(cls: type, content: type) -> Kind:
 
 
 KINDS: dict[str, Kind] = {
+    "enum": Kind(_is_instance(Enum), lambda x: (name_class(x), (x.value,)), _build_member),
     "scalar": Kind(
         _is_instance(np.generic),
         lambda x: (_describe_dtype(x.dtype), x.tobytes().hex()),
@@ -260,11 +276,7 @@ KINDS: dict[str, Kind] = {
         lambda x: (None, x.hex()),
         lambda _, digits, like: bytes.fromhex(digits),
     ),
-    "generator": Kind(
-        _is_instance(np.random.Generator),
-        lambda x: (None, x.bit_generator.state),
-        _build_generator,
-    ),
+    "generator": Kind(_is_instance(np.random.Generator), _split_generator, _build_generator),
     "namedtuple": Kind(
         lambda x: isinstance(x, tuple) and hasattr(x, "_fields"),
         lambda x: ((*name_class(x), x._fields), list(x)),

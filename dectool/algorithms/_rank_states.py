@@ -2,17 +2,21 @@
 
 Gathering keeps only the fields of all ranks, turns Python's numbers into NumPy's, and copies arrays
 that share their memory. A *path* names a value within a state: the name of a field, followed by the
-position of an item in each container.
+position of an item in each container or dataclass.
 """
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import is_dataclass
 from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._io._comparison import find_difference
+from dectool._io._containers import rebuild, take_apart
 from dectool.algorithms._states import (
     _SCALARS,
     ByRank,
@@ -20,6 +24,7 @@ from dectool.algorithms._states import (
     _parts,
     gather,
     is_flat,
+    is_stacked_exactly,
     list_common,
     snapshot,
 )
@@ -38,12 +43,14 @@ class Layout(NamedTuple):
         views: For each array that is a part of another: both paths, and its offset [byte] and
             strides there.
         fortran: The paths of the matrices in Fortran order, which decides how products round.
+        copies: The paths of the generators that equal a stream of ``comm.rng``, but are not it.
     """
 
     fields: tuple[str, ...]
     aliases: tuple[tuple[Path, Path], ...] = ()
     views: tuple[tuple[Path, Path, int, tuple[int, ...]], ...] = ()
     fortran: tuple[Path, ...] = ()
+    copies: tuple[Path, ...] = ()
 
 
 @final
@@ -78,8 +85,8 @@ class RankStates(NamedTuple):
     @property
     def is_uniform(self) -> bool:
         """Whether arrays with a rank axis can hold the states."""
-        has_strides = any(layout.views or layout.fortran for layout in self.layouts)
-        return not (self.fields or has_strides or self.layouts[1:])
+        needs_rank = any(own.views or own.fortran or own.copies for own in self.layouts)
+        return not (self.fields or needs_rank or self.layouts[1:])
 
     def drop_edited(self, gathered: dict[str, Any]) -> RankStates:
         """Return these without the values that the user has changed in the gathered state."""
@@ -109,35 +116,46 @@ class RankStates(NamedTuple):
 
 
 def _list_inexact(values: list[Any], path: Path) -> Iterator[tuple[Path, list[Any]]]:
-    """Yield the numbers that do not return from :func:`gather` with their types and bits."""
+    """Yield the values that do not return from :func:`gather` as they are."""
     first = values[0]
-    if all(isinstance(value, _SCALARS) or _has_no_axes(value) for value in values):
+    if all(map(is_stacked_exactly, values)):
+        if path == _X and len({value.dtype for value in values}) > 1:  # a history has the widest
+            yield path, [*map(snapshot, values)]
+    elif all(
+        isinstance(value, _SCALARS) or issubclass(type(value), np.ndarray) for value in values
+    ):
         whole = gather(values)
         returned = whole if isinstance(whole, (np.ndarray, ByRank)) else [whole] * len(values)
-        if not all(map(_is_same_number, returned, values)):
+        if not all(map(_is_same, returned, values)):
             yield path, [*map(snapshot, values)]
-    elif path == _X and len({value.dtype for value in values}) > 1:  # a history has the widest
-        yield path, [*map(snapshot, values)]
     elif (parts := _parts(first)) is not None and len({*map(type, values)}) == 1:
         keys, items = zip(*map(_parts, values), strict=True)
-        if keys.count(parts[0]) == len(keys):
-            for position, column in enumerate(zip(*items, strict=True)):
-                yield from _list_inexact([*column], (*path, position))
+        if keys.count(parts[0]) < len(keys):
+            return
+        # The gathered container is the first rank's, with its keys and, for example, its maxlen.
+        blanks = [None] * len(parts[0])
+        if (
+            not isinstance(first, (list, tuple))
+            and len({repr(_like(v, blanks)) for v in values}) > 1
+        ):
+            yield path, [*map(snapshot, values)]
+            return
+        for position, column in enumerate(zip(*items, strict=True)):
+            yield from _list_inexact([*column], (*path, position))
 
 
-def _has_no_axes(value: Any) -> bool:
-    return type(value) is np.ndarray and not value.ndim
-
-
-def _is_same_number(first: Any, second: Any) -> bool:
+def _is_same(first: Any, second: Any) -> bool:
+    if isinstance(second, np.ndarray):
+        return find_difference(first, second, "") is None
     # Unlike ==, the text tells 0.0 from -0.0.
     return first is second or (type(first) is type(second) and repr(first) == repr(second))
 
 
-def find_layout(state: Mapping[str, Any]) -> Layout:
-    """Return the layout of a rank's state."""
+def find_layout(state: Mapping[str, Any], streams: Sequence[Any] = ()) -> Layout:
+    """Return the layout of a rank's state, given its generators of ``comm.rng``."""
     first: dict[Hashable, Path] = {}
     aliases = []
+    copies = []
     arrays: dict[Path, Any] = {}
     # A recursive closure would be a cycle, which keeps the arrays until a collection.
     left: list[tuple[Path, Any]] = [((name,), value) for name, value in state.items()][::-1]
@@ -153,10 +171,18 @@ def find_layout(state: Mapping[str, Any]) -> Layout:
             aliases.append((path, first[key]))
         elif is_array:
             arrays[path] = value
-        elif not is_flat(value) and (parts := _parts(value)) is not None:
-            left += [((*path, position), item) for position, item in enumerate(parts[1])][::-1]
+        elif type(value) is np.random.Generator:
+            copies += [path] if find_stream(value, streams) is not value else []
+        elif not is_flat(value):
+            left += [((*path, position), item) for position, item in enumerate(_open(value))][::-1]
     fortran = [path for path, array in arrays.items() if array.flags.fnc]
-    return Layout((*state,), (*aliases,), (*_list_views(arrays),), (*fortran,))
+    return Layout((*state,), (*aliases,), (*_list_views(arrays),), (*fortran,), (*copies,))
+
+
+def find_stream(rng: np.random.Generator, streams: Sequence[Any]) -> Any:
+    """Return the stream that is at the position of a generator, or else that generator."""
+    position = repr(rng.bit_generator.state)  # some states have arrays, which == cannot compare
+    return next((stream for stream in streams if repr(stream.bit_generator.state) == position), rng)
 
 
 def _list_views(arrays: dict[Path, Any]) -> Iterator[tuple[Path, Path, int, tuple[int, ...]]]:
@@ -166,7 +192,9 @@ def _list_views(arrays: dict[Path, Any]) -> Iterator[tuple[Path, Path, int, tupl
         by_owner.setdefault(id(array if array.base is None else array.base), []).append(path)
     for paths in by_owner.values():
         wholes: dict[Path, tuple[int, int]] = {}
-        for path in sorted(paths, key=lambda path: -arrays[path].nbytes) if paths[1:] else ():
+        for path in (
+            sorted(paths, key=lambda path: _rank_as_whole(arrays[path])) if paths[1:] else ()
+        ):
             array = arrays[path]
             low, high = np.lib.array_utils.byte_bounds(array)
             for whole, (start, end) in wholes.items():
@@ -176,6 +204,10 @@ def _list_views(arrays: dict[Path, Any]) -> Iterator[tuple[Path, Path, int, tupl
             else:
                 if array.flags.forc:
                     wholes[path] = low, high
+
+
+def _rank_as_whole(array: Any) -> tuple[bool, int]:
+    return not array.flags.forc, -array.nbytes  # a broadcast view counts more bytes than its base
 
 
 def apply_layout(state: dict[str, Any], layout: Layout, saved: dict[str, Any]) -> dict[str, Any]:
@@ -190,6 +222,9 @@ def apply_layout(state: dict[str, Any], layout: Layout, saved: dict[str, Any]) -
     for path in layout.fortran:
         if type(array := _read(state, path)) is np.ndarray:
             state = _write(state, path, np.asfortranarray(array))
+    for path in layout.copies:
+        if type(rng := _read(state, path)) is np.random.Generator:
+            state = _write(state, path, copy.deepcopy(rng))
     for path, other, offset, strides in layout.views:
         array = _read(state, path)
         with suppress(AttributeError, TypeError, ValueError):  # an edit has changed a shape
@@ -206,9 +241,16 @@ def _read(state: dict[str, Any], path: Path) -> Any:
     """Return the value at a path, or ``_ABSENT``."""
     value = state.get(path[0], _ABSENT)
     for position in path[1:]:
-        parts = _parts(value)
-        value = parts[1][position] if parts and position < len(parts[1]) else _ABSENT
+        items = _open(value)
+        value = items[position] if position < len(items) else _ABSENT
     return value
+
+
+def _open(value: Any) -> list[Any]:
+    """Return the items of a container, or the attributes of a dataclass."""
+    if is_dataclass(type(value)) and (typed := take_apart(value)) and typed.kind == "dataclass":
+        return [*typed.content.values()]
+    return (_parts(value) or ([], []))[1]
 
 
 def _write(state: dict[str, Any], path: Path, new: Any) -> dict[str, Any]:
@@ -219,8 +261,10 @@ def _write(state: dict[str, Any], path: Path, new: Any) -> dict[str, Any]:
 def _replace_item(value: Any, positions: Path, new: Any) -> Any:
     if not positions:
         return new
-    items = _parts(value)[1]  # type: ignore[index]
+    items = _open(value)
     items[positions[0]] = _replace_item(items[positions[0]], positions[1:], new)
+    if (parts := take_apart(value)) is not None and parts.kind == "dataclass":
+        return rebuild(parts.kind, parts.about, dict(zip(parts.content, items, strict=True)), value)
     return _like(value, items)
 
 
@@ -234,5 +278,5 @@ def _are_equal(first: Any, second: Any) -> bool:
     if parts[0] is not None and parts[1] is not None:
         return parts[0][0] == parts[1][0] and all(map(_are_equal, parts[0][1], parts[1][1]))
     if isinstance(first, _SCALARS):
-        return _is_same_number(first, second)
+        return _is_same(first, second)
     return type(first) is type(second)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import copy
 import gc
-from collections import defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from numbers import Number
 from types import BuiltinFunctionType, FunctionType, ModuleType
@@ -28,7 +28,7 @@ from dectool.errors import ArgumentTypeError
 
 _SCALARS = (type(None), bool, int, float, complex, str, bytes, np.generic)
 _IMMUTABLE = frozenset({*_SCALARS, np.float32, np.float64, np.int32, np.int64, np.bool_})
-_OPAQUE = (*_SCALARS, type, ModuleType, FunctionType, BuiltinFunctionType, Window)
+_OPAQUE = (*_SCALARS, type, ModuleType, FunctionType, BuiltinFunctionType, Window, Communicator)
 
 
 @final
@@ -95,21 +95,25 @@ def is_flat(value: Any) -> bool:
     return _IMMUTABLE.issuperset(map(type, chain(*items)) if kinds == {tuple} else kinds)
 
 
-def find_groups(value: Any) -> list[Communicator]:
-    """Return the communicators that a deep copy of any object would reach."""
-    groups = []
+def walk(value: Any) -> Iterator[Any]:
+    """Yield what a deep copy of any object would reach, once for each reference to it.
+
+    It omits the usual scalars, and does not enter a communicator.
+    """
     seen = set()
     pending = [value]
     while pending:
         item = pending.pop()
-        if id(item) in seen:
-            continue
-        seen.add(id(item))
-        if isinstance(item, Communicator):
-            groups.append(item)
-        elif not (isinstance(item, _OPAQUE) or hasattr(type(item), "__deepcopy__")):
-            pending += gc.get_referents(item)
-    return groups
+        yield item
+        is_opaque = hasattr(type(item), "__deepcopy__") or isinstance(item, _OPAQUE)
+        if not (is_opaque or id(item) in seen):
+            seen.add(id(item))
+            pending += [part for part in gc.get_referents(item) if type(part) not in _IMMUTABLE]
+
+
+def find_groups(value: Any) -> list[Communicator]:
+    """Return the communicators that a deep copy of any object would reach."""
+    return [item for item in walk(value) if isinstance(item, Communicator)]
 
 
 def snapshot(value: Any) -> Any:
@@ -199,6 +203,11 @@ def expand(gathered: Any, size: int, alive: Any = None) -> Any:
     return map_leaves(repeat, gathered)
 
 
+def is_stacked_exactly(value: Any) -> bool:
+    """Return whether a value is an array that equals its row in a stack of such arrays."""
+    return type(value) is np.ndarray and value.ndim > 0 and value.dtype.isnative
+
+
 def list_common(states: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the fields that all ranks have, which are those of a history and of a metric."""
     return [name for name in states[0] if all(name in state for state in states)]
@@ -227,12 +236,6 @@ def encode(value: Any, name: str, arrays: dict[str, Any]) -> Any:
         return {"kind": "integers", "items": [encode(item, name, arrays) for item in value]}
     kind = type(value).__name__
     if (parts := take_apart(value)) is not None:
-        # A resumed run has no live object from which to take the factory.
-        if isinstance(value, defaultdict) and value.default_factory and parts.about is None:
-            raise ArgumentTypeError(
-                f"the state's {name!r} holds a defaultdict of {value.default_factory!r}, which "
-                "cannot be saved without pickle; use a built-in type such as list as its factory"
-            )
         return {"kind": "typed", "items": [encode(part, name, arrays) for part in parts]}
     if isinstance(value, _SCALARS):
         return {"kind": "plain", "value": value}

@@ -190,29 +190,33 @@ class Overlapped(algorithms.Algorithm):
         (Overlapped(), "stacked", "request in the state"),
     ],
 )
-def test_a_checkpoint_warns_of_what_a_resume_then_refuses(tmp_path, method, backend, part):
-    with pytest.warns(RuntimeWarning, match=f"checkpoint= does not include the {part}") as caught:
-        solve(method, backend=backend, steps=4, checkpoint=tmp_path, checkpoint_every=2)
-    assert len(caught) == 1
-    with pytest.warns(RuntimeWarning, match=part), pytest.raises(UnsupportedOperation, match=part):
+def test_a_checkpoint_and_a_resume_refuse_windows_and_requests(tmp_path, method, backend, part):
+    options = {"backend": backend, "steps": 4, "checkpoint": tmp_path, "checkpoint_every": 2}
+    with pytest.raises(UnsupportedOperation, match=f"checkpoint= does not include the {part}") as e:
+        solve(method, **options)
+    assert e.value.history.step == 0
+    solve(method, **options, check=False)
+    with pytest.raises(UnsupportedOperation, match=f"resume= does not include the {part}"):
         solve(method, backend=backend, steps=6, resume=tmp_path)
+    with pytest.raises(UnsupportedOperation, match=f"cannot restore .*{part}"):
+        solve(method, backend=backend, steps=6, resume=tmp_path, check=False)
 
 
-@pytest.mark.parametrize("lists_windows", [True, False])
-def test_a_resume_warns_of_a_window_that_a_step_opens_again(lists_windows):
+def test_a_resume_notices_a_window_that_a_step_opens_again():
     history = solve(Own(open_window_late), steps=2)
-    if not lists_windows:  # as in version 0.7
-        del history.about["unsaved"]
-    with pytest.warns(RuntimeWarning, match="resume= does not include .*window"):
+    with pytest.raises(UnsupportedOperation, match=r"resume= does not include .*window"):
+        solve(Own(open_window_late), steps=4, resume=history)
+    del history.about["unsaved"]  # as in version 0.7
+    with pytest.warns(RuntimeWarning, match=r"resume= does not include .*window"):
         solve(Own(open_window_late), steps=4, resume=history)
 
 
-def test_a_checkpoint_warns_of_unreceived_messages(tmp_path):
+def test_a_checkpoint_refuses_unreceived_messages(tmp_path):
     def rule(comm, s, grad):
         comm.isend(grad(s.x), comm.rank ^ 1)
         return State(x=comm.recv(comm.rank ^ 1)) if grad.step else s
 
-    with pytest.warns(RuntimeWarning, match="messages that have not been received"):
+    with pytest.raises(UnsupportedOperation, match="messages that have not been received"):
         solve(Own(rule), steps=4, checkpoint=tmp_path, checkpoint_every=2, stop={"change": 0.0})
 
 

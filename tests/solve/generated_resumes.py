@@ -1,6 +1,7 @@
 """Generated runs that are cut twice equal the uninterrupted run, in each rank's own state.
 
 Usage: python -m tests.solve.generated_resumes FIRST COUNT. A failure names its seed and its step.
+It also counts the values of `unlisted_values` that resume exactly, and those that are refused.
 """
 
 import random
@@ -15,6 +16,7 @@ import numpy as np
 import dectool
 from dectool import problems, sim, topology
 from tests.algorithms.idioms import build
+from tests.solve.unlisted_values import count_resumed
 
 N = 8
 STEPS = 9
@@ -181,3 +183,4 @@ if __name__ == "__main__":
     first, count = map(int, sys.argv[1:])
     with tempfile.TemporaryDirectory() as temporary:
         print("equal on", *check_seeds(range(first, first + count), temporary))
+        print("{} values resume exactly, and {} are refused".format(*count_resumed(temporary)))

@@ -3,6 +3,7 @@
 import argparse
 import itertools
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import pytest
@@ -10,7 +11,8 @@ import pytest
 import dectool
 from dectool import History, algorithms, problems, sim, topology
 from dectool.algorithms import Algorithm, State
-from dectool.errors import AdviceWarning, ArgumentError, UnsupportedOperation
+from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError, UnsupportedOperation
+from tests.solve import unlisted_values
 from tests.solve.generated_resumes import Traced, check_seeds
 
 PROBLEM = problems.Quadratic.random(4, 3, seed=0)
@@ -30,6 +32,22 @@ def test_generated_runs_that_are_cut_twice(first, tmp_path):
 def test_generated_runs_on_mpi_with_either_gather(cluster, first, tmp_path):
     seeds = range(first, first + 6)
     assert check_seeds(seeds, tmp_path, backends=[cluster], gathers=[True, False]) == {"per rank"}
+
+
+@pytest.mark.parametrize("kind", unlisted_values.VALUES)
+def test_a_value_resumes_exactly_or_is_refused(kind, tmp_path):
+    for backend, since in (("stacked", 0), ("sim", 2)):
+        resumes = unlisted_values.check(kind, tmp_path / f"{backend}.npz", since, backend=backend)
+        assert resumes == (kind in unlisted_values.STORED)
+
+
+@pytest.mark.sample(2)
+@pytest.mark.parametrize("kind", unlisted_values.VALUES)
+def test_a_value_on_mpi_resumes_exactly_or_is_refused(cluster, kind, tmp_path):
+    for gather in (True, False):
+        file = tmp_path / f"{gather}.npz"
+        resumes = unlisted_values.check(kind, file, 2, backend=cluster, gather=gather, size=8)
+        assert resumes == (kind in unlisted_values.STORED)
 
 
 @dataclass(frozen=True)
@@ -75,12 +93,54 @@ def test_an_edit_of_the_history_takes_effect():
     assert (resumed.x == half.x).all(axis=1).tolist() == [False, True, False, False]
 
 
-def test_a_field_of_some_ranks_that_cannot_be_stored_is_left_out(tmp_path):
+def test_a_field_of_some_ranks_that_cannot_be_stored_is_refused_after_one_step(tmp_path):
     method = Server(extra=len)
-    with pytest.warns(AdviceWarning, match="'extra' holds a builtin_function.* left out"):
-        dectool.solve(method, PROBLEM, steps=3, checkpoint=tmp_path, checkpoint_every=3)
-    resumed = dectool.solve(method, PROBLEM, steps=6, resume=tmp_path)
+    with pytest.raises(ArgumentTypeError, match="'extra' holds a builtin_function") as caught:
+        dectool.solve(method, PROBLEM, steps=30, checkpoint=tmp_path, checkpoint_every=30)
+    assert caught.value.history["step"].tolist() == [0, 1]
+    resumed = dectool.solve(method, PROBLEM, steps=6, resume=caught.value.history)
     np.testing.assert_array_equal(resumed.x, dectool.solve(method, PROBLEM, steps=6).x)
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+@pytest.mark.parametrize("kind", ["namespace", "masked", "overlap", "cycle", "on one rank"])
+def test_a_saved_history_keeps_its_records_but_does_not_resume_without_a_field(
+    kind, backend, tmp_path
+):
+    solve = partial(unlisted_values.run, kind, 0, PROBLEM)
+    history = solve(steps=2, backend=backend)
+    with pytest.warns(AdviceWarning, match=r"cannot be resumed: .*'held'"):
+        loaded = History.load(history.save(tmp_path / "run.npz"))
+    np.testing.assert_equal(loaded.records, history.records)
+    np.testing.assert_array_equal(loaded.x, history.x)
+    with pytest.raises(ArgumentError, match=r"resume lacks a part of its state.*'held'"):
+        solve(steps=4, resume=loaded)
+    if kind == "overlap":  # the history in memory has separate arrays too
+        with pytest.raises(UnsupportedOperation, match="share memory"):
+            solve(steps=4, resume=history)
+    else:
+        assert solve(steps=4, resume=history).step == 4
+
+
+class Halves(Algorithm):
+    vectorized = True
+
+    def init(self, comm, x, grad):
+        both = np.concatenate([x, x], axis=-1)
+        return State(x=x, both=both, second=both[..., 3:])
+
+    def step(self, comm, s, grad):
+        s.second[...] += grad(s.x)
+        return s.replace(x=s.x - 0.01 * s.both[..., 3:])
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+def test_a_view_in_a_state_with_a_rank_axis_is_restored(backend, tmp_path):
+    dectool.solve(
+        Halves(), PROBLEM, steps=2, checkpoint=tmp_path, checkpoint_every=2, backend=backend
+    )
+    resumed = dectool.solve(Halves(), PROBLEM, steps=5, resume=tmp_path, backend=backend)
+    np.testing.assert_array_equal(resumed.x, dectool.solve(Halves(), PROBLEM, steps=5).x)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -9,31 +11,53 @@ import numpy as np
 from dectool._batched._ragged import Ragged
 from dectool._batched._values import Batched
 from dectool._experiments.solving.execution._blocks import GroupedState
+from dectool._experiments.solving.execution._vectorize import BatchedPayload
 from dectool.algorithms._rank_states import RankStates, find_layout
-from dectool.algorithms._states import _SCALARS, _like, _parts, is_flat, map_leaves
+from dectool.algorithms._states import (
+    _SCALARS,
+    _like,
+    _parts,
+    is_flat,
+    is_stacked_exactly,
+    map_leaves,
+)
+from dectool.problems._oracle import Batch
 
 
-def find_rank_states(state: Any, size: int) -> RankStates:
-    """Return what gathering loses of a batched state, of groups, or of the ranks in lockstep."""
+def split_state(
+    state: Any, size: int, streams: Callable[[int], list[Any]]
+) -> tuple[RankStates, list[Any]]:
+    """Split a batched state, that of groups, or that of the ranks in lockstep.
+
+    Args:
+        state: The state.
+        size: Number of ranks.
+        streams: Returns a rank's generators of ``comm.rng``.
+
+    Returns:
+        What gathering loses, and the state of each rank; of the first one, if all are alike.
+    """
     if isinstance(state, GroupedState):
         blocks = [(block.view(), block.rows.tolist()) for block in state.blocks]
     elif (plain := getattr(type(state), "list_states", None)) is not None:
-        return RankStates.find(plain(state), [*map(find_layout, plain(state))])
+        each = plain(state)
+        return RankStates.find(each, [*map(find_layout, each, map(streams, range(size)))]), each
     else:
         blocks = [(dict(state), [*range(size)])]
     states: dict[int, Any] = {}
     layouts = {}
     for tree, ranks in blocks:
         listed = _list_separate(tree)
-        layout = find_layout(_select(tree, 0, {}))
+        first = _select(tree, 0, {})
+        layout = find_layout(first, streams(ranks[0]))
         if len(blocks) == 1 and not listed:
-            return RankStates([layout], {}, {})
+            return RankStates([layout], {}, {}), [first]
         is_ragged = not all(isinstance(value, _SCALARS) for value in listed)
         for row, rank in enumerate(ranks):
             states[rank] = _select(tree, row, {})
-            layouts[rank] = find_layout(states[rank]) if is_ragged else layout
-    order = range(size)
-    return RankStates.find([states[rank] for rank in order], [layouts[rank] for rank in order])
+            layouts[rank] = find_layout(states[rank], streams(rank)) if is_ragged else layout
+    each = [states[rank] for rank in range(size)]
+    return RankStates.find(each, [layouts[rank] for rank in range(size)]), each
 
 
 def _list_separate(tree: Any) -> list[Any]:
@@ -43,7 +67,7 @@ def _list_separate(tree: Any) -> list[Any]:
     def note(leaf: Any) -> None:
         if type(leaf) is Batched and type(leaf._rows) in (list, Ragged):
             values.append(leaf._rows[0])
-        elif type(leaf) is np.ndarray and not leaf.ndim:
+        elif issubclass(type(leaf), np.ndarray) and not is_stacked_exactly(leaf):
             values.append(leaf)
 
     map_leaves(note, tree)
@@ -55,6 +79,10 @@ def _select(value: Any, row: int, known: dict[int, Any]) -> Any:
     if id(value) not in known:
         if type(value) is Batched:
             known[id(value)] = value._rows[row]
+        elif type(value) is BatchedPayload:
+            known[id(value)] = value.payload.row(row)
+        elif type(value) is Batch:
+            known[id(value)] = replace(value, indices=_select(value.indices, row, known))
         elif is_flat(value) or (parts := _parts(value)) is None:
             known[id(value)] = value
         else:
