@@ -98,7 +98,8 @@ def _split(value: Any) -> tuple[Any, list[tuple[str, Any]]]:
         return (value.dtype, value.shape, value.requires_grad, digits), parts
     try:
         # This is how `copy` learns the content of any object; nothing is pickled.
-        reduced = copyreg.dispatch_table.get(kind, lambda _: value.__reduce_ex__(4))(value)
+        reduce = copyreg.dispatch_table.get(kind)
+        reduced = value.__reduce_ex__(4) if reduce is None else reduce(value)
     except TypeError:  # a class, a function or a handle, which equals only itself
         return id(value), []
     if isinstance(reduced, str):

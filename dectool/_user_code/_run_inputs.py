@@ -87,7 +87,8 @@ class RunInputs:
 
     def _append(self, noted: dict[str, str | None], edits: dict[str, str]) -> None:
         entries = {name: known for name, known in noted.items() if self._counts(name, known)}
-        if self._journal is not None and (entries := entries | edits):
+        entries.update(edits)
+        if self._journal is not None and entries:
             # Each write begins a line, since the last one may have been cut short.
             with suppress(OSError), open(self._journal, "a", encoding="ascii") as file:
                 file.write("".join(f"\n{json.dumps(entry)}" for entry in entries.items()))

@@ -194,7 +194,7 @@ def expand(gathered: Any, size: int, alive: Any = None) -> Any:
     count = size if alive is None else alive.sum()
 
     def repeat(leaf: Any) -> Any:
-        if not is_plain(leaf) or getattr(leaf, "ndim", 0):
+        if not is_plain(leaf) or getattr(leaf, "ndim", 0) > 0:
             return leaf
         is_number = isinstance(leaf, (Number, np.bool_, np.ndarray))
         rows = np.full(count, leaf) if is_number else ByRank([leaf] * count)

@@ -173,3 +173,27 @@ def test_the_history_of_a_network_knows_its_partition():
     assert run(problem=create("shuffled"), steps=8, resume=past).step == 8
     with pytest.raises(ArgumentError, match="differs in problem"):
         run(problem=create("by_class"), steps=8, resume=past)
+
+
+def test_another_order_within_the_shards_matters_only_for_minibatches():
+    reversed_shards = logistic(np.arange(48).reshape(6, 8)[:, ::-1].ravel())
+    with pytest.raises(ArgumentError, match=r"resume.*the order of its samples"):
+        run(problem=reversed_shards, resume=run(), steps=8)
+    resumed = run(problem=reversed_shards, resume=run(batch_size=None), steps=8, batch_size=None)
+    np.testing.assert_allclose(resumed.x, run(steps=8, batch_size=None).x)
+
+
+def test_a_history_refuses_another_constraint_or_channel():
+    def boxed(radius):
+        problem = problems.Composite(logistic(), problems.Box(-radius, radius))
+        return {"algorithm": algorithms.NIDS(lr=0.1), "problem": problem, "batch_size": None}
+
+    def noisy(scale):
+        return {"channel": lambda x, source, dest, step, rng: x + scale * rng.normal(size=x.shape)}
+
+    for name, options in (("regularizer", boxed), ("channel", noisy)):
+        history = run(**options(0.01))
+        with pytest.raises(ArgumentError, match=rf"resume.*{name}"):
+            run(**options(1.0), resume=history, steps=8)
+        resumed = run(**options(0.01), resume=history, steps=8)
+        np.testing.assert_array_equal(resumed.x, run(**options(0.01), steps=8).x)

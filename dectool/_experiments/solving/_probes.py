@@ -12,6 +12,7 @@ import numpy as np
 from dectool._experiments.solving._streams import SideStreams
 from dectool._user_code._effects import may_draw
 from dectool.problems import Network, Problem
+from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._overrides import values_of
 
 if TYPE_CHECKING:
@@ -21,6 +22,7 @@ _Array = np.ndarray[Any, Any]
 
 GRAPHS = 8
 """Number of steps whose graphs are compared."""
+_SAMPLES = 8
 REMEDY = (
     "pass the same arguments to resume that run, another file to start a new one, or check=False "
     "if the change is intended"
@@ -91,6 +93,20 @@ def probe_shards(
     with np.errstate(all="ignore"), suppress(ArithmeticError, AssertionError, ValueError):
         return streams.call(confirm)
     return None
+
+
+def probe_order(problem: Problem) -> list[float]:
+    """Return numbers that depend on where the samples of a built-in problem lie in its shards."""
+    # The probe of a network has its order already, and a user's gradient may count its calls.
+    if problem._has_own_code or isinstance(problem._source, Network):
+        return []
+    if not isinstance(problem, FiniteSum) or not problem.samples.all():
+        return []
+    rng = np.random.default_rng(0)
+    X = rng.uniform(0.0, 0.1, (problem.size, 1, problem.dim))
+    chosen = rng.integers(problem.samples[:, None], size=(problem.size, _SAMPLES))
+    gradients = problem._batch_grads(X, slice(None), chosen)
+    return [*map(float, project(gradients.reshape(problem.size, -1)))]
 
 
 def condense(shards: list[_Array]) -> _Array:

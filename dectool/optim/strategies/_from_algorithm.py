@@ -129,7 +129,8 @@ class OfAlgorithm(Strategy[State]):
             del saved["lr"]
         if r.array_device is None:
             return saved
-        return restore_aliases(to_stored(r, saved), list_aliases(saved))
+        stored: dict[str, Any] = restore_aliases(to_stored(r, saved), list_aliases(saved))
+        return stored
 
     def restored(self, r: Replica, saved: dict[str, Any]) -> State:
         """Run the algorithm from the stored state to where it waited for a gradient."""
