@@ -76,7 +76,6 @@ def list_changed():
     base = np.zeros(3)
     return {
         "number": Count(1),
-        "enum": Phase.WARM,
         "mask": np.ma.array([1.0, 2.0], mask=[True, False]),
         "subclass": Table(k=1),
         "factory": defaultdict(lambda: 7),
@@ -151,9 +150,9 @@ def test_usual_values_are_accepted(tmp_path):
 
 
 @pytest.mark.parametrize("part", [np.ones(2), torch.ones(2), [1], {"k": deque([1])}, {1, 2}])
-def test_parts_that_are_one_object_stay_so(tmp_path, part):
+def test_enums_and_parts_that_are_one_object_are_restored(tmp_path, part):
     def train(comm):
-        box = {"first": (0, {3, (4, 5)}, part), "equal": [1], "second": [part]}
+        box = {"first": (0, {3, (4, 5)}, part), "equal": [Phase.WARM], "second": [part]}
         optimizer = create(comm, Keeper(box))
         optimizer.register(box=box)
         step(optimizer)
@@ -165,7 +164,7 @@ def test_parts_that_are_one_object_stay_so(tmp_path, part):
         keyword = optim.load(tmp_path, resumed)["keyword"]
         for copy in (keyword, registered, resumed._state.box, loaded._state.box):
             assert copy["first"][2] is copy["second"][0] is not part
-            assert copy["equal"] is not copy["second"][0]
+            assert copy["equal"][0] is Phase.WARM
 
     dectool.run(train, n=1)
 

@@ -11,6 +11,7 @@ import json
 import re
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
+from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
@@ -201,7 +202,7 @@ class _Encoder:
 
     def encode(self, value: Any, path: str) -> Any:
         """Return the JSON node of a value, whose tensors are named after its ``path``."""
-        if isinstance(value, _PLAIN) and not isinstance(value, np.generic):
+        if isinstance(value, _PLAIN) and not isinstance(value, (np.generic, Enum)):
             return value
         if isinstance(value, torch.Tensor):
             return self._tensor(value.detach(), path)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Mapping
+from enum import Enum
 from typing import Any
 
 import numpy as np
@@ -112,7 +113,7 @@ def encode(value: Any, path: str, *, copy: bool = True) -> Any:
     Raises:
         ArgumentTypeError: The value contains an object of another type.
     """
-    if isinstance(value, _PLAIN) and not isinstance(value, np.generic):
+    if isinstance(value, _PLAIN) and not isinstance(value, (np.generic, Enum)):
         return value
     if isinstance(value, torch.Tensor):
         if copy:
