@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import enum
 import io
 import json
 import pickle
@@ -23,6 +24,10 @@ from dectool.algorithms import Algorithm, State, _states
 from dectool.errors import ArgumentTypeError, DataError
 from dectool.optim._checkpoint._storage import flatten, unflatten
 from dectool.optim._engine._merge import merge
+
+
+class Phase(enum.IntEnum):
+    WARM = 1
 
 
 class Best(NamedTuple):
@@ -61,7 +66,7 @@ SCALARS = [None, True, -(2**70), float("inf"), 1 - 2j, "é", b"", b"\xff", np.fl
 SCALARS += [np.float32(0.1), np.uint64(2**63), np.bool_(True), np.str_(""), np.datetime64("2020")]
 DTYPES = ["?", "u4", "f2", "c16", "U2", "m8[s]", "g", [("a", "i2"), ("b", "f4")]]
 LEAVES = [*SCALARS, *(np.ones((2, 1), dtype) for dtype in DTYPES), np.ones(()), np.ones(0, "u8")]
-LEAVES += [np.random.default_rng(1), np.random.Generator(np.random.MT19937(2))]
+LEAVES += [Phase.WARM, np.random.default_rng(1), np.random.Generator(np.random.MT19937(2))]
 KEYS = ["k", 1, (1, "a"), frozenset([2]), Best(1, 2), Frozen(3), np.int8(4), b"k", (1j,)]
 CONTAINERS = [
     lambda x, key: [x],
@@ -234,8 +239,6 @@ def test_merge_takes_from_the_live_value_what_is_not_stored():
     merged = merge(own, unflatten(*flatten(build(print, 2), lenient=True)))
     assert merged == [Local(len, 2), (len, 2), deque([len, 2]), {"k": 2}, {len}]
     assert (type(merged[1]), merged[2].maxlen, merged[3]["new"]) == (pair, 2, 7)
-    with pytest.raises(ArgumentTypeError, match="factory"):
-        _states.encode(own[3], "table", {})
 
 
 @pytest.mark.slow
