@@ -13,6 +13,7 @@ from dectool import problems
 from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._walk import find_reachable
 from dectool.algorithms import Algorithm, State
+from dectool.errors import ArgumentError
 
 PROBLEM = problems.Quadratic.random(3, 2, seed=0)
 
@@ -131,7 +132,7 @@ def test_generators_of_the_first_pass_keep_their_positions():
         assert old.random() == expected
 
 
-def test_a_stored_state_without_a_generator_warns():
+def test_a_stored_state_without_a_generator_is_refused():
     stored = OwnGenerators([np.random.RandomState(0)], 0).save()
-    with pytest.warns(RuntimeWarning, match="states of 1 random generators that do not match"):
+    with pytest.raises(ArgumentError, match="states of 1 random generators that do not match"):
         OwnGenerators([np.random.default_rng(0)], 0).restore(stored)
