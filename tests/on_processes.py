@@ -11,6 +11,7 @@ import dectool
 from dectool import algorithms, problems, sim
 from dectool.communicator import _ambient
 from dectool.metrics import COLUMNS
+from dectool.problems.objectives._on_demand import get_loader
 from tests.problems.test_on_demand import N, create, load
 from tests.solving import same_bits
 
@@ -126,9 +127,9 @@ def check_signals_save(backend, file, problem, rank):
         assert (saved.status, saved["step"].tolist()) == ("unfinished", [0, step])
         assert step > at
     simulated = dectool.solve(Signaled(), create(), backend="sim", **options)
-    on_sim = dectool.solve(
-        Signaled(), create(), **options | {"x0": None}, resume=file, backend="sim"
-    )
+    # Ranks that load their own shards leave no probe, so another loader may be another partition.
+    changed = {"x0": None, "check": get_loader(problem) is None}
+    on_sim = dectool.solve(Signaled(), create(), **options | changed, resume=file, backend="sim")
     assert_as_simulated(on_sim, simulated)
     assert_as_simulated(dectool.solve(Signaled(), problem, **options, **saving), simulated)
 

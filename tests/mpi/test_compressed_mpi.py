@@ -23,7 +23,7 @@ def carried(comm: Any, name: str) -> tuple[int, int]:
 
     compressor = compression.get(name)
     counted: list[int] = []
-    original = comm._operations.engine.send
+    original = comm._operations.engine.sends.send
 
     def send(data: Any, dest: int, tag: int) -> None:
         header = 8 + int.from_bytes(data[:8].tobytes(), "little")
@@ -32,9 +32,9 @@ def carried(comm: Any, name: str) -> tuple[int, int]:
         original(data, dest, tag)
 
     x = np.random.default_rng(comm.rank).normal(size=333).astype(np.float32)
-    comm._operations.engine.send = send
+    comm._operations.engine.sends.send = send
     comm.neighbor_allreduce(x, topology.ring(4), compressor=compressor)
-    comm._operations.engine.send = original
+    comm._operations.engine.sends.send = original
     return sum(counted), 2 * compressor.wire_bytes(333)
 
 

@@ -20,7 +20,7 @@ def counted(comm: Any, operation: Any) -> tuple[int, int]:
     from dectool.backends.mpi.messages import _wire
 
     sent: list[int] = []
-    original = comm._operations.engine.send
+    original = comm._operations.engine.sends.send
 
     def send(data: Any, dest: int, tag: int) -> None:
         header = 8 + int.from_bytes(data[:8].tobytes(), "little")
@@ -29,9 +29,9 @@ def counted(comm: Any, operation: Any) -> tuple[int, int]:
         original(data, dest, tag)
 
     before = comm.bytes_sent
-    comm._operations.engine.send = send
+    comm._operations.engine.sends.send = send
     operation(comm)
-    comm._operations.engine.send = original
+    comm._operations.engine.sends.send = original
     return sum(sent), comm.bytes_sent - before
 
 

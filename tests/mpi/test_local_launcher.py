@@ -54,7 +54,7 @@ def test_one_rank_ends_all_ranks_and_their_children(ending, status):
 def test_signals_are_forwarded_and_a_killed_launcher_leaves_nothing():
     # The answer shows that the launcher has registered the rank.
     begin = f'trap "" USR1; sleep 100 & trap "echo warned" USR1; {FINALIZE}; echo ready'
-    launcher = launch(f"{begin}; for k in $(seq 1000); do sleep 0.1; done")
+    launcher = launch(f"{begin}; for k in {{1..1000}}; do sleep 0.1; done")
     assert [launcher.stdout.readline() for _ in range(2)] == ["ready\n"] * 2
     launcher.send_signal(signal.SIGUSR1)
     assert [launcher.stdout.readline() for _ in range(2)] == ["warned\n"] * 2

@@ -24,7 +24,7 @@ def test_shards_that_only_the_ranks_load_are_checked(tmp_path):
         assert compare(problem, tmp_path, backend=cluster) == stored
         np.save(tmp_path / "2.npy", 2 * shard(2))
         assert compare(problem, tmp_path, backend=cluster).isdisjoint(stored)
-        with pytest.warns(RuntimeWarning, match=r"2\.npy"):
+        with pytest.raises(dectool.errors.ArgumentError, match=r"resume.*2\.npy"):
             requeue(tmp_path, **run, steps=8)
         reading = create(grad=lambda x, A: gradient(x, A) + 0 * np.load(tmp_path / "0.npy").sum())
         options = {"backend": cluster, "check": False, "seeds": [0]}

@@ -149,13 +149,13 @@ def test_one_goes_through_shared_memory(cluster: dectool.Cluster) -> None:
             x = comm.neighbor_allreduce(x, graph)
             comm.barrier()
         posted: list[Any] = []
-        original = comm._operations.engine.send
-        comm._operations.engine.send = lambda data, dest, tag: (
+        original = comm._operations.engine.sends.send
+        comm._operations.engine.sends.send = lambda data, dest, tag: (
             posted.append(dest) or original(data, dest, tag)
         )
         for _ in range(50):
             x = comm.neighbor_allreduce(x, graph)
-        comm._operations.engine.send = original
+        comm._operations.engine.sends.send = original
         comm.barrier()
         return len(posted)
 

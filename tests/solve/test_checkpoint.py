@@ -10,6 +10,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, topology
+from dectool._experiments.solving.records import _history_writer
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import AlphaBeta, Constant, Exponential
 from tests.solving import ALL, BACKENDS, logistic, same_bits, same_records, solve
@@ -23,13 +24,13 @@ def steps_of(path):
 def written(monkeypatch):
     """Return the list of (file name, step, status, records) of every history that is saved."""
     seen = []
-    save = dectool.History.save
+    save = _history_writer.write_history
 
     def spy(history, path):
         seen.append((path.name, history.step, history.status, len(history)))
         return save(history, path)
 
-    monkeypatch.setattr(dectool.History, "save", spy)
+    monkeypatch.setattr(_history_writer, "write_history", spy)
     return seen
 
 
