@@ -11,7 +11,6 @@ import dectool
 from dectool import algorithms, problems, sim
 from dectool.communicator import _ambient
 from dectool.metrics import COLUMNS
-from dectool.problems.objectives._on_demand import get_loader
 from tests.problems.test_on_demand import N, create, load
 from tests.solving import same_bits
 
@@ -127,8 +126,7 @@ def check_signals_save(backend, file, problem, rank):
         assert (saved.status, saved["step"].tolist()) == ("unfinished", [0, step])
         assert step > at
     simulated = dectool.solve(Signaled(), create(), backend="sim", **options)
-    # Ranks that load their own shards leave no probe, so another loader may be another partition.
-    changed = {"x0": None, "check": get_loader(problem) is None}
+    changed = {"x0": None, "check": False}  # other code loads the shards
     on_sim = dectool.solve(Signaled(), create(), **options | changed, resume=file, backend="sim")
     assert_as_simulated(on_sim, simulated)
     assert_as_simulated(dectool.solve(Signaled(), problem, **options, **saving), simulated)

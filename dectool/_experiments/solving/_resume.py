@@ -88,11 +88,6 @@ class Resumption:
             parts = request.identity.continue_from(
                 history._identity, has_x0=has_x0, schedules=schedules
             )
-            # It may also build the problem in another way, if the probes show the same shards.
-            is_rebuilt = "problem" in parts and not (is_same_call or _is_named(parts["problem"]))
-            if is_rebuilt and request.identity.has_same_shards(history._identity):
-                del parts["problem"]
-                request.identity.certain.discard("problem")
             if not (self._is_finished or has_all_keys(history)):  # the next stage of a run
                 parts.pop("algorithm", None)
         self._has_other_records = parts.pop(RECORDS, None) is not None
