@@ -56,6 +56,9 @@ class ScriptRank:
 script: ScriptRank | None = None
 """Set by ``dectool.init`` and by ``dectool run``."""
 
+after_update: list[Callable[[Any], None]] = []
+"""Called with a replica when a step, or an average that was in flight, has changed its weights."""
+
 program: ContextVar[Communicator | None] = ContextVar("program", default=None)
 """The communicator of the running program; simulated ranks that share a process each have one."""
 

@@ -49,7 +49,7 @@ def test_each_fault_is_named_with_its_line(backend):
     assert "(<resume>) resumes after step 3, so rounds end at the script's steps 7, 11," in output
     assert set(re.findall(r"<(.*)> saves a copy", output)) == {"state", "module", "list"}
     assert "rank 0 saved its own model after step 2 (<save>)" in output
-    assert "not the mean; stop at the end of a round: the last one had 2 of its 4 steps" in output
+    assert "not the mean; stop at the end of a round: the last one had 3 of its 4 steps" in output
 
 
 @pytest.mark.nightly

@@ -6,19 +6,14 @@ one could be matched with a collective of a rank that still trains.
 
 from __future__ import annotations
 
-import json
 import logging
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
-import numpy as np
-
-from dectool.communicator import Communicator
 from dectool.errors import DectoolError
 from dectool.integrations.script import _training
 from dectool.integrations.script._state import RankContext
-from dectool.integrations.script.findings import _replicas
+from dectool.integrations.script.findings import _last_save, _replicas
 from dectool.integrations.script.findings._findings import ModelDigests, Observed
 
 
@@ -45,6 +40,7 @@ def conclude(rank: RankContext, observed: Observed) -> Observed:
         _save_without_rank_0(rank)
     # A failure must not cost the result of a run that is over.
     with suppress(DectoolError), worker.departure.report_together():
+        observed = observed._replace(has_saved_mean=_last_save.save_mean(rank))
         observed = observed._replace(report=_training.with_consensus(observed.report, rank))
         return _with_all_checks(rank, observed, dropped)
     # Reached only if the collectives above have failed.
@@ -57,27 +53,13 @@ def _with_all_checks(rank: RankContext, observed: Observed, dropped: dict[str, s
     ``dropped`` has this rank's warnings about backward passes without an optimizer step. Only those
     that every rank has are kept, since a single worker may skip a step.
     """
-    rows = _allgather(rank, [int(rank.comm.rank), _replicas.collect(rank), [*dropped]])
+    # A launcher sees only the results of the ranks that it has started, so they exchange them.
+    rows = _last_save.allgather_json(
+        rank, [int(rank.comm.rank), _replicas.collect(rank), [*dropped]]
+    )
     models = {member: [*map(ModelDigests.from_json, digests)] for member, digests, _ in rows}
     common = {key: text for key, text in dropped.items() if all(key in keys for *_, keys in rows)}
     return observed._replace(models=models, steps=observed.steps._replace(dropped=common))
-
-
-def _allgather(rank: RankContext, value: object) -> list[Any]:
-    """Return each surviving rank's value, which must be JSON-serializable; collective.
-
-    A launcher sees only the results of the ranks that it has started, so they exchange them first.
-    """
-    from dectool.optim._params._collectives import run_among_survivors
-
-    text = json.dumps(value).encode()
-
-    def gather(group: Communicator) -> Any:
-        # allgather needs equal sizes; JSON ignores the spaces that pad the text.
-        size = int(group.allreduce(float(len(text)), "max"))
-        return group.allgather(np.frombuffer(text.ljust(size), np.uint8).copy())
-
-    return [json.loads(row.tobytes()) for row in run_among_survivors(rank.comm, gather)]
 
 
 def _save_without_rank_0(rank: RankContext) -> None:

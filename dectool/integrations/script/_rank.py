@@ -437,7 +437,7 @@ def _observe(rank: RankContext) -> Observed:
         return Observed(report, Replicas({}, {}))
     from dectool.integrations import _loss_scale
     from dectool.integrations.script import _elastic, _training
-    from dectool.integrations.script.findings import _replicas, _saving, _step_counts
+    from dectool.integrations.script.findings import _last_save, _replicas, _saving, _step_counts
 
     _training.check_strategy(rank, "ended without")
     # Weights are checksummed at the next backward pass, and none follows the last step.
@@ -473,6 +473,7 @@ def _observe(rank: RankContext) -> Observed:
             return _elastic.conclude(rank, observed)
         # Meet first, or the collectives below could match a round of a rank that still trains.
         counter.compare_at_end()
+        observed = observed._replace(has_saved_mean=_last_save.save_mean(rank))
         report = _training.with_consensus(observed.report, rank)
     # After the consensus distance, which completes an average that is in flight.
     return observed._replace(report=report, models={comm.rank: _replicas.collect(rank)})

@@ -21,7 +21,7 @@ import torch
 
 from dectool._training._torch_compat import foreach, is_compiled
 from dectool._utils._work import StepLaunches
-from dectool.communicator import Communicator
+from dectool.communicator import Communicator, _ambient
 from dectool.communicator.arrays._devices import device_arrays
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine import _dcp, _serialization
@@ -445,6 +445,8 @@ class StrategyStepper:
 
     def end_step(self) -> None:
         """Let ranks rejoin after a step, taken or skipped, once the optimizer is done with it."""
+        for notify in _ambient.after_update:
+            notify(self.r)
         if (recovery := self._recovery) is None:
             return
         r = self.r

@@ -11,6 +11,7 @@ from typing import Any, final
 import torch
 
 from dectool._training import _torch_compat
+from dectool.communicator import _ambient
 from dectool.optim._params._checksums import ChangeGuard, sum_of_bits
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._pipeline._exchange import Exchange, FlatModel
@@ -168,3 +169,5 @@ class DeferredAverage:
             self._access.keeps = None
             if on_done is not None:
                 on_done()
+            for notify in _ambient.after_update:
+                notify(r)

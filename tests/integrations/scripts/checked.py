@@ -171,6 +171,7 @@ def save_copies_within_a_round():
     train(model, optimizer, 2)
     if rank == 0:
         torch.save({k: v.half() for k, v in model.state_dict().items()}, "half.pt")  # save
+    train(model, optimizer, 1)
 
 
 def save_moving_averages():

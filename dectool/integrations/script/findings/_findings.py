@@ -115,6 +115,7 @@ class Observed(NamedTuple):
         doubts: Its warnings that the strategy may not be what ran.
         steps: The result of the check of its step counts.
         models: By rank, the digests of the models: its own, and in an elastic run everyone's.
+        has_saved_mean: Whether it has repeated the script's last save with the mean model.
         step_count: Its steps, with those of a loaded checkpoint, if ranks must have equal counts.
         trial: In a run of a check, its record.
         readings: In a simulated study, what it has done with the time.
@@ -136,6 +137,7 @@ class Observed(NamedTuple):
     doubts: Sequence[str] = ()
     steps: StepFindings = StepFindings([], {})
     models: Mapping[int, Sequence[ModelDigests]] = {}
+    has_saved_mean: bool = False
     step_count: int | None = None
     trial: Any = None
     readings: Any = None
@@ -162,7 +164,8 @@ def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Ite
     groups = _group_peers(models)
     yield from islice(_find_different_starts(groups), 1)
     yield from islice(_find_repeated_shards(models), 1)
-    yield from _find_different_ends(groups, in_study)
+    is_expected = in_study or any(observed.has_saved_mean for observed in alive)
+    yield from _find_different_ends(groups, is_expected)
 
 
 def _find_shifted_rounds(ranks: Sequence[Observed]) -> Iterator[str]:
@@ -240,12 +243,12 @@ def _find_repeated_shards(models: Mapping[int, Sequence[ModelDigests]]) -> Itera
                         )
 
 
-def _find_different_ends(groups: Sequence[_Peers], in_study: bool) -> Iterator[str]:
+def _find_different_ends(groups: Sequence[_Peers], is_expected: bool) -> Iterator[str]:
     """Yield at most one warning if the replicas of a model differ at the end of the run.
 
     Trained tensors may differ by the strategy's design, in which case ``fix`` says how to get the
-    mean; a study keeps no final model, and is not warned of that. Any other difference is
-    unexplained, unless it was already reported for the start.
+    mean; ``is_expected`` says that the mean was saved, or that a study keeps no final model. Any
+    other difference is unexplained, unless it was already reported for the start.
     """
     explained = []
     unexplained = []
@@ -259,7 +262,7 @@ def _find_different_ends(groups: Sequence[_Peers], in_study: bool) -> Iterator[s
                 unexplained.append(
                     f"{model.describe(name)} differs between ranks {first} and {other}"
                 )
-    if explained and not in_study:
+    if explained and not is_expected:
         yield (
             "the run has ended with different models on its workers, so each has its own, not the "
             f"mean; {explained[0]}"

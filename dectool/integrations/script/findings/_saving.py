@@ -71,6 +71,12 @@ def _checksum(optimizer: DistributedOptimizer) -> int | None:
     return hash(tuple(value for value in values if value == value)) if values else None
 
 
+def sample_weights(trained: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Return copies of a few elements of three tensors, without waiting for their device."""
+    chosen = trained[0].data, trained[len(trained) // 2].data, trained[-1].data
+    return [x.ravel()[:: 1 + x.numel() // _ELEMENTS].clone() for x in chosen]
+
+
 def note_replica(rank: _state.RankContext) -> None:
     """Record a checksum of this rank's weights after its latest step.
 
@@ -118,6 +124,12 @@ def note_save(value: object) -> None:
         replicas.saves.setdefault(step, (calling_line(), _checksum(optimizer)))
 
 
+def forget_saves(line: str) -> None:
+    """Give no warning for a line whose last file has the mean."""
+    for step in [step for step, save in replicas.saves.items() if save[0] == line]:
+        del replicas.saves[step]
+
+
 def note_other_weights(value: object) -> None:
     """Add a note if a value that is being saved has a model's shapes, but other weights.
 
@@ -128,25 +140,25 @@ def note_other_weights(value: object) -> None:
         return
     with _clock.pause_timing():
         models = [
-            _select_dense(_trained(optimizer))
+            select_dense(_trained(optimizer))
             for optimizer in rank.optimizers
             if optimizer._stepper.differs_between_ranks and optimizer._replica.timing.steps
         ]
-        if models and any(_has_other_weights(saved, models) for saved in _group_tensors(value)):
+        if models and any(_has_other_weights(saved, models) for saved in group_tensors(value)):
             rank.doubts[f"{calling_line()} {SAVED_COPY}"] = None
 
 
-def _group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]:
+def group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]:
     """Yield the tensors of each module and container in a value, without optimizers' states."""
     if isinstance(value, torch.nn.Module):
         value = [*value.parameters(), *value.buffers()]
     elif isinstance(value, Mapping) and "param_groups" not in value:
         value = [*value.values()]
     if depth and isinstance(value, (list, tuple)):
-        if tensors := _select_dense(x for x in value if isinstance(x, torch.Tensor)):
+        if tensors := select_dense(x for x in value if isinstance(x, torch.Tensor)):
             yield tensors
         for item in value:
-            yield from _group_tensors(item, depth - 1)
+            yield from group_tensors(item, depth - 1)
 
 
 def _has_other_weights(saved: list[torch.Tensor], models: list[list[torch.Tensor]]) -> bool:
@@ -164,7 +176,7 @@ def _has_other_weights(saved: list[torch.Tensor], models: list[list[torch.Tensor
     return False
 
 
-def _select_dense(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
+def select_dense(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
     """Return the dense tensors, or shards of them, that have data."""
     from dectool.optim._engine._fsdp import local
 
@@ -173,4 +185,4 @@ def _select_dense(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:
 
 
 def _find_addresses(tensors: Iterable[torch.Tensor]) -> set[int]:
-    return {x.data_ptr() for x in _select_dense(tensors)}
+    return {x.data_ptr() for x in select_dense(tensors)}

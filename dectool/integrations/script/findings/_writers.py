@@ -1,23 +1,30 @@
 """Watches the functions with which scripts save models.
 
 Each of them still writes exactly what it was given. Before it does, a study unlinks the user's
-original from the target, and ``_saving`` notes whose weights are saved.
+original from the target, ``_saving`` notes whose weights are saved, and ``_last_save`` how to
+repeat the save.
 """
 
 from __future__ import annotations
 
+import io
+from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from dectool._training._script_patches import MODEL_WRITERS, PLANNERS
-from dectool.communicator import when_imported
+from dectool.communicator import _ambient, when_imported
 from dectool.integrations.script import _state, _workspace
-from dectool.integrations.script.findings import _saving
+from dectool.integrations.script.findings import _last_save, _saving
 
 if TYPE_CHECKING:
     from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+
+
+_LEADING = "obj", "tensors", "f", "filename"
+"""The names of the value and of the file, in PyTorch and in safetensors."""
 
 
 def _watch_planner(planners: ModuleType) -> None:
@@ -40,11 +47,11 @@ def _watch_planner(planners: ModuleType) -> None:
         return create(planner)
 
 
-def _watch(module: ModuleType, name: str) -> None:
+def _watch(module: ModuleType, name: str, load: Callable[[bytes], Any]) -> None:
     """Wrap a function like ``torch.save``, whose arguments are a value and then a file.
 
     The wrapper keeps a study's run from overwriting the user's file, and notes whose weights are
-    saved.
+    saved. ``load`` returns the value from a file's content.
     """
     save = getattr(module, name)
 
@@ -55,7 +62,9 @@ def _watch(module: ModuleType, name: str) -> None:
                 _workspace.active.before_write(argument, keep=False)
         _saving.note_save([args, named])
         _saving.note_other_weights([args, named])
-        return save(*args, **named)
+        value, file, *rest = *args, *(named.pop(key) for key in _LEADING if key in named)
+        with _last_save.watch_save(value, file, load, lambda x, to: save(x, to, *rest, **named)):
+            return save(value, file, *rest, **named)
 
 
 def _watch_state_dict() -> None:
@@ -70,7 +79,8 @@ def _watch_state_dict() -> None:
 
 def install() -> None:
     """Watch the functions that write models."""
-    _watch(torch, "save")
+    _watch(torch, "save", lambda content: torch.load(io.BytesIO(content), weights_only=False))
     _watch_state_dict()
+    _ambient.after_update.append(_last_save.note_update)
     when_imported(PLANNERS, _watch_planner)
-    when_imported("safetensors.torch", lambda module: _watch(module, "save_file"))
+    when_imported("safetensors.torch", lambda module: _watch(module, "save_file", module.load))
