@@ -234,6 +234,10 @@ class Algorithm(abc.ABC):
             ``BlockingSwarmSGD`` and ``AsynchronousADMM`` can.
         may_rest: Whether a constant step size of 0 is allowed, which performs only the averaging. A
             schedule may always return 0, but a method that divides by the step size then raises.
+        decays: Where :class:`dectool.optim.AsOptimizer` applies a decoupled weight decay, such as
+            that of ``AdamW``: "gradient" adds λx to each gradient, and "x" subtracts lr λx from the
+            state's ``x`` after each step. With ``None``, a short trial on one rank decides. A
+            subclass with its own ``step`` does not inherit the value.
         vectorized: Whether "stacked" may pass plain arrays with one row per rank, such as x of
             shape (n, d), without any check. The code must then use only elementwise operations and
             operations along the last axis, as all built-in algorithms do. Only ``comm.rng`` then
@@ -273,6 +277,7 @@ class Algorithm(abc.ABC):
     evenly: ClassVar[bool] = True
     resumable: ClassVar[bool] = True
     may_rest: ClassVar[bool] = False
+    decays: ClassVar[Literal["gradient", "x"] | None] = None
     vectorized: ClassVar[bool] = False
     on_host: ClassVar[bool] = False
     is_gossip: ClassVar[bool] = False
@@ -285,6 +290,11 @@ class Algorithm(abc.ABC):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         explain_required_fields(cls)
+        # A value describes one `step`. Built-in steps continue from x unless they say otherwise.
+        owner = next(base for base in cls.__mro__ if "decays" in vars(base))
+        default: Literal["x"] | None = "x" if is_builtin(cls) else None
+        if getattr(owner, "step", cls.step) is not cls.step and cls.decays != default:
+            cls.decays = default
 
     def __post_init__(self) -> None:
         """Check the step size, and convert NumPy scalars to Python scalars."""

@@ -67,6 +67,7 @@ class Mudag(KeptGradient):
 
     needs: ClassVar[Needs] = STATIC_CONTRACTING
     shards = "elements"
+    decays = "gradient"
 
     def __post_init__(self) -> None:
         """Check the parameters."""
@@ -162,6 +163,7 @@ class OPAPC(Algorithm):
         "symmetric doubly stochastic", lambda_min=-1.0, contracts=True, time_varying=False
     )
     shards = "elements"
+    decays = "gradient"
 
     def __post_init__(self) -> None:
         """Check the parameters."""

@@ -52,6 +52,7 @@ class DCD(CompressedAlgorithm):
     needs: ClassVar[Needs] = STATIC_CONTRACTING
     exact: ClassVar[bool] = False
     shards = "blocks"
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, and send it uncompressed to the neighbors."""
@@ -102,6 +103,7 @@ class ECD(CompressedAlgorithm):
     needs: ClassVar[Needs] = STATIC_CONTRACTING
     exact: ClassVar[bool] = False
     shards = "blocks"
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, and send it uncompressed to the neighbors."""
@@ -157,6 +159,7 @@ class LowPrecisionDecentralized(CompressedAlgorithm):
     needs: ClassVar[Needs] = Needs("any")
     exact: ClassVar[bool] = False
     shards = "blocks"
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, and send it uncompressed to the neighbors."""

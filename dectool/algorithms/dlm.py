@@ -55,6 +55,7 @@ class DLM(Algorithm):
 
     needs: ClassVar[Needs] = Needs("any", time_varying=False, undirected=True)
     shards = "elements"
+    decays = "gradient"
 
     def __post_init__(self) -> None:
         """Check the parameters."""

@@ -43,6 +43,7 @@ class ExactDiffusion(Algorithm):
     needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
     is_gossip = True
     shards = "elements"
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""
@@ -90,6 +91,7 @@ class NIDS(Algorithm):
     composite: ClassVar[bool] = True
     is_gossip = True
     shards = "elements"
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``; ``share`` scales the averaging: 0 in the first step, then 1."""
@@ -138,6 +140,7 @@ class D2(Algorithm):
     )
     is_gossip = True
     shards = "elements"
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""

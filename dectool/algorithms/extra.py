@@ -78,6 +78,7 @@ class EXTRA(KeptGradient):
     needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
     is_gossip = True
     shards = "elements"
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, with previous values chosen to give the paper's first iterate."""

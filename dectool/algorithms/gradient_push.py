@@ -66,6 +66,7 @@ class SubgradientPush(_GradientPush):
     """
 
     shards = "elements"
+    decays = "gradient"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Push s and w, divide, and take a gradient step."""
@@ -105,6 +106,7 @@ class SGP(_GradientPush):
     """
 
     shards = "elements"
+    decays = "gradient"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Take a gradient step, push s and w, and divide."""

@@ -44,6 +44,7 @@ class PGEXTRA(KeptGradient):
     needs: ClassVar[Needs] = STATIC_ABOVE_MINUS_ONE
     composite: ClassVar[bool] = True
     shards = "elements"
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, with previous values chosen to give the paper's first z."""

@@ -59,6 +59,7 @@ class PushDIGing(_PushTracking):
 
     needs: ClassVar[Needs] = Needs("column stochastic")
     shards = "elements"
+    decays = "gradient"
 
     @classmethod
     def suggested(cls, problem: Curved, topology: Topology | Schedule) -> dict[str, Any]:
@@ -105,6 +106,7 @@ class ADDOPT(_PushTracking):
 
     needs: ClassVar[Needs] = Needs("column stochastic", time_varying=False)
     shards = "elements"
+    decays = "gradient"
 
     @classmethod
     def suggested(cls, problem: Curved, topology: Topology | Schedule) -> dict[str, Any]:

@@ -190,6 +190,7 @@ class AB(TwoMatrices):
 
     largest: ClassVar[float] = 0.1
     shards = "elements"
+    decays = "gradient"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Pull x and push y, step along the old y, and add the gradient difference to y."""
@@ -239,6 +240,7 @@ class PushPull(TwoMatrices):
 
     is_gossip = True
     shards = "elements"
+    decays = "gradient"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Push y, step along it and pull x, and add the gradient difference to y."""
@@ -282,6 +284,7 @@ class ATCPushPull(TwoMatrices):
     """
 
     shards = "elements"
+    decays = "gradient"
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Step along y and pull x; then add the gradient difference to y and push it."""

@@ -12,7 +12,7 @@ from dectool._user_code._annotations import read_signature
 from dectool._utils._warnings import Advice
 from dectool.algorithms import Algorithm, State
 from dectool.communicator.arrays._devices import brief_work
-from dectool.errors import ArgumentTypeError
+from dectool.errors import ArgumentTypeError, UnsupportedOperation
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import ByAlgorithm
 from dectool.optim.strategies._vectors import copy_gradient, warn_once
@@ -24,12 +24,13 @@ class AsOptimizer(ByAlgorithm):
 
     The algorithm replaces the optimizer's step. Given a class, its ``lr`` is the optimizer's
     learning rate, with the scheduler, and the optimizer's weight decay applies. Given an instance,
-    neither has an effect. The optimizer's momentum never has one.
+    neither has an effect. The optimizer's momentum never has one, and its ``maximize`` always has.
+    :attr:`~dectool.algorithms.Algorithm.decays` says where a decoupled decay enters a class.
 
-    Clipping, accumulation and a ``GradScaler`` act on the rank's own gradient. A change of the
-    weights between two steps is lost, with a warning. Each call of ``grad`` takes one iteration of
-    the training loop. The algorithm computes in at least float32, also for a model in half
-    precision. See :doc:`/strategies`.
+    Clipping, accumulation and a ``GradScaler`` act on the rank's own gradient. A clamp or a mask
+    of the weights between two steps raises ``UnsupportedOperation``. Each call of ``grad`` takes
+    one iteration of the training loop. The algorithm computes in at least float32, also for a model
+    in half precision. See :doc:`/strategies`.
 
     Args:
         algorithm: An algorithm that uses only gradients. Or its class, or a ``functools.partial``
@@ -60,19 +61,20 @@ class AsOptimizer(ByAlgorithm):
     def step(self, r: Replica, s: State) -> State:
         """Pass the gradient to the algorithm, and run it until it asks again."""
         r.compute()
-        if not r.comm.rank and "edit" not in r.warned and s.dialogue.finds_edit():
-            message = (
+        # The edit cannot be adopted: the step under way may have sent or copied its iterate.
+        if s.dialogue.finds_edit():
+            raise UnsupportedOperation(
                 f"the weights were changed between two steps, but {self.name} continues from its "
-                "own iterate, so the change is lost; apply a clamp, a decay or a mask in "
-                f"{self.name}.step, where grad.layers(x) gives the parameters by name"
+                "own iterate, so the change would be lost; apply a clamp, a decay or a mask in "
+                f"{self.name}.step, where grad.layers(x) gives the parameters by name, or load "
+                "new weights with model.load_state_dict, which restarts the algorithm"
             )
-            warn_once(r, "edit", message)
-        recipe = s.dialogue.recipe
-        if recipe is not None and recipe.latest is None and recipe.read_lr() != recipe.lr:
-            # The first step has begun before the script's warm-up has set the learning rate.
-            s = r.start(partial(self._start, past=s.dialogue.past._replace(lr=recipe.read_lr())))
         with brief_work():
-            s.dialogue.answer(lambda: copy_gradient(r))
+            if s.dialogue.awaits_rate and s.dialogue.state is None:
+                # Its init runs now, and the replica must know the windows that it opens.
+                r.start(lambda r: _answer(r, s))
+            else:
+                _answer(r, s)
         s.dialogue.check_vector()
         return s
 
@@ -105,6 +107,11 @@ class AsOptimizer(ByAlgorithm):
             return f"AsOptimizer({self.name})"
         given = [*map(repr, create.args), *(f"{k}={v!r}" for k, v in create.keywords.items())]
         return f"AsOptimizer(functools.partial({', '.join([self.name, *given])}))"
+
+
+def _answer(r: Replica, s: State) -> State:
+    s.dialogue.answer(lambda: copy_gradient(r))
+    return s
 
 
 def _check_class(given: Any) -> Callable[..., Algorithm]:

@@ -533,7 +533,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if any(parameter.is_meta for parameter in self._replica.trained):
             return False
         # Learning rates first: reading gradients waits for a GPU.
-        has_zero_lr = all(float(group.get("lr", 1.0)) == 0.0 for group in self.param_groups)
+        has_zero_lr = all(group.get("lr") == 0.0 for group in self.param_groups)
         return has_zero_lr and all(
             p.grad is not None and not p.grad.any() for p in self._replica.parameters.trainable()
         )

@@ -368,7 +368,7 @@ def test_the_check_fails_a_script_whose_edit_is_lost():
     decay = "    optimizer.step()\n    net.weight.data.mul_(0.9)\n"
     Path("train.py").write_text(SCRIPT.replace("    optimizer.step()\n", decay))
     result = check_script(Options("train.py", strategy=DESCENT), 2, {})
-    assert any("the change is lost" in fault for fault in result.faults)
+    assert any("the change would be lost" in fault for fault in result.faults)
 
 
 STUDIED = """

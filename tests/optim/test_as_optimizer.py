@@ -12,7 +12,7 @@ import dectool
 from dectool import algorithms, optim, problems, topology
 from dectool.algorithms import State
 from dectool.errors import AdviceWarning, ArgumentTypeError, UnsupportedOperation
-from dectool.optim.strategies._coroutine import ReplayState
+from dectool.optim.strategies._replay_state import ReplayState
 
 N, STEPS = 4, 6
 H, B = np.random.default_rng(0).uniform(0.5, 2.0, (2, N, 5))
@@ -210,7 +210,6 @@ def edit_weights(comm, edit):
 @pytest.mark.parametrize(
     ("edit", "category", "text"),
     [
-        pytest.param(lambda x: x[0].clamp_(max=0.5), RuntimeWarning, "change is lost", id="clamp"),
         pytest.param(lambda x: x.fill_(-7.0), AdviceWarning, "restarts.*replaced", id="load"),
         pytest.param(lambda x: x.clamp_(max=2.0), None, "", id="no effect"),
     ],
@@ -222,6 +221,15 @@ def test_a_change_of_the_weights_is_reported(edit, category, text):
     with pytest.warns(category, match=text) as caught:
         dectool.run(edit_weights, 2, backend="sim", args=(edit,))
     assert len(caught) == 1
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_clamp_on_one_rank_is_refused(rank):
+    def program(comm):
+        edit_weights(comm, lambda x: x[0].clamp_(max=0.5 if comm.rank == rank else 2.0))
+
+    with pytest.raises(UnsupportedOperation, match=r"change would be lost.*Tracking\.step"):
+        dectool.run(program, 2, backend="sim")
 
 
 def test_what_it_cannot_serve_is_named():

@@ -195,12 +195,34 @@ class Lion(torch.optim.Optimizer):
     [
         ({"factor": [lambda k: 1.0, lambda k: 1.0 + (k > 2)]}, "learning rates 0.2 and 0.4"),
         ({"kind": Lion}, "Lion has weight_decay=0.3, but .* use torch.optim.SGD"),
-        ({"kind": partial(torch.optim.SGD, maximize=True)}, "maximize=True"),
+        ({"kind": lambda groups, **_: Lion(groups, lr=None), "wrapper": "own"}, "has lr=None"),
     ],
 )
 def test_a_recipe_that_a_class_cannot_follow_is_refused(options, message):
     with pytest.raises(UnsupportedOperation, match=message):
         run(optim.AsOptimizer(Descent), **options)
+
+
+def test_slowmo_refuses_an_optimizer_without_a_learning_rate():
+    def program(comm):
+        inner = Lion([torch.nn.Parameter(torch.ones(1))], lr=None)
+        optim.DistributedOptimizer(inner, comm, optim.SlowMo(every=1)).step()
+
+    with pytest.raises(UnsupportedOperation, match="has lr=None"):
+        dectool.run(program, 2, backend="sim")
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "optimizer"])
+@pytest.mark.parametrize("given", [Descent, Descent(0.2)], ids=["class", "instance"])
+def test_a_group_that_is_maximized_equals_ddp(given, wrapper):
+    def kind(groups, **options):
+        decay = 0.3 if given is Descent else 0.0
+        groups[0] |= {"maximize": True, "weight_decay": decay}
+        return torch.optim.SGD(groups, **options)
+
+    options = {"kind": kind, "factor": lambda k: 1.0, "wrapper": wrapper}
+    found = run(optim.AsOptimizer(given), **options)
+    np.testing.assert_allclose(found, run(optim.AllReduce(), **options), atol=1e-13)
 
 
 @dataclass(frozen=True)

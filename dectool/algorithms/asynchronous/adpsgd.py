@@ -62,6 +62,7 @@ class ADPSGD(CompressingWindowAlgorithm):
     needs: ClassVar[Needs] = PAIRS
     exact: ClassVar[bool] = False
     _draws_by_step: ClassVar[bool] = True
+    decays = "gradient"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""

@@ -67,6 +67,7 @@ class OSGP(CompressingWindowAlgorithm):
     needs: ClassVar[Needs] = Needs("any")
     exact: ClassVar[bool] = False
     waits: ClassVar[bool] = True
+    decays = "gradient"
 
     def __post_init__(self) -> None:
         """Check the parameters."""

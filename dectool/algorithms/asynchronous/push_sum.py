@@ -112,6 +112,7 @@ class AsynchronousGradientPush(WindowAlgorithm):
 
     needs: ClassVar[Needs] = ANY
     exact: ClassVar[bool] = False
+    decays = "gradient"
 
     def __post_init__(self) -> None:
         """Check the parameters."""

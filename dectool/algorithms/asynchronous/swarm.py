@@ -56,6 +56,7 @@ class SwarmSGD(WindowAlgorithm):
     needs: ClassVar[Needs] = PAIRS
     exact: ClassVar[bool] = False
     _draws_by_step: ClassVar[bool] = True
+    decays = "gradient"
 
     def __post_init__(self) -> None:
         """Check the parameters."""

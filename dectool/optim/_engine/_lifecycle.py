@@ -383,7 +383,8 @@ class Lifecycle:
         # Continue with the saved automatic bucket size.
         r.keep_buckets(saved)
         # Reopen the strategy's windows, if any, in the size of the new layout.
-        if layout_changed:
+        # An algorithm that begins at the loop's first step has not opened its own yet.
+        if layout_changed or (not is_from_other_rank and saved["windows"] and not r.windows):
             self.state = r.start(strategy.init)
         state = _serialization.decode(saved["state"], r, to_host=strategy._state_on_host)
         state = restore_aliases(state, saved.get("aliases"))

@@ -13,7 +13,7 @@ import contextvars
 import copy
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast, final
+from typing import Any, cast, final
 
 import greenlet
 import torch
@@ -22,6 +22,7 @@ from dectool._device_arrays._placement import current_device, map_arrays, to_hos
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._origin import is_builtin
 from dectool._utils._torch_compat import version
+from dectool._utils._warnings import Advice
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._algorithm import Gradient
 from dectool.algorithms._states import describe_widening
@@ -32,7 +33,8 @@ from dectool.kernels._room import clear_caches
 from dectool.optim._params import _flat
 from dectool.optim._params._parameters import same
 from dectool.optim._replica import Replica
-from dectool.optim.strategies._recipe import Recipe
+from dectool.optim.strategies._recipe import Recipe, run_at_rest
+from dectool.optim.strategies._replay_state import ReplayState
 from dectool.optim.strategies._vectors import (
     _as_in_model,
     _list_dtypes,
@@ -53,36 +55,6 @@ _FOLLOW_SCHEDULERS = frozenset({
 
 That does not hold with a momentum ``beta``.
 """
-
-
-class ReplayState(NamedTuple):
-    """The data needed to replay an algorithm up to its pending gradient request.
-
-    Attributes:
-        step: Index of the current step.
-        state: State at the start of that step; ``None`` during initialization.
-        start: The initial point, during initialization.
-        answers: The gradients passed to it since.
-        at_iterate: Whether the last of them was taken at the state's iterate.
-        asked: The point at which it waits, if the model does not hold exactly that.
-        has_own_pace: Whether some step has not asked for exactly one gradient; ``None`` if unknown.
-        lr: The learning rate of the step, if the algorithm has taken it from an iteration.
-    """
-
-    step: int = 0
-    state: State | None = None
-    start: Any = None
-    answers: list[Any] = []  # noqa: RUF012 (never changed)
-    at_iterate: bool = False
-    asked: Any = None
-    has_own_pace: bool | None = None
-    lr: float | None = None
-
-    def restart(self, k: int) -> ReplayState:
-        """Return the step at which the algorithm starts again, if the loop is at step k."""
-        # With one gradient in each step, it lags by at most the gradient of its init.
-        has_own_pace = k - self.step > 1 if self.has_own_pace is None else self.has_own_pace
-        return ReplayState(self.step if has_own_pace else k, has_own_pace=has_own_pace, lr=self.lr)
 
 
 @final
@@ -148,6 +120,8 @@ class AlgorithmCoroutine:
         self._answers: list[Any] = []
         # Returns the latest one, which joins that list only if the step asks for another.
         self._read_answer: Callable[[], Any] | None = None
+        # Returns the loop's first gradient, until the algorithm has asked for it.
+        self._first_answer: Callable[[], Any] | None = None
         self._has_asked_twice = False
         self.asks_once = False
         self._has_own_pace = bool(past.restart(replica.k).has_own_pace)
@@ -183,6 +157,14 @@ class AlgorithmCoroutine:
             self._greenlet.parent = greenlet.getcurrent()
             self._greenlet.throw()
 
+    @property
+    def awaits_rate(self) -> bool:
+        """Whether the algorithm needs the learning rate of the loop's first step to go on."""
+        # A rank that rejoins needs the windows of an asynchronous algorithm before any step.
+        opens_windows = self._algorithm.asynchronous and self._start is not None
+        has_no_rate = self.recipe is not None and self.recipe.latest is None
+        return has_no_rate and self._k == 0 and not opens_windows
+
     def answer(self, read: Callable[[], Any]) -> None:
         """Pass the gradient ``read()`` to the algorithm, and run it until it asks again.
 
@@ -204,7 +186,7 @@ class AlgorithmCoroutine:
         self._switch(read)
 
     def check_rates(self) -> None:
-        """Warn if the optimizer's learning rate has changed under a state that keeps the old."""
+        """Give advice if the optimizer's learning rate has changed under a state with the old."""
         name = self._algorithm.name
         r = self._replica
         follows = is_builtin(type(self._algorithm)) and name in _FOLLOW_SCHEDULERS
@@ -219,7 +201,7 @@ class AlgorithmCoroutine:
                 "one, so this is not the method with that schedule; instead of a scheduler, write "
                 f"torch.optim.SGD(model.parameters(), lr=1.0) and {name}(lr=lambda k: ...)"
             )
-            warn_once(r, "rates", message)
+            warn_once(r, "rates", Advice(message))
 
     def check_vector(self) -> None:
         """Warn if x has another dtype than the model, or an order that may be unexpected."""
@@ -240,7 +222,7 @@ class AlgorithmCoroutine:
                 "from that of model.parameters(); find the layers with grad.layers(x), or declare "
                 'shards = "elements" in the class if it treats all elements of x alike'
             )
-            warn_once(r, "order", message)
+            warn_once(r, "order", Advice(message))
 
     @property
     def progress(self) -> Any:
@@ -334,19 +316,18 @@ class AlgorithmCoroutine:
 
     def _advance(self) -> None:
         """Run the algorithm's ``init``, or else its next step."""
-        comm = self._replica.comm
-        # The constructor has rejected algorithms that need more than gradients.
-        gradient = cast(Gradient, self)
+        if self.awaits_rate:  # a warm-up may yet set it
+            self._first_answer = self._ask(self._start if self._state is None else self._state.x)
         algorithm = self._algorithm if self.recipe is None else self.recipe.begin_step()
-        if self._start is not None:
-            self._state = algorithm.at(0).init(comm, self._start.copy(), gradient)
+        if self.recipe is None or self.recipe.lr:
+            self._state = self._compute_state(algorithm)
         else:
-            assert self._state is not None
-            self._replica.select_graph(self._step)
-            current: Any = algorithm.at(self._step)
-            if current.may_rest and is_builtin(type(current)) and current.lr == 0:
-                self(self._state.x)  # it skips the gradient, and so would not wait for the loop
-            self._state = current.step(comm, self._state, gradient)
+            self._state = run_at_rest(
+                algorithm.name, lambda: self._compute_state(algorithm), self._state
+            )
+        if self._start is None:
+            if self.recipe is not None and not self.recipe.lr and self._read_answer is None:
+                self(self._state.x)  # without an iteration of the loop, the rate would stay 0
             self._step += 1
             self._has_own_pace |= self._read_answer is None
             self.asks_once = not self._has_asked_twice
@@ -359,6 +340,19 @@ class AlgorithmCoroutine:
         self._start = None
         self._answers = []
         self._read_answer = None
+
+    def _compute_state(self, algorithm: Algorithm) -> State:
+        """Return the result of the algorithm's ``init``, or else of its next step."""
+        comm = self._replica.comm
+        # The constructor has rejected algorithms that need more than gradients.
+        gradient = cast(Gradient, self)
+        if self._state is None:
+            return algorithm.at(0).init(comm, self._start.copy(), gradient)
+        self._replica.select_graph(self._step)
+        current: Any = algorithm.at(self._step)
+        if current.may_rest and is_builtin(type(current)) and current.lr == 0:
+            self(self._state.x)  # it skips the gradient, and so would not wait for the loop
+        return cast(State, current.step(comm, self._state, gradient))
 
     def _advance_or_leave_device(self) -> None:
         """Do :meth:`_advance`; repeat it on the host if some code rejects a device array.
@@ -439,18 +433,13 @@ class AlgorithmCoroutine:
             self._has_own_pace |= self._start is None
         if self._replayed_answers:
             self._read_answer = self._replayed_answers.pop(0).copy
+        elif self._first_answer is not None:
+            self._read_answer = self._first_answer
+            self._first_answer = None
+            self._answered = x
         else:
-            if self._resumes:
-                # The restored model stays as it is, and the saved point replaces x. A replay may
-                # compute another x, since a window may have changed since it was read.
-                x = _point(self._replica).copy() if self.asked is None else self.asked
-                self._resumes = False
-            else:
-                self._replica.vector = x
-            self.asked = x
-            self._versions = self._sum_versions()
-            # Switch to the training loop; answer() switches back with the gradient.
-            self._read_answer = self._greenlet.parent.switch()
+            self._read_answer = self._ask(x)
+            x = self.asked
         assert self._read_answer is not None
         gradient = self._read_answer()
         if self._kept_answers is not None:
@@ -458,6 +447,20 @@ class AlgorithmCoroutine:
         # The loop may have selected the graph of another step meanwhile.
         self._replica.select_graph(self._step)
         return gradient if self.recipe is None else self.recipe.add_decay(gradient, x)
+
+    def _ask(self, x: Any) -> Callable[[], Any]:
+        """Move the model to x, and wait for the loop; return the function that reads its answer."""
+        if self._resumes:
+            # The restored model stays as it is, and the saved point replaces x. A replay may
+            # compute another x, since a window may have changed since it was read.
+            x = _point(self._replica).copy() if self.asked is None else self.asked
+            self._resumes = False
+        else:
+            self._replica.vector = x
+        self.asked = x
+        self._versions = self._sum_versions()
+        # Switch to the training loop; answer() switches back with the gradient.
+        return cast("Callable[[], Any]", self._greenlet.parent.switch())
 
     def prox_regularizer(self, v: Any, step: Any) -> Any:
         """Return v: a model's loss has no separate regularizer."""

@@ -16,12 +16,13 @@ from dectool.algorithms._torch_algorithm import refuse_torch_algorithm
 from dectool.algorithms.asynchronous.model_average import EVERYBODY
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import brief_work
-from dectool.errors import ArgumentTypeError, UnsupportedOperation
+from dectool.errors import AdviceWarning, ArgumentTypeError, UnsupportedOperation
 from dectool.optim._checkpoint._round_trip import list_aliases, restore_aliases
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim._traits import ASYNCHRONY, GOSSIP, OTHER, Traits
-from dectool.optim.strategies._coroutine import AlgorithmCoroutine, ReplayState
+from dectool.optim.strategies._coroutine import AlgorithmCoroutine
+from dectool.optim.strategies._replay_state import ReplayState
 from dectool.optim.strategies._vectors import (
     _point,
     from_stored,
@@ -79,7 +80,7 @@ class OfAlgorithm(Strategy[State]):
         return self.algorithm.needs
 
     def check(self, optimizer: torch.optim.Optimizer) -> None:
-        """Warn if an exact method gets steps that are not linear in the gradients."""
+        """Give advice if an exact method gets steps that are not linear in the gradients."""
         # Adam and its relatives have the option "eps", and Rprop has "etas".
         adaptive = any("eps" in group or "etas" in group for group in optimizer.param_groups)
         if adaptive and self.algorithm.exact:
@@ -88,7 +89,7 @@ class OfAlgorithm(Strategy[State]):
                 "rank's step, so on non-IID data the ranks agree on a point that is not the "
                 "optimum; use SGD, with or without momentum, or a strategy such as AllReduce or "
                 f"DiLoCo{self._remedy}",
-                RuntimeWarning,
+                AdviceWarning,
                 stacklevel=1,  # one place, so that Python shows it once and not for each rank
             )
 

@@ -15,8 +15,8 @@ from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import brief_work
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
-from dectool.optim.strategies._coroutine import ReplayState
 from dectool.optim.strategies._from_algorithm import OfAlgorithm
+from dectool.optim.strategies._replay_state import ReplayState
 from dectool.optim.strategies._vectors import (
     _as_in_model,
     _point,

@@ -10,7 +10,7 @@ import torch
 from dectool._utils._text import listing
 from dectool.algorithms._compressed import plain_compressor
 from dectool.compression import Compressor
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 
 _T = TypeVar("_T")
 _NEUTRAL = {
@@ -79,3 +79,13 @@ def check_options(
                     f"{who} applies the update itself, so {name}={value} of the wrapped "
                     f"{type(optimizer).__name__} would be ignored; omit it"
                 )
+
+
+def read_lr(group: dict[str, Any]) -> float:
+    """Return the learning rate of a parameter group, or raise if it is ``None``."""
+    if group["lr"] is None:
+        raise UnsupportedOperation(
+            "the optimizer has lr=None, but the strategy needs its learning rate; give it a "
+            "number, as in Adafactor(lr=1e-3, relative_step=False)"
+        )
+    return float(group["lr"])

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cached_property
 from typing import Any, final
 
+import numpy as np
 import torch
 
-from dectool.algorithms import Algorithm
+from dectool._device_arrays._placement import is_device_array
+from dectool.algorithms import Algorithm, State
 from dectool.algorithms._algorithm import _SCHEDULED_ZERO
-from dectool.errors import UnsupportedOperation
+from dectool.communicator.arrays._buckets import Buckets
+from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
+from dectool.optim.strategies._decay_trial import decays_in_gradient
+from dectool.optim.strategies._options import read_lr
 from dectool.optim.strategies._vectors import _point
 
 _DECOUPLED = {"Adafactor", "AdamW", "Muon"}
@@ -45,7 +52,7 @@ class Recipe:
 
     def read_lr(self) -> float:
         """Return the optimizer's learning rate, or raise if its groups differ in it."""
-        rates = sorted({float(group["lr"]) for group in self._replica.groups if "lr" in group})
+        rates = sorted({read_lr(group) for group in self._replica.groups if "lr" in group})
         if len(rates) > 1:
             raise UnsupportedOperation(
                 f"the optimizer's groups have the learning rates {rates[0]:g} and {rates[-1]:g}, "
@@ -75,10 +82,16 @@ class Recipe:
         """Return the two kinds of weight decay: ``None``, a number, or one for each element."""
         r = self._replica
         decays = _list_decays(r)
+        if any(decoupled for _, decoupled in decays) and self._decays_in_gradient:
+            decays = [(sum(pair), 0.0) for pair in decays]
         key = decays, r.array_device is None
         if key != self._factors[0]:
             self._factors = key, [*map(self._spread, zip(*decays, strict=True))]
         return self._factors[1]
+
+    @cached_property
+    def _decays_in_gradient(self) -> bool:
+        return decays_in_gradient(self._create, self._replica)
 
     def _spread(self, by_parameter: tuple[float, ...]) -> Any:
         if len({*by_parameter}) == 1:
@@ -87,6 +100,50 @@ class Recipe:
         for view, value in zip(factors.views, by_parameter, strict=True):
             view.fill_(value)
         return _point(self._replica, factors)
+
+
+def run_at_rest(name: str, advance: Callable[[], State], before: State | None) -> State:
+    """Return the state after a step at a learning rate of 0, or ``before`` if it divides by that.
+
+    Args:
+        name: Name of the algorithm.
+        advance: Runs the step, or ``init``.
+        before: The state before the step; ``None`` for ``init``.
+
+    Raises:
+        UnsupportedOperation: ``init`` divides by 0, or the step has written the result in place.
+    """
+    known = _count_nonfinite(before)
+    divisions: list[str] = []
+    # Built-in algorithms raise an ArgumentError instead of dividing. Any other recurs later.
+    failures = (ZeroDivisionError,) if before is None else (ZeroDivisionError, ArgumentError)
+    with (
+        suppress(*failures),
+        np.errstate(divide="call", invalid="call", call=lambda kind, _: divisions.append(kind)),
+    ):
+        after = advance()
+        # An initial state may hold an infinity on purpose, such as the best value so far.
+        if _count_nonfinite(after) <= known or (before is None and not divisions):
+            return after
+    if before is None or _count_nonfinite(before) > known:
+        raise UnsupportedOperation(
+            f"{name} divides by a learning rate of 0, in init or in place, so the step cannot be "
+            "discarded; start the warm-up above 0, or handle lr == 0 in the class"
+        )
+    return before
+
+
+def _count_nonfinite(value: Any) -> int:
+    """Return the number of infinities and NaNs in a state."""
+    if isinstance(value, Buckets):
+        value = [flat for flat in value.flats if not flat.is_meta]
+    if isinstance(value, (Mapping, list, tuple)):
+        return sum(map(_count_nonfinite, value.values() if isinstance(value, Mapping) else value))
+    if isinstance(value, torch.Tensor):
+        return int((~value.isfinite()).sum())
+    is_real = isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "fc"
+    is_numeric = is_real or isinstance(value, float) or is_device_array(value)
+    return int((~np.isfinite(value)).sum()) if is_numeric else 0
 
 
 def _list_decays(r: Replica) -> list[tuple[float, float]]:
@@ -111,10 +168,6 @@ def _list_decays(r: Replica) -> list[tuple[float, float]]:
 def _split_decay(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> tuple[float, float]:
     """Return a group's weight decay in the gradient, and its decoupled one."""
     kind = type(optimizer)
-    if group.get("maximize"):
-        raise UnsupportedOperation(
-            f"{kind.__name__} has maximize=True, but an algorithm minimizes; negate the loss"
-        )
     if not (decay := float(group.get("weight_decay") or 0.0)):
         return 0.0, 0.0
     bases = {base.__name__ for base in kind.__mro__ if base.__module__.startswith("torch.optim.")}

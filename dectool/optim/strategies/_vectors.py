@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -92,9 +93,16 @@ def _point(r: Replica, x: Buckets | None = None) -> Any:
 
 
 def copy_gradient(r: Replica) -> Any:
-    """Return the gradients in the form of :func:`_point`; zero for a parameter without one."""
+    """Return the gradients in the form of :func:`_point`; zero for a parameter without one.
+
+    Those of a parameter group with ``maximize=True`` are negated.
+    """
+    groups = r.optimizer.param_groups
+    maximized = {p for group in groups if group.get("maximize") for p in group["params"]}
     if r.in_buckets or not _is_one_vector(r):
-        return _point(r, r.gradient)
+        gradient = r.gradient
+        _negate(maximized, r.trained, gradient.views)
+        return _point(r, gradient)
     # Without padding, it takes one copy.
     parameters = list_in_order(r)
     dtype = torch.promote_types(parameters[0].dtype, torch.float32)
@@ -103,7 +111,14 @@ def copy_gradient(r: Replica) -> Any:
     parts = flat.split_with_sizes([p.numel() for p in parameters])
     for parameter, part in zip(parameters, parts, strict=True):
         part.copy_(r.flat_gradient(index[parameter]))
+    _negate(maximized, parameters, parts)
     return flat.cpu().numpy() if r.array_device is None else r.array_device.wrap(flat)
+
+
+def _negate(chosen: set[Any], parameters: list[Any], parts: Iterable[torch.Tensor]) -> None:
+    for parameter, part in zip(parameters, parts, strict=True) if chosen else ():
+        if parameter in chosen:
+            part.neg_()
 
 
 def _as_in_model(r: Replica, point: Any) -> Any:
@@ -140,7 +155,8 @@ def has_moved(r: Replica, point: Any) -> bool:
         values = r.array_device.upload(point).astype(model.dtype).ravel().read()
         return not torch.equal(values.view(torch.uint8), model.read().view(torch.uint8))
     point = np.ascontiguousarray(point, model.dtype)
-    return not np.array_equal(point.view(np.uint8), model.view(np.uint8))
+    words = f"u{min(model.itemsize, 8)}"  # several times faster than single bytes
+    return not np.array_equal(point.view(words), model.view(words))
 
 
 def _without_padding(value: Any) -> Any:

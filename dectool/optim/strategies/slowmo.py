@@ -12,6 +12,7 @@ from dectool.optim._pipeline._mean import average
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Periodic, RoundState, change
 from dectool.optim._traits import RARE, Traits
+from dectool.optim.strategies._options import read_lr
 
 
 class _SlowMoState(RoundState):
@@ -70,7 +71,7 @@ class SlowMo(Periodic[_SlowMoState]):
         average(r, x)
         views = zip(s.start.views, change(s.start, x).views, s.u.views, r.groups, strict=True)
         for start, d, u, group in views:
-            eta = float(group["lr"])
+            eta = read_lr(group)
             # With d = x₀ - x̄, subtract α η (β u + d / η). It is expanded to avoid the division, so
             # that a round that ends at η = 0 keeps its progress.
             start.sub_(u, alpha=self.lr * self.momentum * eta).sub_(d, alpha=self.lr)

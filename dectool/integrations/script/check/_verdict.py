@@ -42,8 +42,8 @@ _COPIED = 256 << 20
 """Most bytes of small files that a run gets copies of, for native code and programs to write to."""
 _SHOWN_LINES = 20
 
-_FAULTS = ("drift apart", "so the change is lost")
-"""Parts of the warnings that replicas are not averaged, and that an edit of the weights is lost."""
+_DRIFT = "drift apart"
+"""Part of the warning that replicas are not averaged."""
 _SAME_BATCH = "got the same first batch"
 """Part of the warning that averaging the replicas shows nothing."""
 
@@ -240,12 +240,12 @@ class _Checker:
                 "there is only one worker, so the strategy has nothing to do; pass a larger -n, or "
                 "divide FSDP's ranks with --ranks-per-worker"
             )
-        # A fault fails the check: one of `_FAULTS`, or a finding of the report that is not a mere
+        # A fault fails the check: drifting replicas, or a finding of the report that is not a mere
         # note. A doubt leaves it undecided: with equal batches, averaging shows nothing. A note
         # only informs.
         for text in dict.fromkeys(run.warned):
             is_finding = text in report.warnings and not is_note(text)
-            if is_finding or any(part in text for part in _FAULTS):
+            if is_finding or _DRIFT in text:
                 result.faults.append(text)
             elif _SAME_BATCH in text:
                 result.doubts.append(text)
