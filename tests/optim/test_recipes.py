@@ -205,8 +205,10 @@ def test_a_recipe_that_a_class_cannot_follow_is_refused(options, message):
 
 def test_slowmo_refuses_an_optimizer_without_a_learning_rate():
     def program(comm):
-        inner = Lion([torch.nn.Parameter(torch.ones(1))], lr=None)
-        optim.DistributedOptimizer(inner, comm, optim.SlowMo(every=1)).step()
+        x = torch.nn.Parameter(torch.ones(1))
+        optimizer = optim.DistributedOptimizer(Lion([x], lr=None), comm, optim.SlowMo(every=1))
+        x.sum().backward()
+        optimizer.step()
 
     with pytest.raises(UnsupportedOperation, match="has lr=None"):
         dectool.run(program, 2, backend="sim")
