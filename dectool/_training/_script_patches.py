@@ -119,12 +119,17 @@ FILES = Patch(
         *_name_all("torch", "save load serialization.save jit.save jit.load"),
         *_name_all("safetensors", "serialize_file safe_open"),
         *("builtins.open", "shutil.rmtree", "shutil.copyfile", "numpy.save"),
-        *("cv2.imread", "cv2.imwrite"),
+        *("cv2.imread", "cv2.imwrite", "tokenizers.Tokenizer.save"),
     ),
-    "Sends the changes of dry steps to a scratch directory, saves models atomically, and keeps "
+    "Diverts the changes of dry steps, checks and studies, saves models atomically, and keeps "
     "earlier versions after a restart; also in modules that have imported these by name.",
-    f"{_RESTARTS}; `dectool run --check`",
+    f"{_RESTARTS}; `dectool run --check`; `dectool compare`",
     may_be_absent=True,
+)
+RESTORED_OPTIMIZERS = Patch(
+    ("torch.optim.Optimizer.load_state_dict",),
+    "Stops a run that would continue the training in a checkpoint of the user's.",
+    "`dectool run --check`; `dectool compare`",
 )
 FRAMEWORK_LOOPS = Patch(
     (

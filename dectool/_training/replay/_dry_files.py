@@ -1,4 +1,4 @@
-"""Keeps the files of a run from a script that catches up after a restart, or is being checked.
+"""Keeps files from a script that catches up after a restart, or that runs in a check or a study.
 
 ========  ==================================================  ====================================
 phase     lasts                                               the script's changes
@@ -9,8 +9,9 @@ dry       until the rank has rejoined                         all go to the over
 rejoined  until the next training pass, since the script      all are real, but for what is added
           has yet to log the last dry step                    to open files and logs
 real      from then on                                        all are real
-check     for the whole of ``dectool run --check``            all go to an overlay that the run's
-                                                              processes share
+check     for the whole run of a check or a study             all go to an overlay that the run's
+                                                              processes share; in a study, new
+                                                              paths of the set-up are real
 ========  ==================================================  ====================================
 
 Open files change sides by ``dup2``, which no file object notices. ``_file_routes`` routes calls.
@@ -124,10 +125,13 @@ class DryFiles:
     Args:
         is_rejoining: Returns whether the rank is dry. Only the creating thread calls it.
         directory: Where to create scratch files.
-        private: For a check, the directory in which changes are real.
+        private: For a check or a study, the directory in which changes are real.
+        shares_new: Whether new paths outside of ``private`` are real until the set-up ends, so that
+            the runs of a study share their downloads.
         has_wrapped: Returns whether the script has wrapped its model or its optimizer.
         before_write: Called with a path that ``os.open`` or a save is about to write, and with
             ``keep``, whether its contents are still needed.
+        after_load: Called with a path, where it was found, and what was loaded from it.
         get_restart_time: Returns :attr:`Training.restarted_at`.
 
     Attributes:
@@ -142,13 +146,17 @@ class DryFiles:
         directory: str,
         private: str | None = None,
         *,
+        shares_new: bool = False,
         has_wrapped: Callable[[], bool] = lambda: False,
         before_write: Callable[..., None] = lambda file, keep: None,
+        after_load: Callable[[PathArg, PathArg, object], None] = lambda *_: None,
         get_restart_time: Callable[[], float | None] = lambda: None,
     ) -> None:
         self._get_restart_time = get_restart_time
         self.has_wrapped = has_wrapped
         self.before_write = before_write
+        self.after_load = after_load
+        self.shares_new = shares_new
         self._is_rejoining = is_rejoining
         self._directory = directory
         self._program = os.getpid(), threading.get_ident()
@@ -204,8 +212,8 @@ class DryFiles:
     def end_setup(self) -> None:
         """Note that what the script writes from here on may depend on the model."""
         self._has_begun = True
-        if self.view is not None and self.phase is Phase.SETUP:
-            self.phase = Phase.DRY
+        if self.view is not None and (self.phase is Phase.SETUP or self.shares_new):
+            self.phase = Phase.CHECK if self.shares_new else Phase.DRY
             self._created.clear()
             for descriptor, handle in self._flush():
                 if not handle.is_diverted and not self._is_exempt(handle.path):
@@ -213,6 +221,7 @@ class DryFiles:
                         self._move(
                             descriptor, handle, self.view.before_write(handle.path, keep=True)
                         )
+            self.shares_new = False
 
     def begin_pass(self, trains: bool) -> None:
         """Note a forward pass, a backward pass or an iteration of ``comm.steps``."""
@@ -397,9 +406,12 @@ class DryFiles:
 
     def _is_exempt(self, path: str) -> bool:
         """Return whether a path is always real: a cache, a lock or a temporary file."""
-        if f"{path}/".startswith(self._caches) or is_below(path, self.temporary):
+        if f"{path}/".startswith(self._caches):
             return True
-        return self.phase is not Phase.CHECK and ("/__pycache__" in path or path.endswith(".lock"))
+        if is_below(path, self.temporary):  # unless another rank has written there, in the view
+            return self.view is None or not self.view.is_changed(path)
+        has_real_locks = self.phase is not Phase.CHECK or self.shares_new
+        return has_real_locks and ("/__pycache__" in path or path.endswith(".lock"))
 
     def find(self, file: PathArg, *, follow: bool = True) -> PathArg:
         """Return where a path is read."""
@@ -466,7 +478,7 @@ class DryFiles:
             return None
         if os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path)):
             return None  # a pipe or a socket
-        if self.phase is Phase.SETUP and view.locate(path) == path:
+        if (self.phase is Phase.SETUP or self.shares_new) and view.locate(path) == path:
             folder = os.path.dirname(path)
             if creates and not os.path.lexists(path) and view.locate(folder) == folder:
                 self._created.add(path)

@@ -1,4 +1,4 @@
-"""Routes a script's calls on files through :class:`DryFiles`, in a check or if ranks can restart.
+"""Routes a script's calls on files through :class:`DryFiles`: in checks, studies and restarts.
 
 Each call is routed once: while a route runs, its thread sees the original functions.
 ``pathlib``, ``shutil``, ``glob``, ``pickle`` and NumPy are built on the functions that are replaced
@@ -113,11 +113,24 @@ def _read_link(
     return call(files.find(path, follow=False), *args, **named)
 
 
+def _find(files: DryFiles, path: PathArg) -> PathArg:
+    with _real_files():
+        return files.find(path)
+
+
 def _load(files: DryFiles, call: _Call, path: object, *args: object, **named: object) -> object:
-    if isinstance(path, _PATHS):
+    return call(_find(files, path) if isinstance(path, _PATHS) else path, *args, **named)
+
+
+def _load_model(
+    files: DryFiles, call: _Call, file: object, *args: object, **named: object
+) -> object:
+    """Load a file that may be a checkpoint, and report it."""
+    value = _load(files, call, file, *args, **named)
+    if isinstance(path := file if isinstance(file, _PATHS) else getattr(file, "name", 0), _PATHS):
         with _real_files():
-            path = files.find(path)
-    return call(path, *args, **named)
+            files.after_load(path, files.find(path), value)
+    return value
 
 
 def _is_listed(name: str | bytes) -> bool:
@@ -239,6 +252,8 @@ def _delete_real(
     files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object
 ) -> object:
     """Delete a real path; an earlier one is kept if the script goes on to write it again."""
+    if files.phase is Phase.CHECK and call.__name__ == "rmtree" and os.path.islink(file):
+        return os.unlink(file)  # a mirror has a link in the place of the user's directory
     is_folder = os.path.isdir(file) and not os.path.islink(file)
     if is_folder and call.__name__ == "rmdir":
         names = os.listdir(file) if os.access(file, os.R_OK) else []
@@ -353,8 +368,8 @@ def _save(
         return result
 
 
-_READS = {_read, _read_link, _load}
-_RUN_SCRIPTS_CODE = {_open, _load, _save, _write_file}
+_READS = {_read, _read_link, _load, _load_model}
+_RUN_SCRIPTS_CODE = {_open, _load, _load_model, _save, _write_file}
 """Routes that take other things than paths, and choose when to see the real files."""
 
 _PATH = ("path",)
@@ -377,12 +392,12 @@ _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
     ],
     "shutil": [("rmtree", _delete, _PATH), ("copyfile", _write_file, _PAIR)],
     "numpy": [("save", _write_file, ("file",))],
-    "torch": [("save", _save, ("obj", "f")), ("load", _load, ("f",))],
+    "torch": [("save", _save, ("obj", "f")), ("load", _load_model, ("f",))],
     "torch.serialization": [("save", _save, ("obj", "f"))],
-    "torch.jit": [("save", _save, ("m", "f")), ("load", _load, ("f",))],
+    "torch.jit": [("save", _save, ("m", "f")), ("load", _load_model, ("f",))],
     "safetensors": [
         ("serialize_file", _save, ("tensor_dict", "filename")),
-        ("safe_open", _load, ("filename",)),
+        ("safe_open", _load_model, ("filename",)),
     ],
     "cv2": [("imwrite", _write, ("filename",)), ("imread", _load, ("filename",))],
 }
@@ -419,6 +434,17 @@ def _replace(routes: list[tuple[str, _Call, tuple[str, ...]]], module: ModuleTyp
         )
 
 
+def _route_tokenizer(tokenizers: ModuleType) -> None:
+    """Route the native save that a ``Trainer`` makes in each new directory of a checkpoint."""
+    save = tokenizers.Tokenizer.save
+
+    @FILES.replace(tokenizers.Tokenizer, "save")
+    def routed_save(tokenizer: object, path: str, *args: object, **named: object) -> object:
+        with open(path, "w"):  # this open is routed, so the file is then found where it belongs
+            where = os.fsdecode(path if active is None else _find(active, path))
+        return save(tokenizer, where, *args, **named)
+
+
 def _follow_backward(torch: Any) -> None:
     from dectool._training._training_events import subscribe_to_backward
 
@@ -428,6 +454,7 @@ def _follow_backward(torch: Any) -> None:
 @functools.cache
 def _install() -> None:
     when_imported("torch", _follow_backward)
+    when_imported("tokenizers", _route_tokenizer)
     for module, routes in _ROUTES.items():
         when_imported(module, functools.partial(_replace, routes))
 

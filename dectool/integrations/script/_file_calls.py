@@ -1,9 +1,9 @@
-"""Decides when a script's calls on files are routed: in a check, and if its rank can run dry."""
+"""Decides when a script's calls on files are routed: in checks, studies and dry steps."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from dectool._training.replay import _file_routes
@@ -11,7 +11,7 @@ from dectool._training.replay._dry_files import DryFiles
 from dectool._training.replay._file_routes import (
     _look_up as _look_up,
 )  # stored pickles name it here
-from dectool.communicator import _ambient
+from dectool.communicator import _ambient, when_imported
 from dectool.communicator.operations._site import Site, find_loop
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.errors import DataError
@@ -36,47 +36,47 @@ def _expects_resume(site: Site) -> bool:
     return False
 
 
-def _before_write(file: object, *, keep: bool) -> None:
-    if _workspace.active is not None:
-        _workspace.active.before_write(file, keep=keep)
-
-
-def _create_files(
-    is_rejoining: Callable[[], bool], directory: str, private: str | None = None
-) -> DryFiles:
-    return DryFiles(
-        is_rejoining,
-        directory,
-        private,
-        has_wrapped=_has_wrapped,
-        before_write=_before_write,
-        get_restart_time=_get_restart_time,
-    )
-
-
-def divert_all(options: _state.Options) -> None:
+def divert_all(options: _state.Options, *, shares_new: bool) -> _workspace.FileWatch:
     """Redirect this process's file changes to the run's overlay, until the process ends.
 
-    A run of ``dectool run --check`` must leave the user's files unchanged. Changes stay real in the
-    check's own directory, and for devices, temporary files and the caches of libraries.
+    A run of a check or a study must leave the user's files unchanged. Changes stay real in its own
+    directory, and for devices, temporary files and the caches of libraries. With ``shares_new``, so
+    do new paths until the first backward pass. The result follows the files that are used.
     """
-    assert options.isolation is not None
-    assert options.trial is not None
-    # Files are diverted while a rank is rejoining, so claim that it always is.
-    files = _create_files(lambda: True, options.isolation.directory, options.trial.directory)
+    isolation = options.isolation
+    assert isolation is not None
+    watch = _workspace.FileWatch(isolation.directory, isolation.roots, isolation.started)
+    _workspace.active = watch
+    when_imported("torch", watch.checkpoints.watch_training)
+    files = DryFiles(
+        lambda: True,  # files are diverted while a rank is rejoining
+        isolation.directory,
+        (options.trial or isolation).directory,
+        shares_new=shares_new,
+        has_wrapped=_has_wrapped,
+        before_write=watch.before_write,
+        after_load=watch.checkpoints.note_load,
+    )
     _file_routes.route_until_exit(files)
+    return watch
+
+
+def shares_new_files() -> bool:
+    """Return whether this process is in the set-up of a study's run, whose new paths are real."""
+    return _file_routes.active is not None and _file_routes.active.shares_new
 
 
 @contextmanager
 def protect_files(rank: _state.RankContext) -> Iterator[None]:
     """Keep a script in the block from changing files while its rank replays steps to catch up.
 
-    Such dry steps would overwrite checkpoints and logs with meaningless values. In a run of
-    ``--check``, all changes are diverted. A rank that can never be dry is left unpatched.
+    Such dry steps would overwrite checkpoints and logs with meaningless values. In a run of a check
+    or a study, all changes are diverted. A rank that can never be dry is left unpatched.
     """
-    if rank.options.trial is not None:
-        divert_all(rank.options)
+    if rank.options.isolation is not None:
+        watch = divert_all(rank.options, shares_new=rank.options.trial is None)
         yield
+        watch.checkpoints.check_end(rank.comm.rank)
         return
     comm = rank.comm
     ops = rank.comm._operations
@@ -95,5 +95,11 @@ def protect_files(rank: _state.RankContext) -> Iterator[None]:
     _ambient.script.begin_pass = _file_routes.begin_pass
     # Both directories are removed even if this process is killed.
     directory = rank.directory or rank.elastic_worker.directory
-    with _file_routes.routed(_create_files(lambda: comm.rejoining, directory)):
+    files = DryFiles(
+        lambda: comm.rejoining,
+        directory,
+        has_wrapped=_has_wrapped,
+        get_restart_time=_get_restart_time,
+    )
+    with _file_routes.routed(files):
         yield

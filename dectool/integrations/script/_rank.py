@@ -103,14 +103,18 @@ def _describe_child(options: Options, own_group: bool) -> _children.CallOnLoad:
     """Return the call that prepares a new interpreter like this process."""
     now = _clock.active.peek() if _clock.active else None
     plain = options._replace(strategy=None, counted=None)
-    return _children.CallOnLoad(_prepare_child, plain, own_group, _patched, now)
+    shares_new = _file_calls.shares_new_files()
+    return _children.CallOnLoad(_prepare_child, plain, own_group, _patched, now, shares_new)
 
 
-def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: float | None) -> None:
+def _prepare_child(
+    options: Options, own_group: bool, with_torch: bool, now: float | None, shares_new: bool
+) -> None:
     """Give a new interpreter that the script has started what a fork would inherit.
 
     That is the patches, the simulated time ``now`` [s] if any, and the protection of the user's
-    files. ``with_torch`` says that the parent has imported PyTorch.
+    files. ``with_torch`` says that the parent has imported PyTorch, and ``shares_new`` that the
+    parent's new files are still real.
     """
     # Import it first. Otherwise one of the patch modules may trigger the import, and would be used
     # by the import hook while it is only half initialized.
@@ -119,12 +123,8 @@ def _prepare_child(options: Options, own_group: bool, with_torch: bool, now: flo
     prepare(options, own_group=own_group)
     if now is not None:
         _clock.start_in_child(now)
-    if (isolation := options.isolation) is not None:
-        from dectool.integrations.script import _workspace
-
-        _workspace.active = _workspace.FileWatch(isolation.directory, isolation.roots)
-    if options.trial is not None:
-        _file_calls.divert_all(options)
+    if options.isolation is not None:
+        _file_calls.divert_all(options, shares_new=shares_new)
     # Its own children get the same.
     _children.install(functools.partial(_describe_child, options, own_group))
 
@@ -329,8 +329,8 @@ def _explain_difference(error: Exception, rank: RankContext) -> None:
 
 
 def _start_recording(rank: RankContext, stack: ExitStack) -> None:
-    """Log the rank's training; in a study, also its output and its files."""
-    from dectool.integrations.script import _curve, _losses, _workspace
+    """Log the rank's training; in a study, also its output."""
+    from dectool.integrations.script import _curve, _losses
     from dectool.integrations.script.study import _facts
 
     _curve.active = _curve.CurveRecorder(rank)
@@ -344,7 +344,6 @@ def _start_recording(rank: RankContext, stack: ExitStack) -> None:
             )
         stack.enter_context(_curve.active.capturing(log))
         _facts.start(_curve.active)
-        _workspace.active = _workspace.FileWatch(isolation.directory, isolation.roots)
 
 
 def _with_log(observed: Observed) -> Observed:

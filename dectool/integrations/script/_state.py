@@ -43,11 +43,13 @@ class RunIsolation(NamedTuple):
         directory: The run's directory, which gets the output of each rank.
         roots: The paths outside of it that hold the user's code and data.
         seed: Shifts the seeds that the script sets.
+        started: When the run began [s since the epoch]; older checkpoints are the user's.
     """
 
     directory: str
     roots: tuple[str, ...]
     seed: int
+    started: float = 0.0
 
 
 class Trial(NamedTuple):

@@ -1,7 +1,8 @@
 """A private working directory for each run of a study or a check, with the user's files in it.
 
 Directories are recreated and files are linked, so a script finds its relative paths, and what it
-writes stays in the run. A link is replaced by a copy when the script writes to it.
+writes stays in the run. A link is replaced by a copy when the script writes to it. Other
+changes are diverted by ``_file_calls``.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
 from dectool._experiments.studies._storage import MARKER
+from dectool._training.replay._file_routes import _real_files
 from dectool._user_code._code import is_user_module
 from dectool._user_code._environment import VariableWatch
 from dectool._user_code._files import MOST_FILES, WRITES, to_absolute
+from dectool.integrations.script._continuing import CheckpointWatch
 
 _ENTRIES = 1000
 _BUDGET = 10_000
@@ -120,14 +123,16 @@ class FileWatch:
     Args:
         run: The run's directory, which contains the mirror.
         roots: The paths outside of it that hold the user's code and data.
+        started: When the run began [s since the epoch]; see :class:`CheckpointWatch`.
     """
 
-    def __init__(self, run: str, roots: Sequence[str]) -> None:
+    def __init__(self, run: str, roots: Sequence[str], started: float = 0.0) -> None:
         """Record which of the user's files a run reads and writes, through an audit hook."""
         self._run = os.path.realpath(run)
         self._roots = roots
         self._read: set[str] = set()  # real paths of the user's files that were opened to read
         self._written: set[str] = set()  # those that were written, outside the run's directory
+        self.checkpoints = CheckpointWatch(self._run, roots, started)
         self._variables: dict[str, str] = {}
         VariableWatch(self._variables.__setitem__, set()).__enter__()
         sys.addaudithook(self._audit)
@@ -145,7 +150,10 @@ class FileWatch:
         elif event in ("sqlite3.connect", "os.truncate"):
             self.before_write(args[0], keep=True)
         elif event == "os.rename":
+            self.checkpoints.check_write(args[1])
             self._follow_rename(*map(to_absolute, args[:2]))
+        elif event in ("os.listdir", "os.scandir"):
+            self.checkpoints.listed.add(to_absolute(args[0] or "."))
 
     def _follow_rename(self, old: str | None, new: str | None) -> None:
         """Note the new names of written files, or a cache would count as an input that changed."""
@@ -171,8 +179,9 @@ class FileWatch:
 
         A link in the run's directory is replaced by a copy if ``keep`` says that the contents are
         needed, and is removed otherwise. A write to a user's file outside that directory is only
-        recorded.
+        recorded, since the overlay takes it.
         """
+        self.checkpoints.check_write(file)
         if (path := to_absolute(file)) is None:
             return
         folder = os.path.realpath(os.path.dirname(path))
@@ -196,7 +205,8 @@ class FileWatch:
         """Return the files and variables that were read or imported, and the written files."""
         modules = [module for name, module in [*sys.modules.items()] if _is_users(name, module)]
         code = {os.path.realpath(module.__file__ or "") for module in modules}
-        read = {path for path in self._read | code if os.path.isfile(path)}
+        with _real_files():  # a file that only the overlay has is no input
+            read = {path for path in self._read | code if os.path.isfile(path)}
         inputs = {path for path in read - self._written if not path.startswith(self._run)}
         return inputs | self._variables.keys(), self._written
 

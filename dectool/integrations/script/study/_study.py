@@ -25,7 +25,6 @@ from dectool._experiments.training._retiming import Stamps, evaluate_tapes, stor
 from dectool._experiments.training._training import StrategyEntry, Trainable
 from dectool._user_code._files import digest
 from dectool._utils._processes import start_method
-from dectool._utils._text import listing
 from dectool.backends._jobs._worker_process import record_runtime_warnings
 from dectool.backends._jobs._workers import WorkerPool, call_in_new_process
 from dectool.errors import ContractError
@@ -213,7 +212,7 @@ class ScriptRunner(Trainable):
             args = lengthen(args, length)
         # If the script gets the seed as an argument, the seeds that it sets need no offset.
         shift = 0 if self.uses("seed") else seed
-        isolation = RunIsolation(str(run), tuple(filter(None, roots)), shift)
+        isolation = RunIsolation(str(run), tuple(filter(None, roots)), shift, time.time())
         trial = self.options.trial and self.options.trial._replace(directory=str(run))
         return self.options._replace(
             args=tuple(args), strategy=strategy, curve=True, isolation=isolation, trial=trial
@@ -252,16 +251,11 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     warned = [" ".join(text.split()) for text in texts]
     if not (ranks := [observed for observed in ranks if observed.log is not None]):
         raise ContractError("the script took no optimizer step after a backward pass")
-    if written := sorted({path for observed in ranks for path in observed.written}):
-        warned.append(
-            f"the script wrote outside of the run's own directory, so the runs share "
-            f"{listing(written, most=2)} and may resume from each other; use a relative path or "
-            "one that begins with {dir}, not an absolute one or one based on __file__"
-        )
+    written = {path for observed in ranks for path in observed.written}
     printed = "".join(ranks[0].output.values())  # the warnings of a rank are in its output
     warned += re.findall(r"(?:Runtime|Advice)Warning: (.*)", printed)[:_WARNINGS]
     # The inputs, whose digests tell later whether the stored run is outdated.
-    read = {path for observed in ranks for path in observed.read} - {*written}
+    read = {path for observed in ranks for path in observed.read} - written
     # A file that was edited during the run may not be the one that it has read.
     inputs = {path: digest(path) if _is_older(path, start) else "edited" for path in sorted(read)}
     logs = {

@@ -1,0 +1,109 @@
+"""Stops a run of a study that would continue the user's own training.
+
+Loading a checkpoint looks like loading pretrained weights, so what the script does next decides. It
+continues a training if it restores an optimizer from the file, or saves over the file. If it has
+found the file by listing a directory, saving under the same name with other numbers counts too.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Sequence
+from typing import Any, final
+
+from dectool._training._script_patches import RESTORED_OPTIMIZERS
+from dectool._user_code._files import to_absolute
+from dectool.errors import ContractError
+
+_MOST_ENTRIES = 100
+"""Size above which a list or a dictionary holds data or weights, and is not searched."""
+
+
+def _mask_numbers(path: str) -> str:
+    """Return what the paths of a series of checkpoints have in common; it is no path."""
+    return "series " + re.sub(r"\d+(?=[^/]*/?[^/]*$)", "#", path)  # in the last two names
+
+
+def _find_param_groups(value: object, depth: int = 4) -> list[object]:
+    """Return the "param_groups" of all optimizer states in a checkpoint."""
+    if not depth or not isinstance(value, (dict, list, tuple)) or len(value) > _MOST_ENTRIES:
+        return []
+    if isinstance(value, dict) and "param_groups" in value:
+        return [value["param_groups"]]
+    entries = value.values() if isinstance(value, dict) else value
+    return [groups for entry in entries for groups in _find_param_groups(entry, depth - 1)]
+
+
+@final
+class CheckpointWatch:
+    """Follows the user's files that a script loads before its first backward pass.
+
+    Args:
+        run: The run's directory.
+        named: The absolute paths among the script's arguments; runs may start from those files.
+        started: When the run began [s since the epoch]. Newer files are its own.
+
+    Attributes:
+        listed: The directories that the script has listed.
+    """
+
+    def __init__(self, run: str, named: Sequence[str], started: float) -> None:
+        self._overlay = os.path.join(run, "overlay")
+        self._named = {os.path.realpath(path) for path in named}
+        self._started = started
+        self.listed: set[str | None] = set()
+        self._loaded: dict[str, str] = {}  # real paths, by the script's path or by its series
+        self._groups: list[tuple[object, str]] = []  # "param_groups", each with its file
+        self._has_trained = False
+        self._continued: str | None = None
+
+    def note_load(self, file: Any, location: Any, value: object) -> None:
+        """Note that the script has loaded ``value`` from ``file``, which is at ``location``."""
+        real = os.path.realpath(os.fsdecode(location))
+        is_users = os.path.exists(real) and os.path.getctime(real) < self._started
+        if self._has_trained or not is_users or real in self._named:
+            return
+        path = os.path.abspath(os.fsdecode(file))
+        self._loaded[path] = real
+        self._groups += [(groups, real) for groups in _find_param_groups(value)]
+        # Imports list the directories of sys.path.
+        folders = {os.path.dirname(path), os.path.dirname(os.path.dirname(path))} - {*sys.path}
+        if folders & self.listed and os.fsdecode(file) not in " ".join(sys.argv):
+            self._loaded[_mask_numbers(path)] = real
+
+    def watch_training(self, torch: Any) -> None:
+        """Follow the backward passes, and the states that optimizers load."""
+        from dectool._training._training_events import subscribe_to_backward
+
+        subscribe_to_backward(lambda _: setattr(self, "_has_trained", True))
+        load = torch.optim.Optimizer.load_state_dict
+
+        @RESTORED_OPTIMIZERS.replace(torch.optim.Optimizer, "load_state_dict")
+        def load_state_dict(optimizer: object, state_dict: dict[str, Any]) -> None:
+            # By identity, since Accelerate lets an optimizer load its own state.
+            given = state_dict.get("param_groups")
+            self._refuse(next((file for groups, file in self._groups if groups is given), None))
+            load(optimizer, state_dict)
+
+    def check_write(self, file: object) -> None:
+        """Raise if the script is about to save the successor of a checkpoint that it has loaded."""
+        if self._has_trained and (path := to_absolute(file)):
+            path = path.removeprefix(self._overlay)
+            self._refuse(self._loaded.get(path) or self._loaded.get(_mask_numbers(path)))
+
+    def check_end(self, rank: int) -> None:
+        """Raise if the script has caught a refusal, or has found nothing left to train."""
+        self._refuse(self._continued)
+        if rank == 0 and not self._has_trained:  # another rank may only evaluate
+            self._refuse(next(reversed(self._loaded.values()), None))
+
+    def _refuse(self, checkpoint: str | None) -> None:
+        if checkpoint is not None:
+            self._continued = checkpoint
+            raise ContractError(
+                f"the script resumes from {checkpoint}, so every run would continue your earlier "
+                "training; move your checkpoints away, or pass this absolute path as an argument "
+                "of the script if the runs should start from it"
+            )

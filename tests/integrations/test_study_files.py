@@ -1,0 +1,159 @@
+"""A study changes no file of the user's, and does not continue the user's training."""
+
+import textwrap
+
+import pytest
+
+import dectool
+from dectool.errors import ContractError
+from tests.integrations.launch import written
+
+torch = pytest.importorskip("torch")
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = """
+import glob, os, shutil, tempfile, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+rank, home = dist.get_rank(), {home!r}
+net = torch.nn.Linear(1, 1, bias=False)
+optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
+{before}
+model = torch.nn.parallel.DistributedDataParallel(net)
+for step in range(globals().get("first", 0), 2):
+    model(torch.ones(1)).square().sum().backward()
+    optimizer.step()
+{after}
+"""
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    """A directory with the user's checkpoints, beside the working directory."""
+    net = torch.nn.Linear(1, 1, bias=False)
+    state = {"net": net.state_dict(), "sgd": torch.optim.SGD(net.parameters()).state_dict()}
+    for name in ("home/last.pt", "home/epoch9.pt", "home/old/a.pt", "code/last.pt", "runs/a.pt"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        torch.save(state, tmp_path / name)
+    (tmp_path / "home/log.txt").write_text("mine,")
+    monkeypatch.chdir(tmp_path / "code")
+    return tmp_path.resolve() / "home"
+
+
+def study(home, before, after, n=1, seeds=1, **options):
+    """Run a study, check that the earlier files are unchanged, and return the runs' directories."""
+    parts = {"before": textwrap.dedent(before), "after": textwrap.dedent(after)}
+    written(home.parent / "code", SCRIPT.format(home=str(home), **parts))
+    files = {path: path.read_bytes() for path in home.parent.rglob("*") if path.is_file()}
+    directory = home.parent / "study"
+    try:
+        runs = dectool.compare(
+            ["ddp"], "script.py", n=n, seeds=seeds, directory=directory, processes=1, **options
+        )
+    finally:
+        assert {path: path.read_bytes() for path in files} == files
+    return [directory / run.directory for run in runs]
+
+
+def test_each_run_changes_its_own_view_and_shares_only_its_downloads(home):
+    before = """
+    if rank == 0:
+        assert not os.path.exists(f"{home}/new.pt") and open(f"{home}/log.txt").read() == "mine,"
+        open(f"{home}/log.txt", "a").write("early,")
+        if not os.path.exists(f"{home}/data"):
+            os.mkdir(f"{home}/part")
+            open(f"{home}/part/x", "w").write("data")
+            os.rename(f"{home}/part", f"{home}/data")
+            print("downloaded")
+        log = open(f"{home}/new.log", "w")
+    """
+    after = """
+    folder = [tempfile.mkdtemp(dir=tempfile.gettempdir()) if rank == 0 else None]
+    dist.broadcast_object_list(folder)
+    open(f"{folder[0]}/{rank}", "w").close()
+    if rank == 0:
+        print("trained", file=log, flush=True)
+        open("../home/log.txt", "a").write("late")
+        torch.save("best", f"{home}/last.pt")
+        torch.save("new", f"{home}/new.tmp")
+        os.replace(f"{home}/new.tmp", f"{home}/new.pt")
+        os.rename(f"{home}/epoch9.pt", f"{home}/moved.pt")
+        os.remove(f"{home}/moved.pt")
+        shutil.rmtree(f"{home}/old")
+        shutil.rmtree("../runs")
+    dist.barrier()
+    assert sorted(os.listdir(folder[0])) == ["0", "1"]
+    assert sorted(os.listdir(home)) == ["data", "last.pt", "log.txt", "new.log", "new.pt"]
+    assert [torch.load(f"{home}/{name}.pt") for name in ("last", "new")] == ["best", "new"]
+    assert not os.path.exists("../runs")
+    """
+    runs = study(home, before, after, n=2, seeds=2)
+    assert sum("downloaded" in (run / "rank-0.log").read_text() for run in runs) == 1
+    assert (home / "new.log").read_text() == ""
+    assert not (home / "new.pt").exists()
+    for saved in (run / "overlay" / home.relative_to("/") for run in runs):
+        assert torch.load(saved / "last.pt") == "best"
+        assert (saved / "log.txt").read_text() == "mine,early,late"
+        assert (saved / "new.log").read_text() == "trained\n"
+
+
+@pytest.mark.nightly
+def test_a_new_interpreter_and_a_tokenizer_write_to_the_overlay(home):
+    pytest.importorskip("tokenizers")
+    after = """
+    import multiprocessing, pathlib, sys, tokenizers
+    os.mkdir(f"{home}/step2")
+    tokenizers.Tokenizer(tokenizers.models.BPE()).save(f"{home}/step2/tokenizer.json")
+    assert "BPE" in open(f"{home}/step2/tokenizer.json").read()
+    del sys.modules["__main__"].__file__  # or the child would run this script
+    for name in ("log.txt", "new.txt"):
+        write = pathlib.Path(home, name).write_text
+        child = multiprocessing.get_context("spawn").Process(target=write, args=("child",))
+        child.start()
+        child.join()
+        assert open(f"{home}/{name}").read() == "child"
+    """
+    study(home, "", after)
+    assert not (home / "new.txt").exists()
+
+
+CONTINUED = {
+    "in the mirror": ("torch.load('last.pt')", "torch.save(0, 'last.pt')", "code/last.pt"),
+    "by a rename": (
+        "torch.load(open(f'{home}/last.pt', 'rb'))",
+        "torch.save(0, f'{home}/tmp'); os.replace(f'{home}/tmp', f'{home}/last.pt')",
+        "home/last.pt",
+    ),
+    "numbered": (
+        "torch.load(max(glob.glob('../home/epoch*.pt')))",
+        "torch.save(0, '../home/epoch10.pt')",
+        "home/epoch9.pt",
+    ),
+    "with its optimizer, and caught": (
+        "try: optimizer.load_state_dict(torch.load('last.pt')['sgd'])\nexcept Exception: pass",
+        "",
+        "code/last.pt",
+    ),
+    "finished": ("torch.load('last.pt'); first = 2", "", "code/last.pt"),
+}
+
+
+@pytest.mark.parametrize(("before", "after", "name"), CONTINUED.values(), ids=CONTINUED)
+def test_a_study_does_not_continue_the_users_checkpoint(home, before, after, name):
+    with pytest.raises(ContractError, match=f"resumes from {home.parent / name},"):
+        study(home, before, after)
+
+
+def test_pretrained_weights_named_checkpoints_and_the_runs_own_files_load(home):
+    before = """
+    net.load_state_dict(torch.load(f"{home}/epoch9.pt")["net"])
+    optimizer.load_state_dict(optimizer.state_dict())
+    optimizer.load_state_dict(torch.load(f"{home}/last.pt")["sgd"])
+    torch.save(optimizer.state_dict(), "last.pt")
+    optimizer.load_state_dict(torch.load("last.pt"))
+    """
+    after = """
+    for path in (f"{home}/epoch10.pt", f"{home}/last.pt", "last.pt"):
+        torch.save(0, path)
+    """
+    study(home, before, after, args=[f"--resume={home}/last.pt"])
