@@ -57,8 +57,13 @@ def test_workers_train_save_and_resume_in_another_number(tmp_path):
     assert re.search(r"saved its worker's model after step 5 \(\S*workers.py, line", output)
     assert "make all ranks wait" not in output  # FSDP's collectives stay within a worker
     assert write_paths_of_version_0_4(tmp_path / "saved") == 4
-    output = run(tmp_path, ["resume", "mpi4py_has_the_rank"], "-n", 2)
-    assert re.search(r"are on one node and form one.*\(workers.py, line \d+\)", output)
+    run(tmp_path, ["resume", "mpi4py_has_the_rank"], "-n", 2, "--ranks-per-worker", 2)
+
+
+def test_a_strategy_is_refused_if_all_ranks_happen_to_form_one_worker(tmp_path):
+    command = [*DECTOOL, SCRIPTS / "workers.py", "--cuda-is-cpu", "--strategy", "diloco", "-n", 2]
+    output = call(*command, "--", tmp_path, "save", succeeds=False)
+    assert "pass --ranks-per-worker 2 to train as one worker" in " ".join(output.split())
 
 
 @pytest.mark.nightly

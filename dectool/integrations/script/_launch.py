@@ -28,7 +28,7 @@ from dectool._utils._system import require_posix
 from dectool._utils._torch_versions import noting_untested_torch
 from dectool._utils._warnings import get_category
 from dectool.communicator._supervision import cleanup_on_sigterm
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _source
 from dectool.integrations.script._report import ScriptReport
 from dectool.integrations.script._state import Options
@@ -462,7 +462,7 @@ def build_strategy(
         warnings.warn(
             f"{strategy.name} acts between nodes, but all {size} ranks are on one, where it "
             "averages in every step; place them with --ranks-per-node or a cluster file",
-            RuntimeWarning,
+            AdviceWarning,
             stacklevel=4,
         )
     return as_strategy(strategy)

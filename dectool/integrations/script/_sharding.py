@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
-import warnings
 import weakref
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn, final
@@ -25,6 +24,7 @@ from dectool.integrations.script import _replicate, _state
 from dectool.integrations.script.findings import _replicas
 from dectool.optim._ddp._sharded import ShardedTraining
 from dectool.optim._engine._workers import divide
+from dectool.optim._traits import NOTHING
 from dectool.topology import Schedule, Topology
 
 if TYPE_CHECKING:
@@ -79,13 +79,14 @@ class _Sharding:
                 f"FSDP's ranks {ranks} would belong to the workers {owners}, which are not "
                 "consecutive and of one size; pass a --ranks-per-worker that divides them evenly"
             )
-        # With one worker the strategy does nothing. Warn once, unless the user has chosen that.
-        if count == 1 < rank.comm.size and not ranks_per_worker and rank.comm.rank == 0:
-            warnings.warn(
+        # One worker trains as FSDP does, which must not pass for the strategy. A check reports it.
+        is_meant = ranks_per_worker or rank.options.trial is not None
+        is_plain = rank.options.strategy.traits.changes == NOTHING
+        if count == 1 < rank.comm.size and not (is_meant or is_plain):
+            raise ArgumentError(
                 f"--strategy acts between workers, but all {len(ranks)} ranks of FSDP are on one "
-                "node and form one; divide them with --ranks-per-node or --ranks-per-worker",
-                RuntimeWarning,
-                stacklevel=1,
+                "node and form one; divide them with --ranks-per-node or --ranks-per-worker, or "
+                f"pass --ranks-per-worker {rank.comm.size} to train as one worker"
             )
         return count
 

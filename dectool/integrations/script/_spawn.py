@@ -27,7 +27,7 @@ import torch.multiprocessing
 from dectool._training._script_patches import FABRIC_LAUNCH, SPAWN
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import when_imported
-from dectool.errors import ArgumentError
+from dectool.errors import AdviceWarning, ArgumentError
 from dectool.integrations.script import _state
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store
@@ -124,7 +124,7 @@ def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> by
                 f"the arguments of spawn cannot be sent to running ranks ({error}), so each worker "
                 "gets those that its own rank has created; to share a queue or a lock, create it "
                 "with multiprocessing.get_context('spawn') or a Manager",
-                RuntimeWarning,
+                AdviceWarning,
                 stacklevel=3,
             )
         return pickle.dumps(None)

@@ -32,7 +32,7 @@ from dectool._training._training_events import (
 from dectool.communicator import when_imported
 from dectool.communicator._timeline import Number
 from dectool.communicator.operations._membership import Membership
-from dectool.errors import ArgumentError, ContractError
+from dectool.errors import AdviceWarning, ArgumentError, ContractError
 from dectool.integrations import _loss_scale
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import is_in_source, package
@@ -99,7 +99,7 @@ def warn_of_hook(hook: object) -> None:
             f"--strategy replaces the communication hook "
             f"{getattr(hook, '__name__', type(hook).__name__)}; to time DDP with the hook, "
             "omit --strategy",
-            RuntimeWarning,
+            AdviceWarning,
             stacklevel=3,
         )
 

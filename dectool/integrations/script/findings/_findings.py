@@ -11,6 +11,7 @@ from itertools import islice
 from statistics import mean
 from typing import Any, NamedTuple, cast
 
+from dectool._utils._warnings import Advice
 from dectool.communicator._step_counts import FIX, describe_counts
 from dectool.integrations.script._lines import IN_BATCH_NORM, THROUGH
 from dectool.integrations.script._report import RankReport
@@ -179,7 +180,7 @@ def _find_shifted_rounds(ranks: Sequence[Observed]) -> Iterator[str]:
         dropped = ranks[0].steps.dropped.items()
         common = (text for step, text in dropped if all(step in o.steps.dropped for o in ranks))
         texts += islice(common, 1)
-    yield from islice(dict.fromkeys(texts), _MOST_LINES)
+    yield from map(Advice, islice(dict.fromkeys(texts), _MOST_LINES))
 
 
 _Peers = dict[int, ModelDigests]
@@ -236,7 +237,7 @@ def _find_repeated_shards(models: Mapping[int, Sequence[ModelDigests]]) -> Itera
                 if position is not None:
                     first, first_position = seen.setdefault((index, name, value), (rank, position))
                     if first_position != position:
-                        yield (
+                        yield Advice(
                             f"ranks {first} and {rank} start with the same values in different "
                             f"shards of {model.describe(name)}; if they are meant to be random, "
                             "initialize the whole parameter, not each rank's local tensor"
@@ -263,7 +264,7 @@ def _find_different_ends(groups: Sequence[_Peers], is_expected: bool) -> Iterato
                     f"{model.describe(name)} differs between ranks {first} and {other}"
                 )
     if explained and not is_expected:
-        yield (
+        yield Advice(
             "the run has ended with different models on its workers, so each has its own, not the "
             f"mean; {explained[0]}"
         )
@@ -365,7 +366,7 @@ def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
                 else:
                     fix = " to export it (a sharded checkpoint resumes exactly after any step)"
                 owner = "its own" if shard is None else "its worker's"
-                yield (
+                yield Advice(
                     f"rank {rank} saved {owner} model after step {step} ({line}), not the mean of "
                     f"the {whose}s' models, which differed; save at the end of a round{fix}. Steps "
                     "count from the start of this run"
