@@ -74,21 +74,21 @@ def test_a_checkpoint_changes_nothing(cluster: dectool.Cluster, tmp_path: Path) 
 @pytest.mark.timed
 def test_writing_takes_none_of_the_recorded_time(cluster: dectool.Cluster, tmp_path: Path) -> None:
     def slow_down(comm: Any) -> None:
-        from dectool.history import History
+        from dectool._experiments.solving.records._history_writer import HistoryWriter
 
-        save = History.save
+        save = HistoryWriter.save
 
         def slow(*args: Any) -> Any:
             time.sleep(0.1)
             return save(*args)
 
-        History.quick = save  # type: ignore[attr-defined]
-        History.save = slow  # type: ignore[assignment, method-assign]
+        HistoryWriter.quick = save
+        HistoryWriter.save = slow
 
     def speed_up(comm: Any) -> None:
-        from dectool.history import History
+        from dectool._experiments.solving.records._history_writer import HistoryWriter
 
-        History.save = History.quick  # type: ignore[attr-defined, method-assign]
+        HistoryWriter.save = HistoryWriter.quick
 
     cluster.run(slow_down, 4)
     began = time.perf_counter()
