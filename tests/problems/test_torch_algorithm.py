@@ -1,5 +1,6 @@
 """A round of PyTorch does what a loop over replicas does, or is refused by name."""
 
+import copy
 from argparse import Namespace
 from dataclasses import dataclass
 
@@ -260,6 +261,44 @@ def test_an_epoch_has_the_sizes_of_a_data_loader(problem, drop_last):
         assert sizes[rank] == str(
             measure(torch.utils.data.DataLoader(shard, 6, drop_last=drop_last))
         )
+
+
+def test_a_copy_of_an_epoch_follows_its_batch_sampler_and_counts_its_batches(problem):
+    def note(local):
+        loader = local.epoch()
+        other = copy.deepcopy(loader)
+        other.batch_sampler.batch_size = 2
+        other.batch_sampler.sampler = [4, 0, 3, 1, 2]
+        other.batch_sampler.drop_last = True
+        assert len(other) == 2
+        assert len(loader) == -(-len(loader.dataset) // 6)
+        for batch, places in zip(other, ([4, 0], [3, 1]), strict=True):
+            torch.testing.assert_close(tuple(batch), loader.dataset[places])
+
+    plain = models.solve(problem, extend(lambda local: None), batch_size=6, steps=1)
+    history = models.solve(problem, extend(note), batch_size=6, steps=1)
+    assert history["gradients"][-1] == plain["gradients"][-1] + 4 * N  # in samples
+
+
+@pytest.mark.parametrize(
+    "index", [slice(3), slice(1, None, 2), [1, -1], np.array([2, 0]), torch.tensor([1]), -1]
+)
+def test_the_dataset_of_an_epoch_is_indexed_as_a_tensor_dataset(problem, index):
+    def note(local):
+        dataset = local.epoch().dataset
+        columns = map(torch.stack, zip(*dataset, strict=True))
+        torch.testing.assert_close(dataset[index], torch.utils.data.TensorDataset(*columns)[index])
+
+    models.solve(problem, extend(note), steps=1)
+
+
+def test_an_epoch_can_be_rebuilt_as_lightning_does_to_predict(problem):
+    def note(local):
+        loader = local.epoch()
+        rebuilt = type(loader)(loader.dataset, batch_sampler=[[1, 0]])
+        torch.testing.assert_close([*map(tuple, rebuilt)], [loader.dataset[[1, 0]]])
+
+    models.solve(problem, extend(note), steps=1)
 
 
 @pytest.mark.parametrize("options", [{}, {"duration": 0.02, "steps": None}])

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterator, Sequence
-from typing import Any, final
+from typing import Any, Self, final
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, Sampler
 
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import IndexArray
 from dectool.problems._oracle import Oracle
 from dectool.problems.torch._batches import copy_batch
+from dectool.problems.torch._datasets import stack_samples
 
 _FIXED = ("batch_sampler", "collate_fn", "dataset", "sampler")
 
@@ -35,6 +36,10 @@ class BatchReader:
         self.network: Any = grad._problem._source
         self._like = like
         self._device = device
+
+    def __deepcopy__(self, memo: object) -> Self:
+        """Return itself, so that a copy of a loader still counts for the rank."""
+        return self
 
     def draw(self) -> Any:
         """Return the next minibatch of the run's sampler."""
@@ -80,8 +85,17 @@ class Samples(Dataset[Any]):
     def __len__(self) -> int:
         return self._count
 
-    def __getitem__(self, index: int) -> Any:
-        return self.__getitems__([index])[0]
+    def __deepcopy__(self, memo: object) -> Self:
+        """Return itself, since the samples are read-only."""
+        return self
+
+    def __getitem__(self, index: Any) -> Any:
+        """Return a sample or, as ``TensorDataset`` does, the stacked samples of several indices."""
+        if not isinstance(index, slice) and np.ndim(index) == 0:
+            return self.__getitems__([index])[0]
+        places = torch.arange(self._count, device="cpu")[index].tolist()
+        batch = stack_samples(self.__getitems__(places), "local.epoch().dataset")
+        return tuple(batch) if isinstance(batch, list) else batch
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         places = np.array([range(self._count)[operator.index(index)] for index in indices])
@@ -93,28 +107,43 @@ class Samples(Dataset[Any]):
 
 
 @final
-class Batches(DataLoader[Any]):
-    """A loader of a shard; each pass has every sample once, in a new order.
+class _Order(Sampler[int]):
+    """The positions of a shard's samples, in a new order for each pass."""
 
-    Args:
-        reader: The rank's reader.
-        shard: The shard.
-        count: Its number of samples.
+    def __init__(self, reader: BatchReader, count: int) -> None:
+        self._reader = reader
+        self._count = count
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._reader.grad._comm.rng("local.epoch").permutation(self._count).tolist())
+
+
+@final
+class Batches(DataLoader[Any]):
+    """A loader of a shard, whose batches count as gradients.
+
+    A library may create another one from its attributes, which is then a plain ``DataLoader``.
     """
 
-    batch_size: int
+    _reader: BatchReader | None = None
+    dataset: Samples
 
-    def __init__(self, reader: BatchReader, shard: int, count: int) -> None:
+    @classmethod
+    def of_shard(cls, reader: BatchReader, shard: int, count: int) -> Self:
+        """Return the loader of a shard with a number of samples."""
         data = reader.network._data
         size = reader.grad.batch_size or count or 1
-        super().__init__(Samples(data, shard, count), size, count > 0, collate_fn=data._collate_fn)
-        self._reader = reader
-        self._shard = shard
-        self._count = count
+        samples = Samples(data, shard, count)
+        loader = cls(samples, size, sampler=_Order(reader, count), collate_fn=data._collate_fn)
+        loader._reader = reader
+        return loader
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set an attribute; unlike in a ``DataLoader``, the size of the batches may change."""
-        if name in _FIXED and "_reader" in vars(self):
+        if name in _FIXED and self._reader is not None:
             raise ArgumentError(
                 f"the {name} of local.epoch() is fixed; create a DataLoader of its dataset"
             )
@@ -122,14 +151,11 @@ class Batches(DataLoader[Any]):
         if name in ("batch_size", "drop_last") and "batch_sampler" in vars(self):
             setattr(self.batch_sampler, name, value)
 
-    def __len__(self) -> int:
-        whole, rest = divmod(self._count, self.batch_size)
-        return whole + (rest > 0 and not self.drop_last)
-
     def __iter__(self) -> Any:
-        order = self._reader.grad._comm.rng("local.epoch").permutation(self._count)
-        parts = np.split(order, range(self.batch_size, len(order), self.batch_size))[: len(self)]
-        batches = (self._reader.read(self._shard, self._count, part) for part in parts)
+        if (reader := self._reader) is None:
+            return super().__iter__()
+        parts = [*map(np.array, self.batch_sampler or ())]
+        batches = (reader.read(self.dataset._shard, len(self.dataset), part) for part in parts)
         return _Pass(batches, len(parts))
 
 
