@@ -17,12 +17,13 @@ from dectool.optim._engine import _plain_optimizers, _serialization
 from dectool.optim._engine._checks import (
     check_arguments,
 )
-from dectool.optim._engine._first_batch import warn_of_ddp
+from dectool.optim._engine._first_batch import check_for_ddp
 from dectool.optim._engine._fsdp import ShardOptimizer, check_strategy, is_sharded
 from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._model import ModelTensors
 from dectool.optim._engine._registry import get_registry, register
 from dectool.optim._engine._step import FoundInf, StrategyStepper
+from dectool.optim._engine._weight_copies import check_weight_copies
 from dectool.optim._engine._workers import find_workers
 from dectool.optim._params._collectives import allreduce_survivors
 from dectool.optim._params._parameters import parameters_of
@@ -82,8 +83,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
         check: Whether to raise for a topology that violates the strategy's conditions.
         sync: When ``AllReduce``, ``PowerSGD`` and ``PerNode`` average gradients; other strategies
             ignore it. "backward": ``.grad`` holds the mean when ``backward()`` returns, outside
-            :meth:`no_sync`, as in ``DistributedDataParallel``. "step": in :meth:`step`, with one
-            warning if gradients were modified before, for example by clipping.
+            :meth:`no_sync`, as in ``DistributedDataParallel``. "step": in :meth:`step`, so that
+            clipping acts on the rank's own gradient. Default: in :meth:`step`, which raises if the
+            gradients were modified before.
         worker_topology: With FSDP2, the topology or schedule of the workers; default: a ring.
 
     Raises:
@@ -139,7 +141,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         buffers: Literal["own", "mean", "first"] = "own",
         flops: float | None = None,
         check: bool = True,
-        sync: Literal["step", "backward"] = "step",
+        sync: Literal["step", "backward"] | None = None,
         worker_topology: Topology | Schedule | None = None,
     ) -> None:
         check_arguments(optimizer, comm, model)
@@ -147,7 +149,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             raise ArgumentTypeError(
                 "optimizer is already a DistributedOptimizer; wrap a plain optimizer instead"
             )
-        if sync not in ("step", "backward"):
+        if sync not in (None, "step", "backward"):
             raise ArgumentError(f"sync={sync!r} must be 'step' or 'backward'")
         # As for an unpickled optimizer: PyTorch adds its attributes other than state and groups.
         self.__setstate__({"_inner": optimizer})
@@ -158,7 +160,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # Strategy state that the plain optimizer has loaded before it was wrapped, if any.
         loaded = _plain_optimizers.loaded.pop(optimizer, None)
         self._model = model
-        warn_of_ddp(() if model is None else model.modules())
+        check_for_ddp(() if model is None else model.modules(), strategy, comm.size)
         if any(map(is_sharded, parameters_of(optimizer))):
             check_strategy(strategy)
             if model is None:
@@ -362,9 +364,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
     def synchronize(self) -> None:
         """Average the gradients now instead of in :meth:`step`, if the strategy averages them.
 
-        With ``sync="step"``, call it before clipping or measuring the mean gradient. With other
-        strategies, clipping applies to the rank's own gradient. With ``overlap=True`` of ``ATC`` or
-        ``Hierarchical``, it completes the last step's average of the parameters.
+        Unless ``sync="backward"``, call it before clipping or measuring the mean gradient. With
+        other strategies, clipping applies to the rank's own gradient. With ``overlap=True`` of
+        ``ATC`` or ``Hierarchical``, it completes the last step's average of the parameters.
         """
         with torch.no_grad():
             self._stepper.synchronize(again=True)
@@ -501,7 +503,10 @@ class DistributedOptimizer(torch.optim.Optimizer):
         # GradScaler sets these two attributes for the duration of the call.
         overflow = vars(self).get("found_inf", False)
         scale = vars(self).get("grad_scale")
+        is_first = self._stepper.first_batch.pending
         taken = self._stepper.scaled_step(bool(overflow), scale)
+        if is_first:
+            check_weight_copies(self._inner, self._stepper)
         self._stepper.end_step()
         return taken
 

@@ -289,6 +289,11 @@ def optimizers():
         with optimizer.skip_synchronize():
             optimizer.step()
         same(model.x, X[i] - passes * G.mean() / 2)
+    optimizer.zero_grad()
+    model(G[i] + 1).backward()
+    model.x.grad.mul_(0.5)
+    with pytest.raises(dectool.errors.UnsupportedOperation, match=r"optimizer\.synchronize\(\)"):
+        optimizer.step()
 
 
 def window_optimizers():

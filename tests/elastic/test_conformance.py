@@ -57,6 +57,7 @@ def test_training_equals_the_simulator(elastic, missing):
         name: (case.strategy, case.optimizer)
         for name, case in strategies.builtin_cases().items()
         if hazards.isdisjoint(case.strategy.tolerance.fatal)
+        and not (hazards and case.strategy.tolerance.biased)
         and name not in ("ADPSGD", "AsynchronousLocalSGD", "OverlapSGP", "WindowAverage")
     }
     options = {"args": (chosen, 9), "ranks_per_node": 2, "topology": topology.ring(4)}
@@ -64,6 +65,13 @@ def test_training_equals_the_simulator(elastic, missing):
     simulated = dectool.run(programs.train_each, **options)
     for ours, theirs in zip(real.values, simulated.values, strict=True):
         assert [name for name in chosen if ours[name].tobytes() != theirs[name].tobytes()] == []
+
+
+def test_a_strategy_that_a_fault_would_bias_is_refused(elastic):
+    case = strategies.builtin_cases()["GradientTracking"]
+    options = {"args": ({"": (case.strategy, case.optimizer)}, 1), "topology": topology.ring(4)}
+    with pytest.raises(dectool.errors.UnsupportedOperation, match=r"permanent.*missing='error'"):
+        dectool.run(programs.train_each, backend=elastic(), missing="self", **options)
 
 
 def test_a_channel_alters_every_operation_as_on_sim(elastic):

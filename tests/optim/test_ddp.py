@@ -91,6 +91,21 @@ def test_copies_have_their_own_parameters():
     assert dectool.run(program, 2).values == [None, None]
 
 
+def test_a_strategy_inside_pytorchs_ddp_of_all_ranks_is_refused():
+    from torch.testing._internal.distributed.fake_pg import FakeStore
+
+    def program(comm):
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        optim.DistributedOptimizer(torch.optim.SGD(model.parameters()), comm, optim.AWC(), model)
+
+    torch.distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=2)
+    try:
+        with pytest.raises(dectool.errors.UnsupportedOperation, match="whatever the strategy"):
+            dectool.run(program, 2)
+    finally:
+        torch.distributed.destroy_process_group()
+
+
 def test_a_model_inside_pytorchs_ddp_gets_a_warning():
     def program(comm):
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))

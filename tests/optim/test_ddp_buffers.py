@@ -178,7 +178,7 @@ def test_rank_0_may_train_in_eval_mode_and_communicate_between_the_passes():
     assert found == expected
 
 
-def test_a_change_after_an_evaluation_with_gradients_warns():
+def test_a_change_after_an_evaluation_with_gradients_raises():
     def program(comm):
         model, optimizer = wrap(comm, "shift")
         step(model, optimizer, comm.rank)
@@ -187,7 +187,7 @@ def test_a_change_after_an_evaluation_with_gradients_warns():
         model.train().module.shift += 1
         step(model, optimizer, comm.rank)
 
-    with pytest.warns(RuntimeWarning, match=r"'shift' has changed.*no_grad"):
+    with pytest.raises(dectool.errors.UnsupportedOperation, match=r"'shift' has changed.*no_grad"):
         dectool.run(program, n=2)
 
 

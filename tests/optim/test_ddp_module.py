@@ -427,20 +427,70 @@ def test_the_state_dict_of_a_wrapping_optimizer_resumes_the_strategy():
     assert torch.equal(run(program, True), run(program, False))
 
 
-def test_an_optimizer_with_its_own_weights_gets_a_warning():
-    class DualAveraging(torch.optim.Optimizer):
-        @torch.no_grad()
-        def step(self):
-            for p in self.param_groups[0]["params"]:
-                p.copy_(self.state[p].setdefault("z", p.clone()).sub_(0.01 * p.grad))
+class Pulled(torch.optim.Optimizer):
+    """SGD on the weights and on a copy, to which the weights move by the fraction `pull`."""
 
-    def program(comm):
-        model = DDP(create_model(), optim.ATC(), comm)
-        train(comm, model, [DualAveraging(model.parameters(), {})], range(3))
+    @torch.no_grad()
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            z = self.state[p].setdefault("z", p.clone()).sub_(0.01 * p.grad)
+            p.sub_(0.01 * p.grad).lerp_(z, self.param_groups[0]["pull"])
 
-    with pytest.warns(RuntimeWarning, match=r"DualAveraging keeps a copy .*'z'.* ATC") as caught:
-        dectool.run(program, 2)
-    assert len(caught) == 1
+
+@pytest.mark.parametrize("wraps_model", [False, True])
+def test_an_optimizer_may_keep_a_copy_of_the_weights_but_not_follow_it(wraps_model):
+    def program(comm, create, strategy):
+        model = DDP(create_model(), strategy, comm) if wraps_model else create_model()
+        optimizer = create(model.parameters())
+        if not wraps_model:
+            optimizer = optim.DistributedOptimizer(optimizer, comm, strategy, model)
+        train(comm, model, [optimizer], range(3))
+        return weights(model)
+
+    def train_with(pull, strategy):
+        return run(program, lambda parameters: Pulled(parameters, {"pull": pull}), strategy)
+
+    for pull in (0.1, 1.0):
+        with pytest.raises(UnsupportedOperation, match=r"Pulled keeps a copy .*'z'.* ATC"):
+            train_with(pull, optim.ATC())
+    for pull, strategy in ((0.0, optim.ATC()), (1.0, optim.AllReduce())):
+        plain = run(program, lambda parameters: torch.optim.SGD(parameters, 0.01), strategy)
+        torch.testing.assert_close(train_with(pull, strategy), plain)
+
+
+@pytest.mark.parametrize(
+    "option", [{"throw_on_early_termination": True}, {"divide_by_initial_world_size": False}]
+)
+def test_an_option_of_join_raises_on_all_ranks_only_if_inputs_are_uneven(option):
+    def program(comm, extra):
+        model = DDP(create_model(), optim.AllReduce(), comm)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        try:
+            with model.join(**option):
+                train(comm, model, [optimizer], range(2 + extra * comm.rank))
+        except RuntimeError as error:
+            return str(error)
+
+    assert dectool.run(program, 3, args=(0,)).values == [None] * 3
+    assert all(next(iter(option)) in text for text in dectool.run(program, 3, args=(1,)).values)
+
+
+def test_a_schedule_that_never_connects_the_ranks_is_refused():
+    class EveryOtherStep(optim.Periodic):
+        def outer(self, r, s):
+            r.vector = r.comm.neighbor_allreduce(r.vector)
+            return s
+
+    def program(comm, check):
+        model = create_model()
+        local = torch.optim.SGD(model.parameters(), 0.01)
+        optimizer = optim.DistributedOptimizer(local, comm, EveryOtherStep(2), model, check=check)
+        train(comm, model, [optimizer], range(12))
+
+    schedule = topology.one_peer_exponential(4)
+    with pytest.raises(dectool.errors.TopologyError, match=r"2 groups.*check=False"):
+        dectool.run(program, topology=schedule, args=(True,))
+    dectool.run(program, topology=schedule, args=(False,))
 
 
 def test_a_deadlock_names_the_line_of_the_step():

@@ -193,6 +193,7 @@ class Stream(IterableDataset):
         ((np.array(["a"]),), {}, ArgumentTypeError, r"dataset\[0\] has dtype <U1"),
         (iter(range(3)), {}, ArgumentTypeError, "iterator.*map-style"),
         (Stream(), {"partition": "by_class"}, ArgumentError, "by_class.*map-style"),
+        (Stream(), {"shuffle": True}, ArgumentError, "shuffle=True needs a map-style"),
         ((np.arange(9),), {"batch_size": 0}, ArgumentError, "batch_size=0"),
         ((np.arange(9),), {"drop_last": True}, ArgumentError, "drop_last=.*leave it out"),
         (

@@ -13,7 +13,7 @@ from torch.nn.utils import clip_grad_norm_
 import dectool
 from dectool import algorithms, optim, sim
 from dectool.algorithms import State
-from dectool.errors import ArgumentError
+from dectool.errors import ArgumentError, UnsupportedOperation
 from tests.optim.networks import flat, network, wrapped
 
 BUCKETS = optim.AllReduce(bucket_bytes=100)
@@ -343,16 +343,40 @@ def test_a_rank_that_overflows_still_gossips():
     assert run(train) == [(-0.5, 8.0), (-0.5, 4.0)]
 
 
-def test_clipping_before_the_average_warns_once():
-    def train(comm):
-        model, optimizer = wrapped(comm, optim.AllReduce())
-        steps(comm, model, optimizer, range(3))
-        optimizer.register_step_pre_hook(lambda *_: clip_grad_norm_(model.parameters(), 0.1))
-        steps(comm, model, optimizer, range(3))
+EDITS = {
+    "clip": lambda p: clip_grad_norm_(p, 1.0),
+    "data": lambda p: p.grad.data.clamp_(-1.0, 1.0),
+    "numpy": lambda p: p.grad.numpy().clip(-1.0, 1.0, out=p.grad.numpy()),
+    "assignment": lambda p: setattr(p, "grad", p.grad.clamp(-1.0, 1.0)),
+}
 
-    with pytest.warns(RuntimeWarning, match='pass sync="backward"') as caught:
-        run(train)
-    assert len(caught) == 2  # one for each rank
+
+def edit_late(comm, edit, passes=1, **options):
+    """Return the 12th update, in which the gradients 0 and 6 of two ranks are clipped to 1."""
+    p, other = (torch.nn.Parameter(torch.zeros(1)) for _ in range(2))
+    local = torch.optim.SGD([p, other], lr=1.0)
+    optimizer = optim.DistributedOptimizer(local, comm, optim.AllReduce(), **options)
+    for k in range(12):
+        optimizer.zero_grad()
+        (6.0 * comm.rank * (k == 11) * p).sum().backward()
+        if k == 11:
+            edit(p)
+        for _ in range(passes - 1):
+            (0.0 * p + 0.0 * other).sum().backward()
+        optimizer.step()
+    return -p.item()
+
+
+@pytest.mark.parametrize("edit", EDITS.values(), ids=EDITS)
+def test_an_edit_acts_on_the_gradient_that_the_user_has_chosen(edit):
+    assert run(lambda comm: edit_late(comm, edit, sync="backward")) == pytest.approx([1.0, 1.0])
+    assert run(lambda comm: edit_late(comm, edit, sync="step")) == pytest.approx([0.5, 0.5])
+    for passes in (1, 2):
+        with pytest.raises(UnsupportedOperation, match=r'synchronize.*"backward".*sync="step"'):
+            run(lambda comm, passes=passes: edit_late(comm, edit, passes))
+
+
+def test_an_unknown_sync_is_refused():
     with pytest.raises(ArgumentError, match="sync='forward' must be 'step' or 'backward'"):
         run(lambda comm: wrapped(comm, sync="forward"))
 

@@ -224,7 +224,7 @@ def _balance(
 
 
 def _check_stream(partition: Any, shuffle: bool | None, labels: Any) -> None:
-    """Raise or warn for the options of :func:`loader` that an ``IterableDataset`` cannot follow."""
+    """Raise for the options of :func:`loader` that an ``IterableDataset`` cannot follow."""
     if not isinstance(partition, str) or partition not in ("shuffled", "presharded"):
         raise ArgumentError(
             f"partition={partition!r:.60} needs a map-style dataset; for an IterableDataset omit "
@@ -233,9 +233,9 @@ def _check_stream(partition: Any, shuffle: bool | None, labels: Any) -> None:
     if labels is not None:
         raise ArgumentError("labels= needs a map-style dataset; omit it for an IterableDataset")
     if shuffle:
-        warnings.warn(
-            "shuffle=True has no effect on an IterableDataset; shuffle in its __iter__",
-            stacklevel=3,
+        raise ArgumentError(
+            "shuffle=True needs a map-style dataset; omit it, and shuffle in the __iter__ of the "
+            "IterableDataset"
         )
 
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 import functools
 import itertools
 import traceback
-import warnings
 from collections.abc import Callable, Collection, Iterator
 from types import FrameType
 from typing import final
@@ -30,6 +29,7 @@ from dectool.optim._ddp._handle import OptimizerHandle
 from dectool.optim._ddp._module import WrappedModule, find_modules
 from dectool.optim._engine._module_optimizer import stepping
 from dectool.optim._engine._step import FoundInf
+from dectool.optim._engine._weight_copies import check_weight_copies
 from dectool.optim._engine._wrapping import find_inner, find_innermost, list_sharing_ranks
 from dectool.optim._optimizer import DistributedOptimizer
 from dectool.optim._params._parameters import parameters_of
@@ -66,35 +66,6 @@ def _check_supported(optimizer: torch.optim.Optimizer, module: WrappedModule) ->
         f"{module.strategy.name} does not support {type(optimizer).__name__}, which {reason} in "
         "every step; use a plain optimizer, or AllReduce or PowerSGD"
     )
-
-
-def _warn_of_weight_copies(optimizer: torch.optim.Optimizer, engine: DDPEngine) -> None:
-    """Warn if an optimizer's state has a copy of the weights, which no strategy averages."""
-    stepper = engine.stepper
-    kind = type(optimizer)
-    # A copy is harmless if all replicas are equal. Only rank 0 warns, and PyTorch's own optimizers
-    # are not examined.
-    if (
-        not stepper.differs_between_ranks
-        or stepper.r.comm.rank
-        or kind.__module__.startswith("torch.")
-    ):
-        return
-    with torch.no_grad():
-        # A heuristic on the largest parameter: a state tensor that is close to it counts as a copy.
-        weight = max(stepper.r.trained, key=torch.numel)
-        for name, x in {} if weight.is_meta else optimizer.state.get(weight, {}).items():
-            has_weight_shape = isinstance(x, torch.Tensor) and x.shape == weight.shape
-            if has_weight_shape and (x.to(weight) - weight).norm() < 0.5 * weight.norm():
-                warnings.warn(
-                    f"{kind.__name__} keeps a copy of the weights in its state ({name!r}), which "
-                    f"{stepper.strategy.name} does not average. If it computes the weights from "
-                    "that copy, as schedule-free optimizers and MADGRAD do, the replicas drift "
-                    "apart; use another optimizer, or AllReduce or PowerSGD",
-                    RuntimeWarning,
-                    stacklevel=1,
-                )
-                return
 
 
 def register_optimizer(
@@ -192,7 +163,7 @@ class StepCall:
             # complete.
             engine.stepper.end_step()
         if self._is_first and self._engines:
-            _warn_of_weight_copies(self.optimizer, self._engines[0])
+            check_weight_copies(self.optimizer, self._engines[0].stepper)
 
     def _has_outer_optimizer(self) -> bool:
         """Return whether another optimizer has called this one, and may go on to edit weights.

@@ -8,7 +8,6 @@ copy or pickle has no ``_wrapped``, and does not communicate until it is trained
 from __future__ import annotations
 
 import types
-import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple, Self
@@ -110,10 +109,9 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         **Optimizers.** ``DeMo``, ``OneBitAdam`` and ``QAdam`` replace the optimizer's step, and
         accept only the class that they name. With a periodic strategy, Lookahead's period must be a
         multiple of the round. With gossip or a periodic strategy, schedule-free optimizers and
-        MADGRAD let the replicas drift apart, and ``ZeroRedundancyOptimizer`` works only under
-        ``dectool run``. A step inside the backward pass is postponed to the end of the pass, so it
-        saves no memory, ``AllReduce`` does not overlap, and each optimizer has its own instance of
-        the strategy.
+        MADGRAD are refused, and ``ZeroRedundancyOptimizer`` works only under ``dectool run``. A
+        step inside the backward pass is postponed to the end of the pass, so it saves no memory,
+        ``AllReduce`` does not overlap, and each optimizer has its own instance of the strategy.
 
         **torch.distributed.checkpoint** stores only rank 0's model. It keeps the strategy's state
         only through ``get_state_dict``, and ``flatten_optimizer_state_dict=True`` works only with a
@@ -306,28 +304,28 @@ class DistributedDataParallel(torch.nn.parallel.DistributedDataParallel):
         """Let ranks take different numbers of steps; see :meth:`DistributedOptimizer.join`.
 
         It takes the arguments of PyTorch's method, and ``Join([model])`` calls it too.
+
+        Raises:
+            UnsupportedOperation: On all ranks, when one has run out of batches before the others,
+                with ``throw_on_early_termination=True`` or ``divide_by_initial_world_size=False``.
         """
         names = ("divide_by_initial_world_size", "enable", "throw_on_early_termination")
         options.update(zip(names, args, strict=False))
         if not options.get("enable", True):
             yield
             return
-        throws = options.get("throw_on_early_termination")
-        if throws or not options.get("divide_by_initial_world_size", True):
-            warnings.warn(
-                "join() ignores divide_by_initial_world_size=False and "
-                "throw_on_early_termination=True: idle ranks take part in every step, with a "
-                "gradient of zero",
-                RuntimeWarning,
-                stacklevel=3,
-            )
+        refusal = None
+        if options.get("throw_on_early_termination"):
+            refusal = "throw_on_early_termination=True"
+        elif not options.get("divide_by_initial_world_size", True):
+            refusal = "divide_by_initial_world_size=False"
         # A rank without batches never steps, so its optimizers must be known beforehand.
         self._register_newest_optimizers()
         with ExitStack() as stack:
             # One stepper per instance of the strategy. At the block's end, each takes idle steps
             # until all ranks are done.
             for stepper in self._steppers:
-                stack.enter_context(stepper.join.block())
+                stack.enter_context(stepper.join.block(refusal))
             yield
 
     @contextmanager

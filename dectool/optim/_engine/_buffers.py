@@ -10,7 +10,6 @@ Invariant: between two averages, all ranks issue the same collectives, whatever 
 
 from __future__ import annotations
 
-import warnings
 import weakref
 from collections.abc import Mapping
 from functools import cached_property
@@ -22,6 +21,7 @@ from dectool._utils._torch_compat import graph_task_id
 from dectool.communicator import Communicator
 from dectool.communicator._report import EARLY
 from dectool.communicator.arrays._devices import device_arrays
+from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._model import exchange_buffers
 from dectool.optim._params._collectives import find_differing
 from dectool.optim._params._passes import BEFORE_FLUSH
@@ -96,17 +96,15 @@ class BufferSync:
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _check_sent(self) -> None:
-        """Warn if buffers have changed since rank 0 has sent them in an evaluation."""
+        """Raise if buffers have changed since rank 0 has sent them in an evaluation."""
         sent, self._sent_in_eval_mode = self._sent_in_eval_mode, {}
         now = self._find_inputs() if sent else {}
         changed = [name for name in now if name in sent and not torch.equal(sent[name], now[name])]
         if changed:
-            warnings.warn(
+            raise UnsupportedOperation(
                 f"the buffer {changed[0]!r} has changed since rank 0 has broadcast it in an "
-                "evaluation that recorded gradients, so other ranks may train this step with the "
-                "earlier value; evaluate under torch.no_grad()",
-                RuntimeWarning,
-                stacklevel=1,
+                "evaluation that recorded gradients, so other ranks would train this step with the "
+                "earlier value; evaluate under torch.no_grad()"
             )
 
     def on_pass_start(self) -> None:

@@ -9,6 +9,7 @@ import warnings
 
 import torch
 
+from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import Needs, check_needs
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import lives_on_device
@@ -103,7 +104,7 @@ def check_topology(strategy: Strategy, comm: Communicator) -> None:
         check_needs(strategy.name, strategy.needs, schedule_of(comm) or comm.topology)
 
 
-def check_tolerance(strategy: Strategy, ops: Fallible) -> None:
+def check_tolerance(strategy: Strategy, ops: Fallible, *, is_simulated: bool) -> None:
     """Raise if a strategy cannot survive the faults of a run; warn if they degrade it.
 
     A fault is possible if its name, such as "crash", is in ``ops.hazards``. Only one rank gives
@@ -117,14 +118,18 @@ def check_tolerance(strategy: Strategy, ops: Fallible) -> None:
             "fault-tolerant strategy, such as AllReduce(), DiLoCo() or AWC(), or pass "
             "missing='error' to end the run when a rank is lost"
         )
-    # A `biased` strategy survives a fault, but never corrects the error that it causes.
-    if ops.rank == 0 and tolerance.biased and hazards:
-        warnings.warn(
-            f"{strategy.name} continues after a fault, but keeps a permanent error in its "
-            "correction term; AWC() and ATC() do not",
-            RuntimeWarning,
-            stacklevel=1,
+    if tolerance.biased and hazards:
+        bias = (
+            f"after a fault, {strategy.name} keeps a permanent error in its correction term; use "
+            "AWC() or ATC()"
         )
+        # In a simulation, the user has chosen the faults in order to see their effect.
+        if not is_simulated:
+            raise UnsupportedOperation(
+                f"{bias}, or pass missing='error' to end the run when a rank is lost"
+            )
+        if ops.rank == 0:
+            warn(Advice(bias))
     # Rank 1 warns, since rank 0 is the one that may be missing.
     if ops.rank == 1 and tolerance.needs_rank_0 and "loss of rank 0" in hazards:
         warnings.warn(

@@ -1,4 +1,4 @@
-"""Warnings for two silent mistakes with training frameworks: unsharded data, and leftover DDP.
+"""Checks for two silent mistakes with training frameworks: unsharded data, and leftover DDP.
 
 Invariant: only the first step is affected. Its end removes the hooks, and costs at most one
 all-gather.
@@ -10,30 +10,42 @@ import sys
 import traceback
 import warnings
 from collections.abc import Iterable, Sequence
-from typing import final
+from typing import Any, final
 
 import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
 from dectool._training._tensors import hash_sample, map_tensors
+from dectool._utils._warnings import Advice, warn
 from dectool.communicator import Communicator, _ambient
+from dectool.errors import UnsupportedOperation
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
+from dectool.optim._strategy import Strategy
 
 _FRAMEWORKS = ("accelerate", "lightning", "pytorch_lightning", "transformers")
 
 
-def warn_of_ddp(modules: Iterable[object]) -> None:
-    """Warn if PyTorch's ``DistributedDataParallel`` is among some objects."""
-    # dectool's wrapper inherits from that class, but has no reducer in its __dict__.
-    if any(isinstance(module, torch.nn.Module) and "reducer" in vars(module) for module in modules):
-        warnings.warn(
-            "the model is inside PyTorch's DistributedDataParallel, which averages gradients in "
-            "every step, whatever the strategy; remove it, or use optim.DistributedDataParallel "
-            "or dectool.integrations",
-            RuntimeWarning,
-            stacklevel=2,
-        )
+def check_for_ddp(modules: Iterable[Any], strategy: Strategy, size: int) -> None:
+    """Look for PyTorch's ``DistributedDataParallel`` among some objects.
+
+    Raises:
+        UnsupportedOperation: It averages the gradients of all ``size`` ranks, so that the strategy
+            has no effect. Otherwise it may be intended, or only cost time, which gives advice.
+    """
+    for module in modules:
+        # dectool's wrapper inherits from that class, but has no reducer in its __dict__.
+        if isinstance(module, torch.nn.Module) and "reducer" in vars(module):
+            message = (
+                "the model is inside PyTorch's DistributedDataParallel, which averages gradients "
+                "in every step, whatever the strategy; remove it, or use "
+                "optim.DistributedDataParallel or dectool.integrations"
+            )
+            group = getattr(module, "process_group", None)
+            spans_all = group is not None and group.size() >= size > 1
+            if spans_all and not strategy.only_averages_gradients:
+                raise UnsupportedOperation(message)
+            warn(Advice(message))
 
 
 def warn_of_same_batches(digests: Sequence[int]) -> None:
@@ -58,8 +70,10 @@ class FirstBatch:
         digest: Checksum of that pass's input tensors; 0 if unknown.
     """
 
-    def __init__(self, model: torch.nn.Module | None) -> None:
+    def __init__(self, model: torch.nn.Module | None, strategy: Strategy, size: int) -> None:
         """Hook the forward pass in a script, or if a training framework is imported."""
+        self._strategy = strategy
+        self._size = size
         # Whether compare() has yet to warn of ranks that got the same first batch.
         self.pending = True
         # A hash of this rank's first batch; 0 while it is unknown.
@@ -89,7 +103,8 @@ class FirstBatch:
             self.digest = int(hash_sample(batch, 4096)[:8], 16)
         # A DDP wrapper around the model is visible only as `self` of a calling forward().
         frames = [frame for frame, _ in traceback.walk_stack(None)]
-        warn_of_ddp(f.f_locals.get("self") for f in frames if f.f_code.co_name == "forward")
+        callers = (f.f_locals.get("self") for f in frames if f.f_code.co_name == "forward")
+        check_for_ddp(callers, self._strategy, self._size)
 
     def compare(self, comm: Communicator) -> None:
         """Remove the hooks, and warn if all ranks had the same first batch; collective.

@@ -17,6 +17,7 @@ import torch
 
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
+from dectool.errors import UnsupportedOperation
 from dectool.optim._params._collectives import allreduce_survivors, fetch_from_leader
 from dectool.optim._params._flat import ALIGN
 
@@ -92,15 +93,18 @@ class Join:
         self._last_step = 0
         # The learning rates and other scheduled options at the start of the block.
         self._first_options: list[float] = []
+        self._refusal: str | None = None
 
     @contextmanager
-    def block(self) -> Iterator[None]:
+    def block(self, refusal: str | None = None) -> Iterator[None]:
         """Run the body of ``join()``, and then serve the ranks that still have batches.
 
         In the body, this rank announces each collective operation. After it, the rank is idle: it
-        takes part in what the others announce, until they have all finished.
+        takes part in what the others announce, until they have all finished. ``refusal`` names an
+        option under which all ranks raise instead.
         """
         r = self._r
+        self._refusal = refusal
         self._stepper.resume_from_newest_state()  # collective; an idle rank takes no step
         # Several optimizers may be inside join() at once; an announcement names one by its index.
         blocks = _open_blocks.setdefault(r.comm, [])
@@ -133,9 +137,19 @@ class Join:
             # The index tells idle ranks which of several optimizers inside join() is meant.
             index = _open_blocks[r.comm].index(self)
             message = JoinMessage(event, index, done=sync.done, pending=sync.pending is not None)
-            self._uneven |= message.allreduce(r.comm).is_idle
+            if message.allreduce(r.comm).is_idle:
+                self._note_idle_rank()
             # At the end, all ranks take the loss scale of the one that has trained longest.
             self._last_step = r.k + 1
+
+    def _note_idle_rank(self) -> None:
+        """Note that a rank has run out of batches while another one trains."""
+        if self._refusal is not None:
+            raise UnsupportedOperation(
+                f"a rank has exhausted its inputs in join({self._refusal}); without that option, "
+                "it takes part in the remaining steps with a gradient of zero"
+            )
+        self._uneven = True
 
     def _follow_training_ranks(self, blocks: list[Join]) -> None:
         """Take part in what the training ranks announce, until all ranks are idle."""
@@ -154,11 +168,11 @@ class Join:
         """
         r = self._r
         stepper = self._stepper
+        self._note_idle_rank()
         # Drop this rank's last gradients, but keep an average that awaits the next step.
         if not pending or not self._idle:
             stepper.drop_gradients()
         self._idle = True
-        self._uneven = True
         stepper.sync.done = done
         if event is JoinEvent.SYNCHRONIZE:
             stepper.synchronize(again=True)

@@ -59,7 +59,13 @@ class Lifecycle:
     """
 
     def __init__(
-        self, r: Replica, strategy: Strategy, model: torch.nn.Module | None, *, follows_module: bool
+        self,
+        r: Replica,
+        strategy: Strategy,
+        model: torch.nn.Module | None,
+        *,
+        follows_module: bool,
+        check: bool,
     ) -> None:
         """Hold a strategy's state, which is empty until :meth:`start` creates it."""
         self._r = r
@@ -79,7 +85,7 @@ class Lifecycle:
             r.pipeline.deferred = DeferredAverage(r, model)
         self.state = State()
         self.started = False
-        self.connectivity = ConnectivityCheck(r.comm, strategy)
+        self.connectivity = ConnectivityCheck(r.comm, strategy, check=check)
         hooked = None if follows_module else model  # a wrapper reports its forward passes
         # Sends the strategy's messages ahead of the step, while gradients are computed.
         self.overlap = Overlap(r, hooked, strategy, lambda: strategy.send_early(r, self.state))

@@ -76,7 +76,7 @@ class StrategyStepper:
         *,
         flops: float | None = None,
         check: bool = True,
-        sync: str,
+        sync: str | None,
         follows_module: bool = False,
         loaded: Mapping[str, Any] | None = None,
     ) -> None:
@@ -95,6 +95,8 @@ class StrategyStepper:
         # Lets ranks rejoin and runs resume; None if this run does neither.
         self._recovery = get_recovery(comm, strategy, shards and shards.workers)
         identity = _serialization.describe(_serialization.identity(strategy))
+        refuses_edits = sync is None
+        sync = sync or "step"
         # Descriptions that all ranks must have in common, or the check below raises.
         settings = [f"strategy {identity}", f"sync={sync!r}"]
         # A DistributedDataParallel module has no optimizer yet that could be compared.
@@ -126,7 +128,9 @@ class StrategyStepper:
             r.number = self._recovery.add(self._trainable)
             # A rank that rejoins or resumes needs its weights before the strategy starts from them.
             self._recovery.restore_model(r.number)
-        self.lifecycle = Lifecycle(r, strategy, model.module, follows_module=follows_module)
+        self.lifecycle = Lifecycle(
+            r, strategy, model.module, follows_module=follows_module, check=check
+        )
         # Under DistributedDataParallel, other strategies need the optimizer, and wait for start().
         if self.averages or not follows_module:
             self.lifecycle.start(equal=model.broadcast)
@@ -135,9 +139,11 @@ class StrategyStepper:
         # The helpers of a step: mixed precision, the gradient average, ranks that run out of
         # batches, and the warning that all ranks read the same data.
         self.loss_scale = LossScale()
-        self.sync = GradientSync(r, strategy, self.lifecycle, self.loss_scale)
+        self.sync = GradientSync(
+            r, strategy, self.lifecycle, self.loss_scale, refuses_edits=refuses_edits
+        )
         self.join = Join(self)
-        self.first_batch = FirstBatch(model.module)
+        self.first_batch = FirstBatch(model.module, strategy, comm.size)
         self.buffer_sync: BufferSync | None = None
         if self._only_in_backward and model._buffers == "first" and model.module is not None:
             self.buffer_sync = BufferSync(self, model.module)
@@ -369,7 +375,7 @@ class StrategyStepper:
         # These gradients are sent while scaled, so the average must end before unscaling.
         if (self._after_backward or self.r.has_buckets) and not self._only_in_backward:
             self.synchronize()
-        # Warn of the program's edits of the gradients so far; unscaling must not count as one.
+        # Check for the program's edits of the gradients so far; unscaling must not count as one.
         self.sync.check_edits()
         found_inf = unscale()
         self.sync.accept_edits()
@@ -406,7 +412,7 @@ class StrategyStepper:
         elif scale is not None:
             # The reciprocal is taken in float64, as GradScaler does.
             self._unscale_own(scale.double().reciprocal().float())
-            # Unscaling is no edit by the program, so it must not cause a warning.
+            # Unscaling is no edit by the program, so it must not cause an error.
             self.sync.accept_edits()
         self.step()
         return True

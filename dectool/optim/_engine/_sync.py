@@ -6,14 +6,15 @@ step that is skipped or whose gradients are dropped leaves no trace in error fee
 
 from __future__ import annotations
 
-import warnings
-from typing import final
+from typing import Any, final
 
 import numpy as np
 import torch
 
 from dectool._utils._torch_compat import version
 from dectool.algorithms import State
+from dectool.communicator.arrays._devices import device_arrays
+from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._scaling import LossScale
 from dectool.optim._params._checksums import sum_of_bits
@@ -21,9 +22,6 @@ from dectool.optim._params._parameters import parameters_of
 from dectool.optim._pipeline._float16 import is_float16, scale_errors, sends_float16_gradients
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Strategy, averages_gradients
-
-_CHECKSUMMED_AVERAGES = 2
-"""Number of initial averages that compare values too: edits of ``grad.data`` have no version."""
 
 
 @final
@@ -35,10 +33,17 @@ class GradientSync:
         strategy: The strategy.
         lifecycle: Owner of the committed state.
         loss_scale: The optimizer's loss scale.
+        refuses_edits: Whether it is an error to modify gradients before their average.
     """
 
     def __init__(
-        self, r: Replica, strategy: Strategy, lifecycle: Lifecycle, loss_scale: LossScale
+        self,
+        r: Replica,
+        strategy: Strategy,
+        lifecycle: Lifecycle,
+        loss_scale: LossScale,
+        *,
+        refuses_edits: bool,
     ) -> None:
         """Track whether the gradients are averaged, and whether the program edits them before."""
         self._r = r
@@ -49,16 +54,15 @@ class GradientSync:
         self.done = False
         # The strategy's state after the averages since the last step, until a step commits it.
         self.pending: State | None = None
-        # To detect edits such as clipping: the fingerprint of each gradient as the backward pass
-        # left it, and the version counter of each gradient storage, by its address.
-        self._baselines: dict[torch.Tensor, object] = {}
+        # To detect edits such as clipping: the address and checksum of each gradient as the
+        # backward pass left it, and the version counter of each gradient storage, by its address.
+        self._baselines: dict[torch.Tensor, tuple[int, Any]] = {}
         self._versions: dict[int, int] = {}
-        # The number of averages so far; only the first few compare checksums.
         self._averages = 0
         self._has_average = averages_gradients(strategy)
         # Edits matter only if the average comes at the step. Buckets check for them on their own.
         self._watches_edits = (
-            self._has_average and r.sync == "step" and r.comm.size > 1 and not r.has_buckets
+            refuses_edits and self._has_average and r.comm.size > 1 and not r.has_buckets
         )
 
     @property
@@ -100,8 +104,7 @@ class GradientSync:
         The strategy's new state stays in ``pending`` until a step commits it.
         """
         r = self._r
-        # Warn if the program has edited the gradients, and then forget their fingerprints, since
-        # the average itself changes them.
+        # The baselines end here, since the average itself changes the gradients.
         self.check_edits()
         self._baselines.clear()
         self._versions.clear()
@@ -156,6 +159,9 @@ class GradientSync:
         """
         self.done = False
         r = self._r
+        if self._baselines:  # the new pass would hide an edit since the last one
+            self._record_baseline(first)
+            self.check_edits()
         buckets = self._r.pipeline.buckets
         # model.zero_grad() bypasses the optimizer, so dropped gradients show only here. An empty
         # pending state matters only inside join(), where idle ranks are told that there is one.
@@ -202,56 +208,50 @@ class GradientSync:
     def _record_baseline(self, parameter: torch.Tensor) -> None:
         """Note a parameter's gradient, so that :meth:`check_edits` can tell if it changes."""
         gradient = parameter.grad
-        fingerprint = self._fingerprint(gradient)
-        self._baselines[parameter] = fingerprint
-        if gradient is not None and fingerprint is not None:
-            # Views of one buffer share a version, which each of their accumulations increments.
-            self._versions[gradient.untyped_storage().data_ptr()] = version(gradient)
-
-    def _was_edited(self, gradient: torch.Tensor, mark: object) -> bool:
-        """Return whether a gradient's fingerprint or version differs from its baseline."""
-        if self._fingerprint(gradient) != mark:
-            return True
-        # A mark of None means that this gradient cannot be tracked. Version counters are kept by
-        # storage, since the views of one buffer share theirs.
-        return mark is not None and (
-            self._versions.get(gradient.untyped_storage().data_ptr()) != version(gradient)
-        )
-
-    def _fingerprint(self, gradient: torch.Tensor | None) -> object:
-        """Return a gradient's address and, in the first averages on a CPU, its checksum.
-
-        ``None`` means that edits of this gradient cannot be tracked. A checksum also finds edits
-        through ``.data``, but reads the whole gradient, so it is not computed for long.
-        """
         if gradient is None or gradient.is_meta or gradient.layout != torch.strided:
-            return None
-        uses_checksum = self._averages < _CHECKSUMMED_AVERAGES and not self._r.on_device
-        return gradient.data_ptr(), uses_checksum and sum_of_bits(gradient.detach())
+            self._baselines.pop(parameter, None)
+            return
+        checksum = sum_of_bits(gradient) if self._reads_values() else None
+        self._baselines[parameter] = gradient.data_ptr(), checksum
+        # Views of one buffer share a version, which each of their accumulations increments.
+        self._versions[gradient.untyped_storage().data_ptr()] = version(gradient)
+
+    def _reads_values(self) -> bool:
+        """Return whether checksums are taken, which also show an edit through ``.data``.
+
+        Comparing them waits for a GPU, so there it happens after 0, 1, 2, 4, ... averages.
+        """
+        if not self._r.on_device:
+            return True
+        return self._averages.bit_count() <= 1 and not device_arrays().is_capturing("torch")
+
+    def _was_edited(self, gradient: torch.Tensor, address: int, checksum: Any) -> bool:
+        """Return whether a gradient's address, version or checksum differs from its baseline."""
+        if gradient.layout != torch.strided or gradient.data_ptr() != address:
+            return True
+        if self._versions.get(gradient.untyped_storage().data_ptr()) != version(gradient):
+            return True
+        return checksum is not None and self._reads_values() and sum_of_bits(gradient) != checksum
 
     def accept_edits(self) -> None:
         """Record the current gradients as the baseline of :meth:`check_edits`."""
-        for parameter in self._baselines:
+        for parameter in [*self._baselines]:
             self._record_baseline(parameter)
 
     def check_edits(self) -> None:
-        """Warn, once, if a gradient has changed since its backward pass.
+        """Raise if a gradient has changed since its backward pass, other than to zero.
 
-        With ``sync="step"``, an edit such as clipping applies to the rank's own gradient, whereas
-        under DDP it applies to the mean. A gradient that was only zeroed does not count.
+        The edit has acted on the rank's own gradient, whereas under DDP it acts on the mean.
+
+        Raises:
+            UnsupportedOperation: A gradient was edited, and the user has not chosen ``sync``.
         """
-        for parameter, fingerprint in self._baselines.items():
+        for parameter, baseline in self._baselines.items():
             gradient = parameter.grad
-            if gradient is not None and self._was_edited(gradient, fingerprint) and gradient.any():
-                # Stop watching for good, so that the warning is not repeated.
-                self._watches_edits = False
-                self._baselines = {}
-                warnings.warn(
-                    f"gradients were modified before {self._strategy.name} averaged them, so an "
-                    "operation such as clip_grad_norm_ applied to each rank's own gradient; to "
-                    'apply it to the mean, as DistributedDataParallel does, pass sync="backward" '
-                    "to DistributedOptimizer",
-                    RuntimeWarning,
-                    stacklevel=1,
+            if gradient is not None and self._was_edited(gradient, *baseline) and gradient.any():
+                raise UnsupportedOperation(
+                    f"gradients were modified before {self._strategy.name} averaged them, for "
+                    "example by clip_grad_norm_. To modify the mean, as DistributedDataParallel "
+                    'does, call optimizer.synchronize() first, or pass sync="backward" to '
+                    'DistributedOptimizer; to modify each rank\'s own gradient, pass sync="step"'
                 )
-                return

@@ -38,7 +38,7 @@ def get_recovery(
     if (training := comm._operations.training) is None:
         return None
     if comm._operations.survivors is not None and ops.missing != "error":
-        check_tolerance(strategy, ops)
+        check_tolerance(strategy, ops, is_simulated=comm._clock.virtual)
     # ``loop`` is where the backend keeps the rank's recovery, which also drives comm.steps.
     if training.loop is None:
         by_node = strategy.tolerance.by_node

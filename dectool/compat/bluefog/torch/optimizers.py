@@ -284,7 +284,7 @@ def _no_step_function(function: Any) -> None:
 
 
 def _wrap(
-    optimizer: Optimizer, model: _Models, strategy: Any, sync: Any = "step", **attributes: Any
+    optimizer: Optimizer, model: _Models, strategy: Any, sync: Any = None, **attributes: Any
 ) -> optim.DistributedOptimizer:
     common = {"enable_topo_check": False, "skip_synchronize": nullcontext}
     common |= {"register_step_function": _no_step_function}
@@ -299,7 +299,7 @@ def DistributedGradientAllreduceOptimizer(
     optimizer: Optimizer, model: _Models, num_steps_per_communication: int = 1
 ) -> optim.DistributedOptimizer:
     """Average the gradients that have accumulated before each step."""
-    sync = "backward" if num_steps_per_communication == 1 else "step"
+    sync = "backward" if num_steps_per_communication == 1 else None
     return _wrap(optimizer, model, optim.AllReduce(), sync)
 
 
