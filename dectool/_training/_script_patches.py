@@ -107,8 +107,7 @@ MODEL_WRITERS = Patch(
         "safetensors.torch.save_file",
         f"{PLANNERS}.DefaultSavePlanner.create_local_plan",
     ),
-    "Notices when one rank's model is saved while the ranks' models differ. In a study, keeps a "
-    "save from overwriting the user's original file.",
+    "Notices when one rank's model is saved while the ranks' models differ.",
     _SCRIPT,
 )
 FILES = Patch(

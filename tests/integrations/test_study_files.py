@@ -40,7 +40,7 @@ def home(tmp_path, monkeypatch):
     return tmp_path.resolve() / "home"
 
 
-def study(home, before, after, n=1, seeds=1, **options):
+def study(home, before, after, n=1, seeds=1, strategy="ddp", **options):
     """Run a study, check that the earlier files are unchanged, and return the runs' directories."""
     parts = {"before": textwrap.dedent(before), "after": textwrap.dedent(after)}
     written(home.parent / "code", SCRIPT.format(home=str(home), **parts))
@@ -48,7 +48,7 @@ def study(home, before, after, n=1, seeds=1, **options):
     directory = home.parent / "study"
     try:
         runs = dectool.compare(
-            ["ddp"], "script.py", n=n, seeds=seeds, directory=directory, processes=1, **options
+            [strategy], "script.py", n=n, seeds=seeds, directory=directory, processes=1, **options
         )
     finally:
         assert {path: path.read_bytes() for path in files} == files
@@ -115,6 +115,25 @@ def test_a_new_interpreter_and_a_tokenizer_write_to_the_overlay(home):
     """
     study(home, "", after)
     assert not (home / "new.txt").exists()
+
+
+@pytest.mark.nightly
+def test_the_mean_is_saved_in_the_overlay(home):
+    after = """
+    print(net.weight.item())
+    if rank == 0:
+        torch.save(net.state_dict(), f"{home}/last.pt")
+        with open(f"{home}/epoch9.pt", "wb") as file:
+            torch.save(net.state_dict(), file)
+    """
+    before = "net.register_forward_hook(lambda module, x, y: y - rank)"
+    names = {*home.iterdir()}
+    [run] = study(home, before, after, n=2, strategy="localsgd:5")
+    mean = sum(float((run / f"rank-{rank}.log").read_text().split()[-1]) for rank in (0, 1)) / 2
+    for name in ("last.pt", "epoch9.pt"):
+        saved = torch.load(run / "overlay" / home.relative_to("/") / name)
+        assert saved["weight"].item() == pytest.approx(mean)
+    assert {*home.iterdir()} == names
 
 
 CONTINUED = {

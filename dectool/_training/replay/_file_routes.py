@@ -113,13 +113,14 @@ def _read_link(
     return call(files.find(path, follow=False), *args, **named)
 
 
-def _find(files: DryFiles, path: PathArg) -> PathArg:
+def locate(path: PathArg) -> PathArg:
+    """Return where native code finds an existing file of the script."""
     with _real_files():
-        return files.find(path)
+        return path if active is None else active.find(path)
 
 
 def _load(files: DryFiles, call: _Call, path: object, *args: object, **named: object) -> object:
-    return call(_find(files, path) if isinstance(path, _PATHS) else path, *args, **named)
+    return call(locate(path) if isinstance(path, _PATHS) else path, *args, **named)
 
 
 def _load_model(
@@ -253,7 +254,8 @@ def _delete_real(
 ) -> object:
     """Delete a real path; an earlier one is kept if the script goes on to write it again."""
     if files.phase is Phase.CHECK and call.__name__ == "rmtree" and os.path.islink(file):
-        return os.unlink(file)  # a mirror has a link in the place of the user's directory
+        os.unlink(file)  # a mirror has a link in the place of the user's directory
+        return None
     is_folder = os.path.isdir(file) and not os.path.islink(file)
     if is_folder and call.__name__ == "rmdir":
         names = os.listdir(file) if os.access(file, os.R_OK) else []
@@ -441,8 +443,7 @@ def _route_tokenizer(tokenizers: ModuleType) -> None:
     @FILES.replace(tokenizers.Tokenizer, "save")
     def routed_save(tokenizer: object, path: str, *args: object, **named: object) -> object:
         with open(path, "w"):  # this open is routed, so the file is then found where it belongs
-            where = os.fsdecode(path if active is None else _find(active, path))
-        return save(tokenizer, where, *args, **named)
+            return save(tokenizer, os.fsdecode(locate(path)), *args, **named)
 
 
 def _follow_backward(torch: Any) -> None:

@@ -1,8 +1,7 @@
 """Watches the functions with which scripts save models.
 
-Each of them still writes exactly what it was given. Before it does, a study unlinks the user's
-original from the target, ``_saving`` notes whose weights are saved, and ``_last_save`` how to
-repeat the save.
+Each of them still writes exactly what it was given. Before it does, ``_saving`` notes whose weights
+are saved, and ``_last_save`` how to repeat the save.
 """
 
 from __future__ import annotations
@@ -15,8 +14,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from dectool._training._script_patches import MODEL_WRITERS, PLANNERS
+from dectool._training.replay._file_routes import locate
 from dectool.communicator import _ambient, when_imported
-from dectool.integrations.script import _state, _workspace
+from dectool.integrations.script import _state
 from dectool.integrations.script.findings import _last_save, _saving
 
 if TYPE_CHECKING:
@@ -50,20 +50,18 @@ def _watch_planner(planners: ModuleType) -> None:
 def _watch(module: ModuleType, name: str, load: Callable[[bytes], Any]) -> None:
     """Wrap a function like ``torch.save``, whose arguments are a value and then a file.
 
-    The wrapper keeps a study's run from overwriting the user's file, and notes whose weights are
-    saved. ``load`` returns the value from a file's content.
+    The wrapper notes whose weights are saved. ``load`` returns the value from a file's content.
     """
     save = getattr(module, name)
 
     @MODEL_WRITERS.replace(module, name)
     def watched(*args: object, **named: object) -> object:
-        if _workspace.active is not None:  # its audit hook misses files that native code opens
-            for argument in (*args[1:2], named.get("f"), named.get("filename")):
-                _workspace.active.before_write(argument, keep=False)
         _saving.note_save([args, named])
         _saving.note_other_weights([args, named])
         value, file, *rest = *args, *(named.pop(key) for key in _LEADING if key in named)
-        with _last_save.watch_save(value, file, load, lambda x, to: save(x, to, *rest, **named)):
+        with _last_save.watch_save(
+            value, file, load, lambda x, to: save(x, locate(to), *rest, **named)
+        ):
             return save(value, file, *rest, **named)
 
 
