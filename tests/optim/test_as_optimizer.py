@@ -223,10 +223,19 @@ def test_a_change_of_the_weights_is_reported(edit, category, text):
     assert len(caught) == 1
 
 
-@pytest.mark.parametrize("rank", [0, 1])
-def test_a_clamp_on_one_rank_is_refused(rank):
+@pytest.mark.parametrize(
+    ("rank", "through_data", "steps"), [(0, True, [4]), (1, False, [4]), (1, True, range(32, 48))]
+)
+def test_a_clamp_on_one_rank_is_refused(rank, through_data, steps):
     def program(comm):
-        edit_weights(comm, lambda x: x[0].clamp_(max=0.5 if comm.rank == rank else 2.0))
+        x = torch.nn.Parameter(torch.ones(3))
+        strategy = optim.AsOptimizer(Tracking(0.001))
+        optimizer = optim.DistributedOptimizer(torch.optim.SGD([x]), comm, strategy)
+        for step in range(steps[-1] + 2):
+            x.grad = x.detach().clone()
+            optimizer.step()
+            if comm.rank == rank and step in steps:
+                (x.data if through_data else x.detach())[0].clamp_(max=0.5)
 
     with pytest.raises(UnsupportedOperation, match=r"change would be lost.*Tracking\.step"):
         dectool.run(program, 2, backend="sim")

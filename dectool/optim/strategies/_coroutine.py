@@ -261,8 +261,11 @@ class AlgorithmCoroutine:
 
     def finds_edit(self) -> bool:
         """Return whether the model has :attr:`moved`; a GPU is rarely made to wait for that."""
-        # Writes through `.data` leave the versions alone; they are sought at powers of two.
-        is_due = self._replica.trained[0].is_cpu or self._k.bit_count() == 1
+        # Writes through `.data` leave the versions alone, and to seek them takes a pass over the
+        # weights. Ranks run the same code, so one of them on a CPU suffices in most steps.
+        r = self._replica
+        is_due = r.trained[0].is_cpu and (r.comm.rank == 0 or self._k % 16 == 0)
+        is_due = is_due or self._k.bit_count() == 1
         return (is_due or self._versions != self._sum_versions()) and self.moved
 
     def _sum_versions(self) -> int:
