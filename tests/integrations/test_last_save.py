@@ -132,6 +132,36 @@ def test_weights_that_the_script_has_restored_stay(tmp_path):
     assert "with the mean" not in output
 
 
+@pytest.mark.nightly
+def test_a_mean_that_a_load_on_all_ranks_has_destroyed_is_not_claimed(tmp_path):
+    ending = """
+    if rank == 0:
+        torch.save(state, "final.pt")
+    dist.barrier()
+    net.load_state_dict(torch.load("final.pt"))
+    """
+    output = run(tmp_path, ending)
+    assert "rank 0 saved its own model, not the mean" in output
+    assert "with the mean" not in output
+
+
+def test_a_study_saves_the_mean_in_its_overlay(tmp_path, monkeypatch):
+    (project := tmp_path / "project").mkdir()
+    (original := tmp_path / "final.pt").write_text("the user's")
+    monkeypatch.chdir(project)
+    ending = f"""
+    if rank == 0:
+        torch.save(state, "{original}.draft")
+        os.replace("{original}.draft", "{original}")
+    """
+    options = "-n", 2, "--strategy", "local_sgd:every=4", "--seeds", 1, "-o", "out"
+    call(*DECTOOL[:-1], "compare", written(project, TRAINING + ending), *options)
+    assert original.read_text() == "the user's"
+    (saved,) = project.glob("out/runs/**/final.pt")
+    monkeypatch.chdir(next(project.glob("out/runs/**/rank0.pt")).parent)
+    assert_equal(load(saved), find_mean())
+
+
 def test_a_failing_save_leaves_the_file_and_the_run_intact(tmp_path):
     ending = """
     class Fragile:

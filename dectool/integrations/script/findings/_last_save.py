@@ -36,6 +36,10 @@ from dectool.integrations.script.findings import _saving
 if TYPE_CHECKING:
     from dectool.communicator import Communicator
     from dectool.optim._engine._step import StrategyStepper
+    from dectool.optim._replica import Replica
+
+_ELEMENTS = 1024
+"""Size of the sample of a flat buffer."""
 
 
 class _Save(NamedTuple):
@@ -67,12 +71,20 @@ _samples: dict[object, list[torch.Tensor]] = {}
 _is_listening = False
 
 
-def note_update(replica: Any) -> None:
+def _sample_weights(replica: Replica) -> list[torch.Tensor]:
+    """Return copies of evenly spaced weights, without waiting for their device.
+
+    It runs in every step, where each operator costs more than the elements do.
+    """
+    return [flat[:: 1 + flat.numel() // _ELEMENTS].clone() for flat in replica.x.flats]
+
+
+def note_update(replica: Replica) -> None:
     """Forget earlier saves, and sample the weights, to notice if the script replaces them."""
     _saves.clear()
     _paths.clear()
     with _clock.pause_timing():
-        _samples[replica] = _saving.sample_weights(replica.trained)
+        _samples[replica] = _sample_weights(replica)
 
 
 def _follow_files(event: str, args: tuple[Any, ...]) -> None:
@@ -152,7 +164,9 @@ def _is_unchanged(stepper: StrategyStepper) -> bool:
     r = stepper.r
     if r not in _samples or r.parameters.is_converted() or stepper.lifecycle.awaits_resume:
         return False
-    return hash_sample(_samples[r], 64) == hash_sample(_saving.sample_weights(r.trained), 64)
+    with torch.no_grad():
+        r.parameters.take_back()
+    return hash_sample(_samples[r], _ELEMENTS + 1) == hash_sample(_sample_weights(r), _ELEMENTS + 1)
 
 
 def allgather_json(rank: _state.RankContext, value: object) -> list[Any]:
@@ -178,14 +192,19 @@ def save_mean(rank: _state.RankContext) -> bool:
     if not (steppers := _find_steppers(rank)):
         return False
     unchanged = [*map(_is_unchanged, steppers)]
-    weights = hash_sample(_saving.select_dense(p for s in steppers for p in s.r.trained), 32)
+    tensors = (x for s in steppers for x in (*s.r.trained, *_samples.get(s.r, ())))
+    weights = hash_sample(_saving.select_dense(tensors), 32)
     rows = allgather_json(rank, [unchanged, weights, [*{save.line for save in _saves.values()}]])
     votes, samples, lines = zip(*rows, strict=True)
     sole = {line for own in lines for line in own if sum(line in other for other in lines) == 1}
     steppers = [s for s, *vote in zip(steppers, *votes, strict=False) if all(vote)]
-    if not (sole and steppers and len({*samples}) > 1):
+    if not sole or len({*samples}) == 1:
         return False
     due = {digest: save for digest, save in _saves.items() if save.line in sole}
+    if not steppers:
+        if due and all(unchanged):
+            _tell(rank, "saved its own model, not the mean: other ranks have replaced theirs since")
+        return False
     # The files are loaded first, while their tensors can be compared with the model's.
     loaded = dict(_load_files(due, steppers))
     with ExitStack() as stack:

@@ -71,12 +71,6 @@ def _checksum(optimizer: DistributedOptimizer) -> int | None:
     return hash(tuple(value for value in values if value == value)) if values else None
 
 
-def sample_weights(trained: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Return copies of a few elements of three tensors, without waiting for their device."""
-    chosen = trained[0].data, trained[len(trained) // 2].data, trained[-1].data
-    return [x.ravel()[:: 1 + x.numel() // _ELEMENTS].clone() for x in chosen]
-
-
 def note_replica(rank: _state.RankContext) -> None:
     """Record a checksum of this rank's weights after its latest step.
 
