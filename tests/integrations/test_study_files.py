@@ -176,3 +176,17 @@ def test_pretrained_weights_named_checkpoints_and_the_runs_own_files_load(home):
         torch.save(0, path)
     """
     study(home, before, after, args=[f"--resume={home}/last.pt"])
+
+
+def test_a_restarted_rank_does_not_save_the_steps_that_it_replays(home):
+    after = """
+    if rank == 0:
+        torch.save(net.state_dict(), "early.pt")
+    for step in range(8):
+        model(torch.ones(1)).square().sum().backward()
+        optimizer.step()
+    """
+    faults = [dectool.sim.Crash(0, at=4.5, restart_after=1.0)]
+    options = {"faults": faults, "missing": "self", "compute": dectool.sim.Constant(1.0)}
+    with pytest.raises(dectool.errors.UnsupportedOperation, match="saves a model while it replays"):
+        study(home, "", after, n=2, strategy="allreduce", **options)

@@ -16,6 +16,7 @@ import torch
 from dectool._training._script_patches import MODEL_WRITERS, PLANNERS
 from dectool._training.replay._file_routes import locate
 from dectool.communicator import _ambient, when_imported
+from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
 from dectool.integrations.script.findings import _last_save, _saving
 
@@ -56,6 +57,12 @@ def _watch(module: ModuleType, name: str, load: Callable[[bytes], Any]) -> None:
 
     @MODEL_WRITERS.replace(module, name)
     def watched(*args: object, **named: object) -> object:
+        # A study's overlay is that of the whole run, so it does not hide what one rank replays.
+        if (rank := _state.rank) and rank.options.isolation and rank.comm.rejoining:
+            raise UnsupportedOperation(
+                "a restarted rank saves a model while it replays its steps, which a study does not "
+                "support; turn the script's saves off, or try this fault with dectool run"
+            )
         _saving.note_save([args, named])
         _saving.note_other_weights([args, named])
         value, file, *rest = *args, *(named.pop(key) for key in _LEADING if key in named)
