@@ -107,7 +107,8 @@ MODEL_WRITERS = Patch(
         "safetensors.torch.save_file",
         f"{PLANNERS}.DefaultSavePlanner.create_local_plan",
     ),
-    "Notices when one rank's model is saved while the ranks' models differ.",
+    "Notices when one rank's model is saved while the ranks' models differ, to repeat the last "
+    "save with their mean.",
     _SCRIPT,
 )
 FILES = Patch(

@@ -76,7 +76,7 @@ def _sample_weights(replica: Replica) -> list[torch.Tensor]:
 
     It runs in every step, where each operator costs more than the elements do.
     """
-    return [flat[:: 1 + flat.numel() // _ELEMENTS].clone() for flat in replica.x.flats]
+    return [torch.slice_copy(x, step=1 + x.numel() // _ELEMENTS) for x in replica.x.flats]
 
 
 def note_update(replica: Replica) -> None:
