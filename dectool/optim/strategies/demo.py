@@ -22,7 +22,7 @@ from dectool.optim._pipeline._gather import allgather_members
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim._traits import COMPRESSED, Traits
-from dectool.optim.strategies._options import check_options
+from dectool.optim.strategies._options import check_options, read_lr
 from dectool.optim.strategies._tiles import Tiles
 
 
@@ -110,7 +110,7 @@ class DeMo(Strategy[_DeMoState]):
             i: _Blocks(p, self.keep, self.chunk) for i, p in enumerate(r.trained) if p.numel()
         }
         sent = {
-            i: self._extract(r, i, blocks, deltas[i], float(groups[i]["lr"]))
+            i: self._extract(r, i, blocks, deltas[i], read_lr(groups[i]))
             for i, blocks in blocks_by_index.items()
         }
         has_gradients = np.array([p.grad is not None for p in r.trained])
@@ -137,7 +137,7 @@ class DeMo(Strategy[_DeMoState]):
                 direction = _sign(blocks.mean(list(zip(*all_components, strict=True)), x))
                 if decay := groups[i]["weight_decay"]:
                     direction.add_(x, alpha=decay)
-                x.sub_(direction, alpha=float(groups[i]["lr"]))
+                x.sub_(direction, alpha=read_lr(groups[i]))
         # x was written through flat views, which autograd does not notice by itself.
         r.changed()
         return s

@@ -13,7 +13,7 @@ from dectool.communicator.arrays._buckets import Buckets
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import Kinds, Strategy
 from dectool.optim._traits import GOSSIP, Traits
-from dectool.optim.strategies._options import check_options
+from dectool.optim.strategies._options import check_options, read_lr
 
 
 class _MomentumState(State):
@@ -74,11 +74,11 @@ class QuasiGlobalMomentum(Strategy[_MomentumState]):
                 r.copy_gradient(i + 1, g := torch.empty_like(m))
                 g.add_(x, alpha=group["weight_decay"])
                 # x ← x - η (g + μ (μ m + g)), expanded.
-                x.sub_(g.mul_(1 + mu).add_(m, alpha=mu * mu), alpha=float(group["lr"]))
+                x.sub_(g.mul_(1 + mu).add_(m, alpha=mu * mu), alpha=read_lr(group))
         # Average x with the neighbors.
         r.mix()
         for old, x, m, group in zip(before.views, r.x.views, s.m.views, groups, strict=True):
             # m follows the model's whole change divided by η, and is kept while η is 0.
-            if lr := float(group["lr"]):
+            if lr := read_lr(group):
                 m.mul_(mu).add_(old.to(m.dtype).sub_(x).div_(lr), alpha=1 - mu)
         return s

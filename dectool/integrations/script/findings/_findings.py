@@ -213,11 +213,11 @@ def _find_differences(digests: Mapping[int, dict[str, Digest]]) -> Iterator[tupl
 
 
 def _find_different_starts(groups: Sequence[_Peers]) -> Iterator[str]:
-    """Yield a warning for each tensor with which the workers have started differently."""
+    """Yield advice for each tensor with which workers have started differently, maybe by design."""
     for peers in groups:
         starts = {rank: model.start for rank, model in peers.items()}
         for name, first, other in _find_differences(starts):
-            yield (
+            yield Advice(
                 f"the workers start with different models: {peers[first].describe(name)} differs "
                 f"between ranks {first} and {other}; load it on all ranks, or initialize it with "
                 "the same seed"

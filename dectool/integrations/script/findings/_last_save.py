@@ -254,13 +254,14 @@ def _write_mean(
     path: str, save: _Save, value: object, pairs: list[tuple[Any, torch.Tensor]]
 ) -> bool:
     """Replace a file atomically, while the models are averaged; return whether that has worked."""
+    is_written = False
     with _attempt(save):
         for saved, weight in pairs:
             saved.copy_(weight)
         with written_whole(path) as draft:
             save.write(value, draft)
-        return True
-    return False
+        is_written = True
+    return is_written
 
 
 def _write_beside(rank: _state.RankContext, path: str, steppers: Sequence[StrategyStepper]) -> None:
