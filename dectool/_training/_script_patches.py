@@ -116,9 +116,11 @@ FILES = Patch(
         *_name_all("os", "open stat lstat access statvfs readlink listdir scandir chdir mkdir"),
         *_name_all("os", "remove unlink rmdir rename replace link symlink truncate"),
         *_name_all("os", "utime chmod chown listxattr getxattr setxattr"),
-        *_name_all("torch", "save load serialization.save jit.save jit.load"),
+        *_name_all("torch", "save load serialization.save jit.save jit.load export.load"),
+        *_name_all("torch._C", "PyTorchFileWriter.__init__ ScriptFunction.save"),
+        *_name_all("torch._C.ScriptModule", "save _save_for_mobile"),
         *_name_all("safetensors", "serialize_file safe_open"),
-        *("builtins.open", "shutil.rmtree", "shutil.copyfile", "numpy.save"),
+        *("builtins.open", "shutil.rmtree", "shutil.copyfile", "numpy.save", "pickle.load"),
         *("cv2.imread", "cv2.imwrite", "tokenizers.Tokenizer.save"),
     ),
     "Diverts the changes of dry steps, checks and studies, saves models atomically, and keeps "

@@ -289,6 +289,8 @@ def optimizers():
         with optimizer.skip_synchronize():
             optimizer.step()
         same(model.x, X[i] - passes * G.mean() / 2)
+    if n == 1:  # its gradient is the mean
+        return
     optimizer.zero_grad()
     model(G[i] + 1).backward()
     model.x.grad.mul_(0.5)

@@ -45,6 +45,8 @@ EVERY_WAY = """
         torch.save(state, "draft.pt")
         os.replace("draft.pt", "renamed.pt")
         shutil.copyfile("renamed.pt", "copied.pt")
+        os.link("renamed.pt", "linked.pt")
+        torch.save({k: v.numpy() for k, v in state.items()}, "arrays.pt")
         torch.save(state, buffer := io.BytesIO())
         with open("buffered.pt", "wb") as file:
             file.write(buffer.getvalue())
@@ -98,8 +100,9 @@ def assert_equal(state, expected):
 def test_each_way_to_save_gives_the_mean_and_other_files_stay(backend, tmp_path):
     output = run(tmp_path, EVERY_WAY, "--backend", backend)
     mean = find_mean()
-    for name in ("double", "renamed", "copied", "buffered", "opened"):
+    for name in ("double", "renamed", "copied", "linked", "buffered", "opened"):
         assert_equal(load(f"{name}.pt"), mean)
+    assert_equal({name: torch.from_numpy(x) for name, x in load("arrays.pt").items()}, mean)
     assert_equal(load("module.pt").state_dict(), mean)
     assert "wrapper.pt" in output  # loading it would need a process group
     assert_equal(load_file("export/model.safetensors"), mean)

@@ -1,5 +1,6 @@
 """A study changes no file of the user's, and does not continue the user's training."""
 
+import pickle
 import textwrap
 
 import pytest
@@ -36,6 +37,8 @@ def home(tmp_path, monkeypatch):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         torch.save(state, tmp_path / name)
     (tmp_path / "home/log.txt").write_text("mine,")
+    (tmp_path / "home/model.pkl").write_bytes(pickle.dumps(state))
+    (tmp_path / "home/losses.pkl").write_bytes(pickle.dumps({"loss": [0.5, torch.tensor(0.4)]}))
     monkeypatch.chdir(tmp_path / "code")
     return tmp_path.resolve() / "home"
 
@@ -83,7 +86,8 @@ def test_each_run_changes_its_own_view_and_shares_only_its_downloads(home):
         shutil.rmtree("../runs")
     dist.barrier()
     assert sorted(os.listdir(folder[0])) == ["0", "1"]
-    assert sorted(os.listdir(home)) == ["data", "last.pt", "log.txt", "new.log", "new.pt"]
+    names = ["data", "last.pt", "log.txt", "losses.pkl", "model.pkl", "new.log", "new.pt"]
+    assert sorted(os.listdir(home)) == names
     assert [torch.load(f"{home}/{name}.pt") for name in ("last", "new")] == ["best", "new"]
     assert not os.path.exists("../runs")
     """
@@ -117,6 +121,25 @@ def test_a_new_interpreter_and_a_tokenizer_write_to_the_overlay(home):
     assert not (home / "new.txt").exists()
 
 
+def test_native_writers_of_pytorch_and_a_pickled_log_go_to_the_overlay(home):
+    before = """
+    import pickle
+    losses = pickle.load(open(f"{home}/losses.pkl", "rb"))
+    """
+    after = """
+    pickle.dump(losses, open(f"{home}/losses.pkl", "wb"))
+    traced = torch.jit.trace(net, torch.ones(1))
+    for path in ("last.pt", f"{home}/last.pt"):
+        traced.save(path)
+        assert torch.jit.load(path).weight == net.weight
+    with torch.package.PackageExporter(f"{home}/epoch9.pt") as exporter:
+        exporter.save_text("notes", "text", "trained")
+    """
+    [run] = study(home, before, after)
+    saved = torch.package.PackageImporter(run / "overlay" / home.relative_to("/") / "epoch9.pt")
+    assert saved.load_text("notes", "text") == "trained"
+
+
 @pytest.mark.nightly
 def test_the_mean_is_saved_in_the_overlay(home):
     after = """
@@ -142,6 +165,16 @@ CONTINUED = {
         "torch.load(open(f'{home}/last.pt', 'rb'))",
         "torch.save(0, f'{home}/tmp'); os.replace(f'{home}/tmp', f'{home}/last.pt')",
         "home/last.pt",
+    ),
+    "by a rename above the mirror": (
+        "torch.load('../home/last.pt')",
+        "torch.save(0, '../home/tmp'); os.replace('../home/tmp', '../home/last.pt')",
+        "home/last.pt",
+    ),
+    "pickled": (
+        "import pickle; pickle.load(open('../home/model.pkl', 'rb'))",
+        "open('../home/model.pkl', 'wb')",
+        "home/model.pkl",
     ),
     "numbered": (
         "torch.load(max(glob.glob('../home/epoch*.pt')))",

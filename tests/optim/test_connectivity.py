@@ -8,6 +8,7 @@ import torch
 
 import dectool
 from dectool import algorithms, optim, topology
+from dectool.errors import TopologyError
 
 pytestmark = pytest.mark.slow
 
@@ -21,14 +22,14 @@ class GossipRarely(optim.Periodic):
         return s
 
 
-def train(strategy, graphs, *, ddp=False, steps=12, **options):
+def train(strategy, graphs, *, ddp=False, steps=12, check=True, **options):
     def program(comm):
         model = torch.nn.Linear(2, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
         if ddp:
             model = optim.DistributedDataParallel(model, comm=comm, strategy=strategy)
         else:
-            optimizer = optim.DistributedOptimizer(optimizer, comm=comm, strategy=strategy)
+            optimizer = optim.DistributedOptimizer(optimizer, comm, strategy, check=check)
         for _ in range(steps):
             optimizer.zero_grad()
             loss = model(torch.randn(3, 2)).square().mean()
@@ -42,15 +43,15 @@ def train(strategy, graphs, *, ddp=False, steps=12, **options):
 @pytest.mark.parametrize(
     ("strategy", "ddp"), [(GossipRarely(2), False), (GossipRarely(2), True), (LOCAL, False)]
 )
-def test_local_steps_warn_once_and_the_fix_works(strategy, ddp):
-    with pytest.warns(RuntimeWarning, match=r"2 groups.*k // 2\) for k in range\(4\)") as caught:
+def test_local_steps_that_skip_graphs_are_refused_and_the_fix_works(strategy, ddp):
+    with pytest.raises(TopologyError, match=r"2 groups.*k // 2\) for k in range\(4\).*check=False"):
         train(strategy, SCHEDULE, ddp=ddp)
-    assert len([w for w in caught if "learning rates of" not in str(w.message)]) == 1
+    train(strategy, SCHEDULE, check=False)
     train(strategy, topology.periodic([SCHEDULE.at(k // 2) for k in range(4)]), ddp=ddp)
 
 
 def test_the_graphs_between_nodes_are_checked():
-    with pytest.warns(RuntimeWarning, match="4 workers in 2 groups"):
+    with pytest.raises(TopologyError, match="4 workers in 2 groups"):
         train(optim.PerNode(GossipRarely(2), SCHEDULE), topology.ring(8), ranks_per_node=2)
 
 

@@ -475,24 +475,6 @@ def test_an_option_of_join_raises_on_all_ranks_only_if_inputs_are_uneven(option)
     assert all(next(iter(option)) in text for text in dectool.run(program, 3, args=(1,)).values)
 
 
-def test_a_schedule_that_never_connects_the_ranks_is_refused():
-    class EveryOtherStep(optim.Periodic):
-        def outer(self, r, s):
-            r.vector = r.comm.neighbor_allreduce(r.vector)
-            return s
-
-    def program(comm, check):
-        model = create_model()
-        local = torch.optim.SGD(model.parameters(), 0.01)
-        optimizer = optim.DistributedOptimizer(local, comm, EveryOtherStep(2), model, check=check)
-        train(comm, model, [optimizer], range(12))
-
-    schedule = topology.one_peer_exponential(4)
-    with pytest.raises(dectool.errors.TopologyError, match=r"2 groups.*check=False"):
-        dectool.run(program, topology=schedule, args=(True,))
-    dectool.run(program, topology=schedule, args=(False,))
-
-
 def test_a_deadlock_names_the_line_of_the_step():
     def program(comm):
         model = DDP(create_model(), optim.ATC(), comm)

@@ -281,7 +281,8 @@ def test_a_copy_of_an_epoch_follows_its_batch_sampler_and_counts_its_batches(pro
 
 
 @pytest.mark.parametrize(
-    "index", [slice(3), slice(1, None, 2), [1, -1], np.array([2, 0]), torch.tensor([1]), -1]
+    "index",
+    [slice(3), slice(0), slice(1, None, 2), [1, -1], np.array([2, 0]), torch.tensor([1]), -1],
 )
 def test_the_dataset_of_an_epoch_is_indexed_as_a_tensor_dataset(problem, index):
     def note(local):

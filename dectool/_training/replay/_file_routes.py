@@ -397,6 +397,8 @@ _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
     "torch": [("save", _save, ("obj", "f")), ("load", _load_model, ("f",))],
     "torch.serialization": [("save", _save, ("obj", "f"))],
     "torch.jit": [("save", _save, ("m", "f")), ("load", _load_model, ("f",))],
+    "torch.export": [("load", _load, ("f",))],
+    "pickle": [("load", _load_model, ("file",))],
     "safetensors": [
         ("serialize_file", _save, ("tensor_dict", "filename")),
         ("safe_open", _load_model, ("filename",)),
@@ -436,14 +438,29 @@ def _replace(routes: list[tuple[str, _Call, tuple[str, ...]]], module: ModuleTyp
         )
 
 
-def _route_tokenizer(tokenizers: ModuleType) -> None:
-    """Route the native save that a ``Trainer`` makes in each new directory of a checkpoint."""
-    save = tokenizers.Tokenizer.save
+_NATIVE_METHODS = {
+    "tokenizers": ["Tokenizer.save"],
+    "torch": [
+        "_C.PyTorchFileWriter.__init__",
+        "_C.ScriptFunction.save",
+        "_C.ScriptModule.save",
+        "_C.ScriptModule._save_for_mobile",
+    ],
+}
+"""By module, the methods that write the path in their first argument from native code."""
 
-    @FILES.replace(tokenizers.Tokenizer, "save")
-    def routed_save(tokenizer: object, path: str, *args: object, **named: object) -> object:
-        with open(path, "w"):  # this open is routed, so the file is then found where it belongs
-            return save(tokenizer, os.fsdecode(locate(path)), *args, **named)
+
+def _route_native(place: str, module: ModuleType) -> None:
+    *path, name = place.split(".")
+    kind = functools.reduce(getattr, path, module)
+    write = getattr(kind, name)
+
+    @FILES.replace(kind, name)
+    def routed(owner: object, *args: object, **named: object) -> object:
+        if getattr(_thread, "is_inside", False) or not (args and isinstance(args[0], _PATHS)):
+            return write(owner, *args, **named)
+        with open(args[0], "w"):  # this open is routed, so the file is then found where it belongs
+            return write(owner, os.fsdecode(locate(args[0])), *args[1:], **named)
 
 
 def _follow_backward(torch: Any) -> None:
@@ -455,7 +472,9 @@ def _follow_backward(torch: Any) -> None:
 @functools.cache
 def _install() -> None:
     when_imported("torch", _follow_backward)
-    when_imported("tokenizers", _route_tokenizer)
+    for module, places in _NATIVE_METHODS.items():
+        for place in places:
+            when_imported(module, functools.partial(_route_native, place))
     for module, routes in _ROUTES.items():
         when_imported(module, functools.partial(_replace, routes))
 

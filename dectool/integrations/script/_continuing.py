@@ -11,6 +11,8 @@ import os
 import re
 import sys
 from collections.abc import Sequence
+from itertools import islice
+from types import NoneType
 from typing import Any, final
 
 from dectool._training._script_patches import RESTORED_OPTIMIZERS
@@ -24,6 +26,14 @@ _MOST_ENTRIES = 100
 def _mask_numbers(path: str) -> str:
     """Return what the paths of a series of checkpoints have in common; it is no path."""
     return "series " + re.sub(r"\d+(?=[^/]*/?[^/]*$)", "#", path)  # in the last two names
+
+
+def _may_be_model(value: object, depth: int = 4) -> bool:
+    """Return whether a loaded value has more than numbers and text, unlike a log of results."""
+    if not isinstance(value, (dict, list, tuple)):
+        return bool(getattr(value, "ndim", not isinstance(value, (float, int, str, NoneType))))
+    entries = islice(value.values() if isinstance(value, dict) else value, _MOST_ENTRIES)
+    return depth > 0 and any(_may_be_model(entry, depth - 1) for entry in entries)
 
 
 def _find_param_groups(value: object, depth: int = 4) -> list[object]:
@@ -63,15 +73,16 @@ class CheckpointWatch:
         """Note that the script has loaded ``value`` from ``file``, which is at ``location``."""
         real = os.path.realpath(os.fsdecode(location))
         is_users = os.path.exists(real) and os.path.getctime(real) < self._started
-        if self._has_trained or not is_users or real in self._named:
+        if self._has_trained or not is_users or real in self._named or not _may_be_model(value):
             return
         path = os.path.abspath(os.fsdecode(file))
-        self._loaded[path] = real
+        # A write to the overlay has the real path, and any other the script's.
+        self._loaded |= {path: real, real: real}
         self._groups += [(groups, real) for groups in _find_param_groups(value)]
         # Imports list the directories of sys.path.
         folders = {os.path.dirname(path), os.path.dirname(os.path.dirname(path))} - {*sys.path}
         if folders & self.listed and os.fsdecode(file) not in " ".join(sys.argv):
-            self._loaded[_mask_numbers(path)] = real
+            self._loaded |= {_mask_numbers(path): real, _mask_numbers(real): real}
 
     def watch_training(self, torch: Any) -> None:
         """Follow the backward passes, and the states that optimizers load."""

@@ -91,7 +91,7 @@ def _follow_files(event: str, args: tuple[Any, ...]) -> None:
     """Note the paths to which a save may have moved; an audit hook."""
     if _paths and event == "open" and args[2] & WRITES:
         _paths.add(to_absolute(args[0]) or "")
-    elif _paths and event == "os.rename":
+    elif _paths and event in ("os.link", "os.rename"):
         old, new = (f"{to_absolute(path)}" for path in args[:2])
         _paths.update(new + p.removeprefix(old) for p in [old, *_paths] if p.startswith(old))
 

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 
 from dectool._training._tensors import find_leaves
@@ -149,10 +150,16 @@ def group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]
     elif isinstance(value, Mapping) and "param_groups" not in value:
         value = [*value.values()]
     if depth and isinstance(value, (list, tuple)):
+        value = [torch.from_numpy(x) if _is_float_array(x) else x for x in value]
         if tensors := select_dense(x for x in value if isinstance(x, torch.Tensor)):
             yield tensors
         for item in value:
             yield from group_tensors(item, depth - 1)
+
+
+def _is_float_array(x: object) -> bool:
+    """Return whether a value is a NumPy array whose memory a tensor can share."""
+    return type(x) is np.ndarray and x.dtype in ("f2", "f4", "f8") and x.flags.carray
 
 
 def _has_other_weights(saved: list[torch.Tensor], models: list[list[torch.Tensor]]) -> bool:

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from dectool.algorithms._states import map_leaves
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import IndexArray
 from dectool.problems._oracle import Oracle
@@ -94,7 +95,8 @@ class Samples(Dataset[Any]):
         if not isinstance(index, slice) and np.ndim(index) == 0:
             return self.__getitems__([index])[0]
         places = torch.arange(self._count, device="cpu")[index].tolist()
-        batch = stack_samples(self.__getitems__(places), "local.epoch().dataset")
+        batch = stack_samples(self.__getitems__(places or [0]), "local.epoch().dataset")
+        batch = map_leaves(lambda column: column[: len(places)], batch)  # there may be none
         return tuple(batch) if isinstance(batch, list) else batch
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
