@@ -13,6 +13,8 @@ from dectool.communicator.arrays._devices import device_arrays, lives_on_device
 from dectool.errors import UnsupportedOperation
 
 _KINDS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+_SMALL = 4096
+"""Number of elements up to which an array on the CPU is its own checksum."""
 
 _FIRST_CHECKS = 3
 _CHECK_INTERVAL = 100
@@ -33,6 +35,8 @@ def sum_of_bits(x: torch.Tensor) -> Any:
     """
     if x.is_meta or x.layout != torch.strided:
         return 0
+    if x.is_cpu and x.dtype is torch.float32 and type(x) is torch.Tensor and x.numel() <= _SMALL:
+        return x.numpy(force=True).tobytes()  # faster than the two operators below
     if x.is_complex():
         x = torch.view_as_real(x)
     if (
