@@ -10,7 +10,7 @@ from typing import Any, final
 
 import numpy as np
 
-import dectool
+from dectool._runtime._run import run
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, DectoolError, UnsupportedOperation
@@ -75,7 +75,7 @@ def _run_trial(create: Callable[..., Algorithm], shapes: _Shapes) -> bool:
 def _follow(algorithm: Algorithm, shapes: _Shapes, scale: float = 1.0, shrink: float = 1.0) -> Any:
     """Return x after half and all of the steps, shape (2, d), if it shrinks after the first."""
     program = partial(_take_steps, algorithm, _Gradient(shapes, scale), shrink)
-    return np.array(dectool.run(program, 1, backend="sim").values[0])
+    return np.array(run(program, 1, backend="sim").values[0])
 
 
 def _take_steps(algorithm: Algorithm, grad: Any, shrink: float, comm: Communicator) -> list[Any]:
