@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from dectool._batched import _rules as rules
-from dectool._batched._stops import TALLY
+from dectool._batched._stops import TALLY, note_lookup
 from dectool._batched._values import RANKS, Batched, is_batched_integer
 
 
@@ -36,6 +36,8 @@ def apply_rule(rule: Callable[..., Any], operands: Sequence[Any], looks_up: bool
     if result is not None and (tally := TALLY.get()) is not None:
         tally.rules += 1
         tally.elements += result.size if looks_up else sum(array.size for array in arrays)
+    if result is not None and looks_up:
+        note_lookup(result)
     if isinstance(result, tuple):
         kind: Any = type(result)
         return kind(*map(Batched, result)) if hasattr(result, "_fields") else None

@@ -87,6 +87,8 @@ def align(args: Sequence[Any]) -> list[Any] | None:
     for operand in args:
         kind = type(operand)
         if kind is Batched and isinstance(operand._rows, np.ndarray):
+            if operand._rows.ndim == 1 and operand._rows.dtype.kind == "c":
+                return None  # NumPy rounds complex scalars and arrays differently
             ndim = max(ndim, operand._rows.ndim)
         elif kind is np.ndarray:
             ndim = max(ndim, operand.ndim + 1)

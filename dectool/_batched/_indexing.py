@@ -12,7 +12,7 @@ from dectool._batched import _ragged_rules as ragged_rules, _rules as rules
 from dectool._batched._device_rules import Views
 from dectool._batched._dispatch import apply_rule, as_index, is_basic
 from dectool._batched._on_device import assign_on_device, get_device_rows
-from dectool._batched._stops import TALLY
+from dectool._batched._stops import TALLY, NotVectorized
 from dectool._batched._values import (
     KEEPS_LAYOUT,
     RANKS,
@@ -64,6 +64,8 @@ def get_item(self: Batched, index: Any) -> Any:
 def set_item(self: Batched, index: Any, value: Any) -> None:
     """Do ``self[index] = value`` on each rank."""
     check_all_ranks_run()
+    if type(value) in (list, dict) and not issubclass(self.__class__, np.ndarray):
+        raise NotVectorized(f"stores a plain {type(value).__name__} in a rank's container")
     index = _replace_minibatches(index)
     parts = index if type(index) is tuple else (index,)
     if type(self._rows) is not np.ndarray and assign_on_device(self, parts, value):

@@ -14,7 +14,7 @@ import numpy as np
 
 from dectool._batched import _rules as rules
 from dectool._batched._ragged import Ragged, reduce_by_length
-from dectool._batched._values import NUMBERS, RANKS, RUNNING_RANK, Batched, failed
+from dectool._batched._values import NUMBERS, RANKS, RUNNING_RANK, Batched, call_for_all
 
 _IN_PLACE = frozenset(getattr(operator, f"i{name}") for name in rules.OPERATORS)
 _REDUCTIONS: dict[Any, Any] = {
@@ -47,10 +47,7 @@ def apply_elementwise(function: Any, args: Sequence[Any], like: Ragged) -> Batch
         elif not issubclass(type(operand), NUMBERS):
             return None
         operands.append(operand)
-    try:
-        return Batched(Ragged(function(*operands), like.lengths))
-    except Exception as error:
-        raise failed(error) from error
+    return Batched(Ragged(call_for_all(function, *operands), like.lengths))
 
 
 def add_axis(rows: Ragged, index: tuple[Any, ...]) -> Batched | None:
@@ -72,7 +69,7 @@ def reduce(function: Any, rows: Ragged, /, axis: Any = None, **options: Any) -> 
         return None
     apply = partial(_REDUCTIONS[function], **options)
     if ndim > 1 and axis in (-1, ndim - 1):
-        return Batched(Ragged(apply(rows.flat, axis=-1), rows.lengths))
+        return Batched(Ragged(call_for_all(apply, rows.flat, axis=-1), rows.lengths))
     return _reduce_items(partial(apply, axis=1), rows) if axis in (0, -ndim) else None
 
 
@@ -84,7 +81,7 @@ def multiply(weights: Ragged, rows: Ragged) -> Batched | None:
 
 
 def _reduce_items(rule: Callable[..., Any], *operands: Ragged) -> Batched | None:
-    result = reduce_by_length(rule, operands)
+    result = call_for_all(reduce_by_length, rule, operands)
     return None if result is None else Batched(result)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Literal, final
@@ -14,6 +14,9 @@ STOPS: ContextVar[list[NotVectorized] | None] = ContextVar("stops", default=None
 
 TALLY: ContextVar[Tally | None] = ContextVar("tally", default=None)
 """Counts the work of the running call, if the data that its code holds is known to be constant."""
+
+LOOKUPS: ContextVar[Callable[[Any], None] | None] = ContextVar("lookups", default=None)
+"""Gets the ranks' values of each lookup, while a spot check looks for rare roles."""
 
 
 class NotVectorized(BaseException):
@@ -39,6 +42,17 @@ class NotVectorized(BaseException):
         self.evaluations = 0
         if (stops := STOPS.get()) is not None:
             stops.append(self)
+
+
+@final
+class Mismatch(NotVectorized):
+    """A spot check has failed, so all that the attempt has computed may be wrong."""
+
+
+def note_lookup(values: Any) -> None:
+    """Pass the value of each rank to a running spot check."""
+    if (note := LOOKUPS.get()) is not None:
+        note(values)
 
 
 @final

@@ -11,7 +11,7 @@ from typing import Any, NoReturn, final
 import numpy as np
 
 from dectool._batched._rules import LARGEST_COPY
-from dectool._batched._stops import NotVectorized
+from dectool._batched._stops import NotVectorized, note_lookup
 from dectool._batched._values import RANKS, Batched, are_alike, combine, list_by_rank
 
 CONTAINERS = (list, tuple, dict)
@@ -38,10 +38,12 @@ class Table:
         if type(keys[0]) is not np.ndarray and keys == self._longest[0]:
             return self._longest[1]
         try:
-            found = _join([*map(super().__getitem__, keys)])  # type: ignore[misc]
+            items = [*map(super().__getitem__, keys)]  # type: ignore[misc]
+            found = _join(items)
         except (LookupError, TypeError) as error:
             # It may be that of a single rank, so the code's own handler must not see it.
             raise NotVectorized(f"raises {error!r} on some rank") from error
+        note_lookup(items)
         if len(keys) >= len(self._longest[0]):
             self._longest = keys, found
         return found

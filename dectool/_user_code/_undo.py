@@ -104,7 +104,9 @@ def _save(value: Any, stack: ExitStack, largest: int) -> None:
 def restore_items(value: Any, before: Any) -> None:
     """Give a container the items of its shallow copy again."""
     pair = (value.values(), before.values()) if isinstance(value, dict) else (value, before)
-    if len(value) != len(before) or any(map(operator.is_not, *pair)):
+    # A copy of a set may have another order.
+    differ = [value != before] if isinstance(value, set) else map(operator.is_not, *pair)
+    if len(value) != len(before) or any(differ):
         value.clear()
         (value.extend if isinstance(value, list | deque) else value.update)(before)
 

@@ -372,10 +372,6 @@ def find_differences(line):
             if path == "error" or (source in OF_DATA and found == [*plain[:2]]):
                 continue
             *expected, _ = observe(line, kind, source, "sim")
-            # In a history, an object that the step has created has the attributes of all ranks.
-            is_object = kind in ("callable", "iterator") or (kind == "dict" and "np." in line)
-            if source == "computed" and is_object:
-                expected[0] = found[0]
             if found != expected:
                 differences.append(f"{kind}, {source}: {path}")
     for source in RECEIVED:

@@ -10,6 +10,7 @@ import pytest
 import dectool
 from dectool import problems, sim, topology
 from dectool._batched import _ragged, _values
+from dectool._experiments.solving.execution._spot_check import SpotCheck
 from dectool.algorithms import Algorithm, State
 from dectool.sim.stacked import Clocks
 from tests.solving import same_records
@@ -109,6 +110,7 @@ def invert(comm, x):
 
 def test_a_function_of_a_common_result_is_computed_once(monkeypatch):
     calls = count_calls(monkeypatch, np.linalg, "inv")
+    monkeypatch.setattr(SpotCheck, "_repeat", lambda *_: None)  # it computes for single ranks
     history = solve(invert)
     assert [type(matrix) for (matrix,) in calls] == [np.ndarray] * 3
     rows = history.state["r"]

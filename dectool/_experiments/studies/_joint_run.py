@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._batched._stops import NotVectorized
+from dectool._batched._stops import Mismatch, NotVectorized
 from dectool._batched._values import Batched, stacked
 from dectool._experiments.solving.arguments._among import Judged, check_measured_rank, judged_by
 from dectool._experiments.solving.arguments._oracle import check_oracle
@@ -156,13 +156,22 @@ class JointRun:
             grad = JointOracle(comm, self._problem, seeds, batch_size, sampler)
             seen = JointView(grad)
         first = self._members[0].algorithm
-        calls = BatchedCalls(plan, self._merge_at, first, comm, seen, options["steps"])
+        calls = BatchedCalls(
+            plan, self._merge_at, first, comm, seen, options["steps"], self._of_row
+        )
         try:
             with closing(calls):
                 self._take_steps(schedule, comm, grad, calls)
+        except Mismatch:  # even the members that have ended may be wrong
+            self.records = [member.create_records(self._judged) for member in self._members]
+            raise
         except NotVectorized:
             self._measure()
             raise
+
+    def _of_row(self, row: int) -> Algorithm:
+        """Return a row's own algorithm in the present step."""
+        return self._current[int(self._variants[row])]
 
     def _merge_at(self, k: int) -> Algorithm:
         """Return the one algorithm that stands for all members in a step."""

@@ -15,12 +15,12 @@ from dectool._batched._stops import TALLY, NotVectorized
 from dectool._batched._values import RUNNING_RANK, Batched, combine, list_by_rank, stacked
 from dectool._experiments.solving.execution._blocks import Opaque
 from dectool._experiments.solving.execution._by_rank import DataByRank
+from dectool._experiments.solving.execution._per_rank import call_per_rank
 from dectool._experiments.solving.execution._subset import SubsetClock, SubsetOracle
 from dectool._experiments.solving.execution._vectorize import (
     BatchedPayload,
     VectorizedCommunicator,
     VectorizedOracle,
-    call_per_rank,
     describe_member,
     name_options,
 )
@@ -50,6 +50,7 @@ class Services:
         comm: The communicator of all rows.
         oracle: Their oracle.
         data: The variables that are replaced during a step.
+        outer: The ids of the objects that the code refers to outside of its calls.
         batches_draws: Whether the arrays from a shared generator are batched, for ``rank in a``.
 
     Attributes:
@@ -57,12 +58,19 @@ class Services:
     """
 
     def __init__(
-        self, comm: Communicator, oracle: SubsetOracle, data: DataByRank, *, batches_draws: bool
+        self,
+        comm: Communicator,
+        oracle: SubsetOracle,
+        data: DataByRank,
+        outer: set[int],
+        *,
+        batches_draws: bool,
     ) -> None:
         self.comm = comm
         self.clock: RowsClock = comm._clock  # type: ignore[assignment]
         self.oracle = oracle
         self.data = data
+        self.outer = outer
         self.batches_draws = batches_draws
         self.every = np.arange(len(oracle.numbers))
         self._vectorized = VectorizedCommunicator(comm)
@@ -183,7 +191,9 @@ class GroupCommunicator:
         ranks = (self._group.rows % services.comm.size).tolist()
         if (tally := TALLY.get()) is not None:
             tally.loops += 3  # nothing is known of the function
-        return services.data.call_plainly(call_per_rank, services.comm, function, ranks)
+        return services.data.call_plainly(
+            call_per_rank, services.comm, function, ranks, services.outer
+        )
 
     def now(self) -> Any:
         """See :meth:`dectool.Communicator.now`."""
@@ -220,14 +230,14 @@ class GroupCommunicator:
         if RUNNING_RANK.get() is not None or type(purpose) is not str:
             raise NotVectorized("asks for a generator in comm.per_rank")
         if number is None:
-            return _Generator(partial(self._draw_shared if shared else self._draw, purpose))
+            return GroupGenerator(partial(self._draw_shared if shared else self._draw, purpose))
         # A numbered generator is new, so a repeated call repeats its draws.
         if not shared:
             return self._select_generators(purpose, int(number))
         first, *others = self._services.clock.list_shared(purpose, int(number))
         if not others:
             return first
-        return _Generator(lambda *call: self._by_run(_draw_from([first, *others], *call)))
+        return GroupGenerator(lambda *call: self._by_run(_draw_from([first, *others], *call)))
 
     def _select_generators(self, purpose: str, number: int | None) -> Batched:
         generators = self._services.comm.rng(purpose, number)._generators
@@ -266,7 +276,7 @@ def _draw_from(generators: list[Any], method: str, args: Any, options: Any) -> l
 
 
 @final
-class _Generator:
+class GroupGenerator:
     """Passes the name and the arguments of each draw to a function."""
 
     def __init__(self, draw: Callable[[str, Any, Any], Any]) -> None:
