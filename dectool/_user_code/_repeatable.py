@@ -6,6 +6,7 @@ may do anything else, such as log, write a file or advance an iterator, is not c
 
 from __future__ import annotations
 
+import array
 import io
 import re
 import sys
@@ -21,26 +22,36 @@ from typing import Any, cast, final
 import numpy as np
 
 from dectool._batched._values import Batched
-from dectool._user_code._code import is_user_module, list_codes, list_instructions, names_in
+from dectool._user_code._code import (
+    globals_in,
+    is_user_module,
+    list_codes,
+    list_instructions,
+    names_in,
+)
 from dectool._user_code._effects import find_data
 from dectool._user_code._undo import _is_tensor, prepare_undo
 
 _PACKAGES = frozenset({
-    "__future__", "abc", "argparse", "bisect", "builtins", "cmath", "collections", "contextlib",
-    "copy", "dataclasses", "decimal", "dectool", "enum", "fractions", "functools", "heapq",
-    "itertools", "json", "math", "networkx", "numbers", "numpy", "operator", "pickle", "re",
-    "scipy", "sklearn", "statistics", "string", "struct", "sys", "torch", "types", "typing",
-    "warnings", "weakref", "zlib",
+    "__future__", "abc", "argparse", "array", "bisect", "builtins", "cmath", "collections",
+    "contextlib", "copy", "dataclasses", "decimal", "dectool", "enum", "fractions", "functools",
+    "heapq", "inspect", "itertools", "json", "math", "networkx", "numbers", "numpy",
+    "operator", "pickle", "re", "scipy", "sklearn", "statistics", "string", "struct", "sys",
+    "torch", "types", "typing", "warnings", "weakref", "zlib",
 })  # fmt: skip
 """Packages whose functions have no lasting effect, unless ``_EFFECTS`` matches their names."""
 _EFFECTS = re.compile(
-    r"save(z|z_compressed|txt|mat|_npz)?|dump|dump_\w+_file|\w*(write|Writer)\w*(?<!writeable)|"
-    r"(open_)?memmap|open|(to|from_|netcdf_)file|export|draw(_\w+)?|fetch_\w+|hub|distributed|"
-    r"input|breakpoint|exec|eval|globals|__import__|modules|stdin|__std\w+__|disp|iprint|checkpoint"
+    r"save(z|z_compressed|txt|mat|_npz)?|dump|dump_\w+_file|(mm|hb_)?write(lines|_\w+)?|\w*Writer|"
+    r"(open_)?memmap|open|(to|from_|netcdf_)file|export|draw_networkx\w*|fetch_\w+|hub|"
+    r"distributed|modules|stdin|__std\w+__"
 )
+_KEYWORDS = frozenset({"checkpoint", "disp", "iprint"})
+"""The options with which a solver writes a file, or prints from native code."""
+_BUILTINS = frozenset({"__import__", "breakpoint", "eval", "exec", "globals", "input"})
+"""The built-in functions whose effects are unknown."""
 _HIDDEN_STATE = (
-    io.IOBase, Iterator, bytearray, memoryview, np.memmap, Batched, np.random.BitGenerator,
-    np.random.RandomState, np.random.SeedSequence,
+    io.IOBase, Iterator, array.array, bytearray, memoryview, np.memmap, Batched,
+    np.random.BitGenerator, np.random.RandomState, np.random.SeedSequence,
 )  # fmt: skip
 """What :func:`prepare_undo` cannot restore."""
 _OF_THE_RUN = ("dectool._experiments.", "dectool.communicator.", "dectool.problems._oracle")
@@ -103,9 +114,11 @@ def _list_imports(code: CodeType) -> list[str]:
 @lru_cache(1024)
 def _names_effect(code: CodeType) -> bool:
     constants = [value for part in list_codes(code) for value in part.co_consts]
+    texts = [value for value in constants if type(value) is str]
     keywords = [word for value in constants if type(value) is tuple for word in value]
-    words = (word for word in (*names_in(code), *constants, *keywords) if type(word) is str)
-    return any(map(_EFFECTS.fullmatch, words))
+    if _BUILTINS.intersection(globals_in(code)) or _KEYWORDS.intersection([*texts, *keywords]):
+        return True
+    return any(map(_EFFECTS.fullmatch, (*names_in(code), *texts)))
 
 
 def _is_known(module: str) -> bool:

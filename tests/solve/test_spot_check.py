@@ -366,6 +366,15 @@ def test_a_right_step_passes(overlaps, repeated):
     assert repeated[-1][1] == ("step 2" if overlaps else "step 12")
 
 
+def test_words_that_only_resemble_an_effect_leave_a_step_checked():
+    def draw(comm):
+        mask = np.ones(1)
+        mask.setflags(write=False)
+        return mask.flags.writeable + comm.rng("input").random()
+
+    assert solve_as_on_sim(lambda comm, x, k: draw(comm))["checked"]
+
+
 def test_a_step_with_pytorch_is_checked():
     torch = pytest.importorskip("torch")
     weights = torch.arange(3.0)
