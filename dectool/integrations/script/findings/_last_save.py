@@ -111,7 +111,8 @@ def watch_save(
     global _is_listening
     rank = _state.rank
     with _clock.pause_timing():
-        is_current = rank and not rank.comm.rejoining and _match(value, _find_steppers(rank))
+        steppers = _find_steppers(rank) if rank and not rank.comm.rejoining else []
+        is_current = steppers and _match(value, steppers)
     if not is_current:
         yield
         return
