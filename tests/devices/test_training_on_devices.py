@@ -96,6 +96,24 @@ def test_a_model_of_several_pieces(devices, compressor):
     check_bits(devices, program, n=2)
 
 
+@pytest.mark.parametrize("factor", [0.0, 0.7])
+def test_an_edit_through_data_is_refused_unless_it_zeroes_the_gradient(devices, factor):
+    def program(comm):
+        model, optimizer, x, _ = trainer(comm, "gpu", optim.AllReduce())
+        try:
+            for k in range(8):
+                optimizer.zero_grad()
+                model(x).sum().backward()
+                next(model.parameters()).grad.data.mul_(factor if k > 2 else 1.0)
+                optimizer.step()
+                next(model.parameters()).sum().item()  # the device catches up
+        except dectool.errors.UnsupportedOperation as error:
+            return "modified before" in str(error)
+        return False
+
+    assert devices.run(program, n=2).values == [bool(factor)] * 2
+
+
 @pytest.mark.parametrize("strategy", [*WITHOUT_THE_HOST, optim.DiLoCo(1)], ids=repr)
 def test_the_host_never_waits_for_the_device(devices, strategy):
     def program(comm):

@@ -17,7 +17,7 @@ from dectool.communicator.arrays._devices import device_arrays
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._lifecycle import Lifecycle
 from dectool.optim._engine._scaling import LossScale
-from dectool.optim._params._checksums import sum_of_bits
+from dectool.optim._params._checksums import ChangeGuard, sum_of_bits
 from dectool.optim._params._parameters import parameters_of
 from dectool.optim._pipeline._float16 import is_float16, scale_errors, sends_float16_gradients
 from dectool.optim._replica import Replica
@@ -58,6 +58,7 @@ class GradientSync:
         # backward pass left it, and the version counter of each gradient storage, by its address.
         self._baselines: dict[torch.Tensor, tuple[int, Any]] = {}
         self._versions: dict[int, int] = {}
+        self._guard = ChangeGuard()
         self._averages = 0
         self._has_average = averages_gradients(strategy)
         # Edits matter only if the average comes at the step. Buckets check for them on their own.
@@ -219,19 +220,38 @@ class GradientSync:
     def _reads_values(self) -> bool:
         """Return whether checksums are taken, which also show an edit through ``.data``.
 
-        Comparing them waits for a GPU, so there it happens after 0, 1, 2, 4, ... averages.
+        On a GPU they cost kernel launches, so there it happens after 0, 1, 2, 4, ... averages.
         """
         if not self._r.on_device:
             return True
         return self._averages.bit_count() <= 1 and not device_arrays().is_capturing("torch")
 
     def _was_edited(self, gradient: torch.Tensor, address: int, checksum: Any) -> bool:
-        """Return whether a gradient's address, version or checksum differs from its baseline."""
+        """Return whether a gradient's address, version or checksum on a CPU has changed."""
         if gradient.layout != torch.strided or gradient.data_ptr() != address:
             return True
         if self._versions.get(gradient.untyped_storage().data_ptr()) != version(gradient):
             return True
-        return checksum is not None and self._reads_values() and sum_of_bits(gradient) != checksum
+        return not self._r.on_device and sum_of_bits(gradient) != checksum
+
+    def _compare_on_device(self) -> None:
+        """Start to compare the checksums on a GPU, and raise if an earlier comparison failed."""
+        sums = []
+        gradients = []
+        for parameter, (_, checksum) in self._baselines.items():
+            if (gradient := parameter.grad) is not None and isinstance(checksum, torch.Tensor):
+                # A gradient that was only zeroed has the checksum of its zeros.
+                sums.append(torch.where(gradient.any(), checksum, sum_of_bits(gradient)))
+                gradients.append(gradient)
+        self._guard.check(sums, gradients, lambda _: self._describe_edit())
+
+    def _describe_edit(self) -> str:
+        return (
+            f"gradients were modified before {self._strategy.name} averaged them, for example by "
+            "clip_grad_norm_. To modify the mean, as DistributedDataParallel does, call "
+            'optimizer.synchronize() first, or pass sync="backward" to DistributedOptimizer; to '
+            'modify each rank\'s own gradient, pass sync="step"'
+        )
 
     def accept_edits(self) -> None:
         """Record the current gradients as the baseline of :meth:`check_edits`."""
@@ -249,9 +269,6 @@ class GradientSync:
         for parameter, baseline in self._baselines.items():
             gradient = parameter.grad
             if gradient is not None and self._was_edited(gradient, *baseline) and gradient.any():
-                raise UnsupportedOperation(
-                    f"gradients were modified before {self._strategy.name} averaged them, for "
-                    "example by clip_grad_norm_. To modify the mean, as DistributedDataParallel "
-                    'does, call optimizer.synchronize() first, or pass sync="backward" to '
-                    'DistributedOptimizer; to modify each rank\'s own gradient, pass sync="step"'
-                )
+                raise UnsupportedOperation(self._describe_edit())
+        if self._baselines and self._r.on_device and not device_arrays().is_capturing("torch"):
+            self._compare_on_device()
