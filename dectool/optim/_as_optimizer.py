@@ -61,7 +61,7 @@ class AsOptimizer(ByAlgorithm):
     def step(self, r: Replica, s: State) -> State:
         """Pass the gradient to the algorithm, and run it until it asks again."""
         r.compute()
-        # The edit cannot be adopted: the step under way may have sent or copied its iterate.
+        # The edit cannot be adopted: the running step may have sent or copied its iterate.
         if s.dialogue.finds_edit():
             raise UnsupportedOperation(
                 f"the weights were changed between two steps, but {self.name} continues from its "

@@ -157,7 +157,8 @@ class SpotCheck:
         rows += self._roles.choose(rows, _RARE_ROWS)
         middle = max(rows[0] - 1 - self._rows // 4 * 2, 0)  # it has the other parity
         has_middle = self.calls <= 2 and middle not in rows
-        rows += [middle] * has_middle
+        if has_middle:
+            rows.append(middle)
         kept = {tape.row: tape for tape in self._tapes if tape.is_usable and tape.row in rows}
         self._tapes = [tape for tape in self._tapes if tape.row not in kept]
         self.close()
