@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 Channel = Literal["this process", "parent or child", "communicator", "script store", "executor"]
 """Why only the user's own processes can have written the data.
 
-- ``"this process"``: it has pickled them itself.
+- ``"this process"``: it has pickled them itself; if they come back from a file, a hash shows that.
 - ``"parent or child"``: an inherited pipe, socket pair or file, or the streams of ``mpiexec``.
 - ``"communicator"``: a message of a rank. The elastic backend admits ranks by its token, and MPI by
   its launcher.
@@ -66,10 +66,10 @@ def create_unpickler(file: IO[bytes], channel: Channel) -> pickle.Unpickler:
     return pickle.Unpickler(file)
 
 
-def unpickle_tensors(data: bytes, channel: Channel) -> Any:
-    """Return the object that ``torch.save`` has written, with its tensors on the CPU."""
+def unpickle_tensors(data: bytes, channel: Channel, device: str | None = "cpu") -> Any:
+    """Return the object that ``torch.save`` has written; ``device=None`` keeps its tensors' own."""
     torch = require("torch", extra="torch", purpose="a broadcast of objects")
-    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
+    return torch.load(io.BytesIO(data), map_location=device, weights_only=False)
 
 
 def unmarshal_code(data: bytes, channel: Channel) -> CodeType:

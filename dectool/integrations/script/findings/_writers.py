@@ -6,7 +6,6 @@ are saved, and ``_last_save`` how to repeat the save.
 
 from __future__ import annotations
 
-import io
 from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -15,6 +14,7 @@ import torch
 
 from dectool._training._script_patches import MODEL_WRITERS, PLANNERS
 from dectool._training.replay._file_routes import locate
+from dectool._utils._unpickling import unpickle_tensors
 from dectool.communicator import _ambient, when_imported
 from dectool.errors import UnsupportedOperation
 from dectool.integrations.script import _state
@@ -84,7 +84,8 @@ def _watch_state_dict() -> None:
 
 def install() -> None:
     """Watch the functions that write models."""
-    _watch(torch, "save", lambda content: torch.load(io.BytesIO(content), weights_only=False))
+    # `_last_save` passes only bytes that have the SHA-256 of this process's own save.
+    _watch(torch, "save", lambda content: unpickle_tensors(content, "this process", device=None))
     _watch_state_dict()
     _ambient.after_update.append(_last_save.note_update)
     when_imported(PLANNERS, _watch_planner)
