@@ -196,7 +196,8 @@ def _read_contents(value: Any) -> dict[Any, Any]:
     if issubclass(kind, dict):
         return dict(itertools.islice(value.items(), _LARGEST))
     if issubclass(kind, _CONTAINERS):
-        return dict(itertools.islice(enumerate(value), max(0, len(value) - _LARGEST), None))
+        start = max(0, len(value) - _LARGEST)
+        return dict(enumerate(itertools.islice(value, start, None), start))
     return _read_attributes(value) if _has_users_attributes(value) else {}
 
 

@@ -37,7 +37,9 @@ def compile_source(source: bytes) -> CodeType:
 def list_imports(code: CodeType, package: str | None) -> tuple[str, ...]:
     """Return the dotted names that import statements mention, which need not all be modules."""
     names: list[str] = []
-    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    # Disassembling is slow, and most functions import nothing.
+    decoded = dis.get_instructions(code) if dis.opmap["IMPORT_NAME"] in code.co_code else ()
+    steps = [step for step in decoded if step.opname != "EXTENDED_ARG"]
     for level, members, step in zip(steps, steps[1:], steps[2:], strict=False):
         if step.opname == "IMPORT_NAME":
             with suppress(ImportError):
