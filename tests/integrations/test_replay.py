@@ -51,7 +51,7 @@ def rank(tmp_path, monkeypatch):
             files.update()
 
     state.restart, state.train = restart, lambda: _file_routes.begin_pass(True)
-    monkeypatch.setattr(_file_routes, "_install", _file_routes._install.__wrapped__)
+    monkeypatch.setattr(_file_routes, "install", _file_routes.install.__wrapped__)
     monkeypatch.setattr(_file_routes, "_follow_backward", lambda torch: None)
     monkeypatch.delitem(_file_routes._ROUTES, "cv2")
     # What cffi puts there for a library: it claims to be a module, and has no dict.

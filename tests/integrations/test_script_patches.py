@@ -27,7 +27,7 @@ def find_unlisted():
 
 snapshot = Snapshot("torch", "safetensors", "builtins", "datetime", "os", "shutil", "time")
 _rank.prepare(_state.Options("", cuda_is_cpu=True, curve=True, zeros=_clock.read_zeros()))
-_file_routes._install()
+_file_routes.install()
 unlisted = find_unlisted()
 _training.replace_ddp()  # from here on, DDP's path leads to another class
 _sharding.install()

@@ -470,7 +470,12 @@ def _follow_backward(torch: Any) -> None:
 
 
 @functools.cache
-def _install() -> None:
+def install() -> None:
+    """Replace the functions, which act as the originals until the calls are routed.
+
+    It takes the ``id`` of every global variable of every module, which is an audit event. So call
+    it before an audit hook is added, and before the ranks are forked.
+    """
     when_imported("torch", _follow_backward)
     for module, places in _NATIVE_METHODS.items():
         for place in places:
@@ -502,5 +507,5 @@ def routed(files: DryFiles) -> Iterator[None]:
 def route_until_exit(files: DryFiles) -> None:
     """Route this process's calls until it ends."""
     global active
-    _install()
+    install()
     active = files

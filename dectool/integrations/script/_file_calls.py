@@ -45,6 +45,7 @@ def divert_all(options: _state.Options, *, shares_new: bool) -> _workspace.FileW
     """
     isolation = options.isolation
     assert isolation is not None
+    _file_routes.install()  # before the audit hook
     watch = _workspace.FileWatch(isolation.directory, isolation.roots, isolation.started)
     _workspace.active = watch
     when_imported("torch", watch.checkpoints.watch_training)

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, cast, final
 from dectool._runtime._init import torchrun_variables
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._port import serve_on_loopback
+from dectool._training.replay import _file_routes
 from dectool._utils._torch_versions import noting_untested_torch
 from dectool.communicator import Communicator, _ambient, _shelter, _stop, when_imported
 from dectool.communicator._step_counts import get_counter
@@ -74,6 +75,8 @@ def prepare_simulated(options: Options, file: Path) -> Callable[..., Observed]:
         prepare(options)
         _source.preload(file, _find_root(options), options.compat)
         _is_preloaded = True
+    if options.isolation is not None:
+        _file_routes.install()
     if _patched and options.cuda_is_cpu:
         from dectool.integrations.script.gpu._runtime import memory
 

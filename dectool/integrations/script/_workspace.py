@@ -135,7 +135,8 @@ class FileWatch:
         self.checkpoints = CheckpointWatch(self._run, roots, started)
         self._variables: dict[str, str] = {}
         VariableWatch(self._variables.__setitem__, set()).__enter__()
-        sys.addaudithook(self._audit)
+        # Not the bound method, whose calls as a hook take twice as long.
+        sys.addaudithook(lambda event, args: self._audit(event, args))
 
     def _audit(self, event: str, args: tuple[Any, ...]) -> None:
         """Note the files that are read, and protect the user's from writes; an audit hook."""
