@@ -52,6 +52,7 @@ class TorchModes:
 
         self._torch = torch
         self._compat = _torch_compat
+        self._backward = _torch_compat.graph_task_id()
         self._grad = torch.is_grad_enabled()
         self._inference = torch.is_inference_mode_enabled()
         self._dtype = torch.get_default_dtype()
@@ -91,9 +92,16 @@ class TorchModes:
         """Restore the caller's modes; return those of the rank, if it has any.
 
         Raises:
-            BackendError: The rank is inside a function that ``torch.func`` transforms.
+            BackendError: The rank is inside a backward pass, or a function that ``torch.func``
+                transforms.
         """
         torch, compat = self._torch, self._compat
+        if compat.graph_task_id() != self._backward:
+            raise BackendError(
+                "on backend 'sim', a hook or an autograd.Function cannot wait for other ranks in a "
+                "backward pass; call the operation itself inside comm.differentiable(), or use "
+                "backend='sim-processes'"
+            )
         if (
             torch.is_grad_enabled() is self._grad
             and torch.is_inference_mode_enabled() is self._inference

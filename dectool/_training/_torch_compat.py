@@ -17,6 +17,7 @@ from torch.utils import _device, _python_dispatch
 
 from dectool._training import _script_patches
 from dectool._utils import _patches
+from dectool._utils._torch_compat import RUN_BACKWARD, walk_nodes
 from dectool.errors import UnsupportedOperation
 
 REPLICATE_MODULE = "torch.distributed._composable.replicate"
@@ -64,10 +65,6 @@ def list_tensors(root: torch.nn.Module, kind: Literal["parameters", "buffers"]) 
 
 
 # -- autograd ----------------------------------------------------------------------------------
-
-RUN_BACKWARD = "_engine_run_backward"
-"""Name of the Python function through which every backward pass enters the autograd engine."""
-
 
 copy_all: Callable[..., object] = torch._foreach_copy_
 """Copy each tensor of the second list to that of the first, on a GPU in one kernel."""
@@ -118,20 +115,7 @@ next_node_number: Callable[[], int] = _autograd._get_sequence_nr
 
 def find_node_numbers(outputs: Iterable[Any]) -> Iterator[int]:
     """Yield the numbers of the autograd nodes behind some tensors or gradient edges."""
-    return (node._sequence_nr() for node in _find_nodes(outputs))
-
-
-def _find_nodes(outputs: Iterable[Any]) -> Iterator[Any]:
-    roots: list[Any] = [x.grad_fn if isinstance(x, torch.Tensor) else x.node for x in outputs]
-    waiting = [node for node in roots if node is not None]
-    seen = {None, *roots}
-    while waiting:
-        node = waiting.pop()
-        yield node
-        for following, _ in node.next_functions:
-            if following not in seen:
-                seen.add(following)
-                waiting.append(following)
+    return (node._sequence_nr() for node in walk_nodes(outputs))
 
 
 def is_in_running_pass(parameter: torch.Tensor) -> bool:
@@ -147,7 +131,7 @@ def may_start_inner_pass(outputs: Iterable[Any]) -> bool:
 
     Reentrant checkpointing does, and any ``autograd.Function`` from outside PyTorch might.
     """
-    kinds = (getattr(node, "_forward_cls", None) for node in _find_nodes(outputs))
+    kinds = (getattr(node, "_forward_cls", None) for node in walk_nodes(outputs))
     modules = {kind.__module__ for kind in kinds if kind is not None}
     return any(
         name == "torch.utils.checkpoint" or not name.startswith("torch.") for name in modules

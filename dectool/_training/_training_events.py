@@ -24,7 +24,7 @@ from torch.utils.hooks import RemovableHandle
 
 from dectool._training import _torch_compat
 from dectool._utils import _patches
-from dectool._utils._torch_compat import COMPILER, graph_task_id
+from dectool._utils._torch_compat import COMPILER, RUN_BACKWARD, graph_task_id
 from dectool.communicator import when_imported
 
 # -- backward passes ---------------------------------------------------------------------------
@@ -63,7 +63,7 @@ def subscribe_to_backward(subscriber: BackwardSubscriber) -> None:
 
 @functools.cache
 def _patch_autograd_engine() -> None:
-    run_engine = getattr(torch.autograd, _torch_compat.RUN_BACKWARD)
+    run_engine = getattr(torch.autograd, RUN_BACKWARD)
     notify = _notify_backward
 
     def hide_from_compiler(_: ModuleType) -> None:
@@ -73,7 +73,7 @@ def _patch_autograd_engine() -> None:
     # Unlike an optimizer, a backward pass does not need the compiler.
     when_imported(COMPILER, hide_from_compiler)
 
-    @_patches.BACKWARD.replace(torch.autograd, _torch_compat.RUN_BACKWARD)
+    @_patches.BACKWARD.replace(torch.autograd, RUN_BACKWARD)
     def run_backward(roots: Any, *args: Any, **kwargs: Any) -> Any:
         if graph_task_id() != -1:  # a recomputation, inside another pass
             return run_engine(roots, *args, **kwargs)

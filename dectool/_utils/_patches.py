@@ -92,9 +92,11 @@ SAVED_STATE = Patch(
 BACKWARD = Patch(
     ("torch.autograd._engine_run_backward",),
     "Reports the start and end of each backward pass. The autograd engine's own final callback is "
-    "too early, because simulated ranks cannot switch inside the engine.",
+    "too early, because simulated ranks cannot switch inside the engine. For that reason, it also "
+    "moves a simulated rank's pass through an operation to a thread.",
     '`DistributedDataParallel`; `DistributedOptimizer` with `sync="backward"`; '
-    "BlueFog's `init`; any script",
+    "BlueFog's `init`; any script; "
+    '`comm.differentiable()` on `"sim"`',
 )
 UNSCALING = Patch(
     ("torch.amp.GradScaler._unscale_grads_",),

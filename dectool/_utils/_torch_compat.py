@@ -21,6 +21,9 @@ from dectool._utils import _patches
 COMPILER = "torch._dynamo"
 """The module that the first optimizer imports."""
 
+RUN_BACKWARD = "_engine_run_backward"
+"""Name of the Python function through which every backward pass enters the autograd engine."""
+
 _torch: Any = torch
 _autograd: Any = torch._C._autograd
 
@@ -104,6 +107,46 @@ graph_task_id: Callable[[], int] = torch._C._current_graph_task_id
 
 transform_level: Callable[[], int | None] = torch._C._functorch.maybe_current_level
 """Return the nesting level of ``torch.func`` transforms, or ``None`` outside them."""
+
+
+def _get_node(x: Any) -> Any:
+    """Return the autograd node behind a tensor or a ``GradientEdge``, or ``None``."""
+    return x.grad_fn if isinstance(x, torch.Tensor) else getattr(x, "node", None)
+
+
+def walk_nodes(roots: Any, oldest: int = -1) -> Iterator[Any]:
+    """Yield the autograd nodes behind some tensors that are newer than a sequence number."""
+    waiting = [*map(_get_node, roots)]
+    seen = {None}
+    while waiting:
+        node = waiting.pop()
+        if node not in seen and node._sequence_nr() > oldest:
+            yield node
+            seen.add(node)
+            waiting += [following for following, _ in node.next_functions]
+
+
+def reaches(roots: Any, inputs: Any, function: type) -> bool:
+    """Return whether a backward pass from some roots may run a node of an ``autograd.Function``."""
+    # A node that is older than all inputs leads to none. A leaf may be anywhere.
+    ends = [*map(_get_node, inputs)]
+    ages = [end._sequence_nr() if end and end.next_functions else -1 for end in ends]
+    nodes = walk_nodes(roots, min(ages, default=-1))
+    return any(getattr(node, "_forward_cls", None) is function for node in nodes)
+
+
+def adopt_nodes(roots: Any, gradients: Any) -> None:
+    """Number the nodes that a pass in another thread has added, as if this thread had made them.
+
+    The engine runs nodes in the order of these numbers, which each thread counts from 0.
+    """
+    old = {*walk_nodes(roots)}
+    accumulated = [node.variable.grad for node in old if hasattr(node, "variable")]
+    new = {*walk_nodes(gradients or accumulated)} - old
+    leaf = torch.zeros((), requires_grad=True)
+    with torch.enable_grad():
+        for node in sorted(new, key=lambda node: node._sequence_nr()):
+            node._set_sequence_nr(_get_node(-leaf)._sequence_nr())
 
 
 def version(tensor: torch.Tensor) -> int:

@@ -54,14 +54,14 @@ class ExchangeLog:
     def add_operation(self, *, within_node: bool = False) -> None:
         """Note a collective, or an average with explicit peers."""
         if not within_node:
-            self._settle()
+            self.settle()
         elif self.graphs is not None:
             self.graphs.joins_nodes = True
         self._count()
 
     def add_message(self, direction: str, peer: int) -> None:
         """Note a point-to-point message, whose direction is "to" or "from"."""
-        self._settle()
+        self.settle()
         self.unreceived += 1 if direction == "to" else -1
         self._count_transfers({(direction, peer)})
 
@@ -73,7 +73,7 @@ class ExchangeLog:
 
     def add_exchange(self) -> None:
         """Note point-to-point messages that one call sends and receives."""
-        self._settle()
+        self.settle()
         self._begin_transfer()
         self.rounds += 1
 
@@ -85,7 +85,8 @@ class ExchangeLog:
         self.rounds = min(self.rounds, before + 1)
         self._peers.clear()
 
-    def _settle(self) -> None:
+    def settle(self) -> None:
+        """Stop checking whether the graphs connect the ranks, as other messages may."""
         if self.graphs is not None and not self.graphs.is_settled:
             self.graphs.settle()
 

@@ -73,6 +73,7 @@ NOT_VECTORIZED = {
     **dict.fromkeys(("window", "windows"), "its results depend on the order of events"),
     "ibarrier": "only the order of events makes it differ from barrier",
     "buckets": "it ties arrays to the memory of one rank",
+    "differentiable": "each rank has its own autograd graph",
     "steps": "solve counts the steps itself",
     "backend": "the code may depend on the backend",
 }

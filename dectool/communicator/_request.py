@@ -11,6 +11,7 @@ from dectool.communicator import _stop
 from dectool.communicator._exchanges import ExchangeLog
 
 if TYPE_CHECKING:
+    from dectool.communicator.derivatives._scope import Scope
     from dectool.communicator.operations import Operations, Pending
 
 
@@ -22,6 +23,7 @@ class Owner(Protocol):
 
     _operations: Operations
     _exchanges: ExchangeLog
+    _scope: Scope
     _members: tuple[int, ...] | None
     _windows: dict[str, Any]
     _window_suffix: str

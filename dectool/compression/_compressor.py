@@ -69,7 +69,7 @@ class Payload:
         array([ 0., -3.,  0.], dtype=float32)
     """
 
-    __slots__ = ("_stored", "_values", "compressor", "lead", "leaf", "sizes")
+    __slots__ = ("__weakref__", "_stored", "_values", "compressor", "lead", "leaf", "sizes")
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ import torch
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict
 
 from dectool._training import _torch_compat
-from dectool._utils._torch_compat import _saved_tensor_hooks
+from dectool._utils._torch_compat import RUN_BACKWARD, _saved_tensor_hooks
 
 PRIVATE = re.compile(
     r"(?<![.\w])torch(\.\w+)*(\._[a-zA-Z]| import .*\b_[a-zA-Z])"
@@ -87,7 +87,7 @@ def test_the_frame_of_a_backward_pass_is_found():
     x, callers = torch.ones(1, requires_grad=True), []
     x.register_post_accumulate_grad_hook(lambda _: callers.append(sys._getframe(1).f_code.co_name))
     x.sum().backward()
-    assert callers == [_torch_compat.RUN_BACKWARD]
+    assert callers == [RUN_BACKWARD]
 
 
 def test_saved_tensor_hooks_are_swapped_without_a_getter():

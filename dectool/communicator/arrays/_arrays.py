@@ -224,8 +224,13 @@ def _is_extended_float(dtype: np.dtype[Any]) -> bool:
 def _open_torch(torch: Any, x: Any, lead: int) -> tuple[Buffer, Leaf]:
     name = str(x.dtype).removeprefix("torch.")
     shape = tuple(x.shape)
+    count = math.prod(shape[lead:])
+    if torch.autograd.forward_ad.unpack_dual(x).tangent is not None:
+        raise UnsupportedOperation(
+            "got a tensor with a forward-mode tangent, which no operation carries; use backward "
+            "mode inside comm.differentiable(), or pass x.detach()"
+        )
     if x.device.type == "meta":
-        count = int(np.prod(shape[lead:], dtype=np.int64))
         return Phantom((*shape[:lead], count), x.element_size()), Leaf("meta", name, shape[lead:])
     there = lives_on_device(x)
     if x.device.type != "cpu" and not there:
@@ -238,14 +243,14 @@ def _open_torch(torch: Any, x: Any, lead: int) -> tuple[Buffer, Leaf]:
         raise ArgumentTypeError(f"cannot send a {x.layout} tensor; make it dense first")
     if there and name in MOVED:
         return _open_on_device(x, lead)
-    count = int(np.prod(shape[lead:], dtype=np.int64))
     flat = x.detach().resolve_conj().resolve_neg().reshape((*shape[:lead], count)).contiguous()
     try:
         buffer = _tidy((flat.view(torch.uint16) if name == BFLOAT16 else flat).numpy())
     except (TypeError, RuntimeError) as error:
         raise ArgumentTypeError(
             f"cannot send a tensor of dtype {x.dtype}; convert it to a dtype that NumPy supports, "
-            "or to bfloat16, first"
+            "or to bfloat16, first. Inside a transform of torch.func, no tensor can be sent; use "
+            "torch.autograd with comm.differentiable()"
         ) from error
     return buffer, Leaf("torch", name, shape[lead:])
 

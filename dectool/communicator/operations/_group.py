@@ -181,8 +181,8 @@ class GroupMember(Operations):
             raise ContractError(
                 f"rank {self.rank} is at neighbor operation number {mine.sequence}, but received "
                 f"the message that rank {source} sent in operation {other.sequence}; every rank "
-                "must call neighbor operations the same number of times, and each destination "
-                "must list its source"
+                "must call neighbor operations, and run backward passes through them, the same "
+                "number of times, and each destination must list its source"
             )
 
     # -- messages ----------------------------------------------------------------------------------

@@ -44,6 +44,15 @@ class NeighborPlan:
     missing: Any = None
     pair: bool = False
 
+    def swap_weights(self) -> tuple[float, dict[int, float], dict[int, float]]:
+        """Return ``self_weight``, ``src_weights`` and ``dst_weights`` of the transposed average."""
+        weights = [*self.weights]
+        own = 0.0 if self.place is None else weights.pop(self.place)
+        factors = self.factors or [None] * len(self.destinations)
+        pairs = zip(self.destinations, factors, strict=True)
+        sources = {j: 1.0 if factor is None else factor for j, factor in pairs}
+        return own, sources, dict(zip(self.sources, weights, strict=True))
+
 
 def plan_of(topology: Topology, rank: int) -> NeighborPlan:
     """Return the plan of one rank for a topology."""

@@ -20,8 +20,9 @@ import torch
 
 from dectool._training import _torch_compat
 from dectool._training._training_events import BackwardPass, subscribe_to_backward
-from dectool._utils._torch_compat import graph_task_id
+from dectool._utils._torch_compat import RUN_BACKWARD, graph_task_id
 from dectool.communicator import Communicator
+from dectool.errors import UnsupportedOperation
 from dectool.optim._params._hooks import bind_weakly
 from dectool.optim._params._launch_order import LaunchWatch, watch_launches
 
@@ -107,7 +108,7 @@ def _find_outermost_backward(frame: FrameType | None) -> FrameType | None:
     """Return the outermost frame of a stack that calls the autograd engine, if there is one."""
     call = None
     while frame is not None:
-        if frame.f_code.co_name == _torch_compat.RUN_BACKWARD:
+        if frame.f_code.co_name == RUN_BACKWARD:
             call = frame
         frame = frame.f_back
     return call
@@ -300,6 +301,12 @@ class BackwardPasses:
         It reports the start of a pass at its first gradient, reports each gradient unless another
         optimizer owns the parameter, and schedules the end event once per pass.
         """
+        is_other_thread = parameter.is_cpu and threading.get_ident() != self._program_thread
+        if is_other_thread and self._comm.backend == "sim":  # its ranks share this module's state
+            raise UnsupportedOperation(
+                "on backend 'sim', the backward pass of a distributed optimizer or model cannot go "
+                "through an operation of the communicator; use backend='sim-processes'"
+            )
         backward = _tracker.current(self._program_thread)
         events = self._events()
         # An ordered set of the passes whose simulated time is still to be charged.

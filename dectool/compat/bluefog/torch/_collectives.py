@@ -52,7 +52,8 @@ def _variants(
         s = _current()
         s.publish()
         try:
-            call = translate(tensor, *args, **named)
+            # BlueFog's results are constants for autograd.
+            call = translate(tensor.detach() if tensor.requires_grad else tensor, *args, **named)
             if inplace:
                 call = call._replace(finish=functools.partial(_store, tensor))
             if s.timeline is None:
@@ -267,7 +268,7 @@ def neighbor_allreduce(tensor: Any, *, name: str | None = None, **options: Any) 
     s = _current()
     plain = not (options or s.windows or s.timeline or s.graph.weights) and type(tensor) is Tensor
     if plain and tensor.nbytes > _DIVIDED and tensor.is_floating_point() and tensor.is_contiguous():
-        return s.comm.neighbor_allreduce(tensor, s.graph.topology)
+        return s.comm.neighbor_allreduce(tensor.detach(), s.graph.topology)
     return _any_average(tensor, name=name, **options)
 
 

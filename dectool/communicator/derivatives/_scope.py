@@ -1,0 +1,84 @@
+"""Which calls of a communicator autograd must follow. This module does not import PyTorch."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, final
+from weakref import WeakKeyDictionary
+
+import numpy as np
+
+from dectool.communicator.compressed._coded import is_payload
+from dectool.errors import UnsupportedOperation
+
+_COMPRESSED: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""The value that each payload was made of, if that requires grad."""
+
+
+def list_tracked(values: Iterable[Any]) -> list[Any]:
+    """Return the tensors in containers and payloads that require grad; none in no-grad mode."""
+    torch = sys.modules.get("torch")
+    found: list[Any] = []
+    for x in values if torch is not None and torch.is_grad_enabled() else ():
+        if x is None or type(x) is np.ndarray:
+            continue
+        if isinstance(x, (list, tuple, dict)):
+            found += list_tracked(x.values() if isinstance(x, dict) else x)
+        elif isinstance(x, torch.Tensor):  # type: ignore[union-attr]
+            found += [x] if x.requires_grad else []
+        elif _COMPRESSED and is_payload(x):
+            found += _COMPRESSED.get(x, [])
+    return found
+
+
+def note_compressed(x: Any, payload: Any) -> None:
+    """Remember the tensors behind a payload, so that a backward pass cannot bypass them."""
+    if type(x) is not np.ndarray and (tensors := list_tracked([x])):
+        _COMPRESSED[payload] = tensors
+
+
+@final
+class Scope:
+    """Whether a rank is inside ``comm.differentiable()``; its groups share this object."""
+
+    is_open = False
+
+    @contextmanager
+    def set(self, *, is_open: bool) -> Iterator[None]:
+        """Return a block that is inside or outside."""
+        before = self.is_open
+        self.is_open = is_open
+        try:
+            yield
+        finally:
+            self.is_open = before
+
+    def follows(self, *arguments: Any) -> bool:
+        """Return whether a call must go through :func:`record`.
+
+        Inside the block all calls do, so that ranks number them alike if one passes a constant.
+        """
+        return self.is_open or bool(list_tracked(arguments))
+
+    def require_data(self, x: Any, operation: str) -> None:
+        """Raise inside the block if ``x`` requires grad, for an operation that carries data."""
+        if self.is_open and list_tracked([x]):
+            raise UnsupportedOperation(
+                f"{operation} got a tensor that requires grad inside comm.differentiable(), but no "
+                "gradient can flow back through it; pass x.detach(), or use a blocking neighbor "
+                "operation or collective"
+            )
+
+
+def record(operation: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+    """Return the result of a method of ``Communicator``, connected to autograd's graph.
+
+    Args:
+        operation: The unbound method.
+        arguments: Its ``locals()`` on entry.
+    """
+    from dectool.communicator.derivatives import _record
+
+    return _record.record(operation, dict(arguments))
