@@ -85,8 +85,8 @@ __all__ = [
     "topology",
 ]
 
-# Released module paths. They are registered now, because an import that had to find one would
-# replace the function of the same name, such as dectool.run, by the module.
+# Earlier paths of modules, which pickles contain. They are registered now, because an import that
+# had to find one would replace the function of the same name, such as dectool.run, by the module.
 _MOVED = {
     "calibrate": "_experiments._calibrate",
     "cluster": "_runtime._cluster",
@@ -104,7 +104,6 @@ _sys.meta_path.append(_MovedModuleFinder())
 _LAZY = frozenset(
     {
         "algorithms",
-        "cluster",
         "compat",
         "compression",
         "fusion",

@@ -10,23 +10,20 @@ from typing import TYPE_CHECKING, Any, Self, final
 
 from dectool._display._users_traceback import UsersTraceback
 from dectool._runtime._arguments import (
-    check_timeout,
-    checked_variables as checked_variables,
+    checked_variables,
 )
 from dectool._runtime._pool import STALL_TIMEOUT as STALL_TIMEOUT, TIMEOUT as TIMEOUT, BaseCluster
 from dectool._runtime._run import Result, run
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool._utils._system import require_posix
-from dectool.backends import backend_of, names
+from dectool.backends import backend_of
 from dectool.backends._hosts import check_slots, checked_hosts, checked_launcher, slots_of
 from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, BackendError
 
 if TYPE_CHECKING:
     from dectool.backends.mpi import Processes
-
-BACKENDS = names()
 
 
 @final
@@ -198,16 +195,3 @@ class Cluster(BaseCluster):
         if self._processes is None or not self._processes.alive:
             self._processes = Processes(self.n, self._env, self._hosts, self._launcher)
         return self._processes
-
-
-def check_backend(backend: Any) -> None:
-    """Check that the backend supports persistent processes.
-
-    Raises:
-        ArgumentError: The backend is unknown.
-        UnsupportedOperation: The backend is not implemented.
-    """
-    backend_of(backend)
-
-
-checked_seconds = check_timeout  # released as dectool.cluster.checked_seconds

@@ -11,7 +11,7 @@ from dectool._display._users_traceback import UsersTraceback
 from dectool._runtime._arguments import (
     check_program,
     check_timeout,
-    checked_faults as checked_faults,
+    checked_faults,
     checked_local_size,
     checked_model,
     checked_size,
@@ -20,7 +20,7 @@ from dectool._runtime._arguments import (
 from dectool._runtime._pool import STALL_TIMEOUT, TIMEOUT, BaseCluster
 from dectool._utils._checks import check_float, check_int
 from dectool._utils._text import format_size, listing
-from dectool.backends import backend_of, names
+from dectool.backends import backend_of
 from dectool.backends._hosts import Host, check_slots, checked_hosts, checked_launcher, slots_of
 from dectool.communicator import EARLY, Observer, Outcome, Settings, describe_channel
 from dectool.communicator.operations._missing import checked_policy
@@ -30,7 +30,6 @@ from dectool.topology import Schedule, Topology
 from dectool.topology._study_seed import study_seeds
 from dectool.topology.io._argument import convert_topology
 
-BACKENDS = names()
 DETECTION = 0.01
 
 if TYPE_CHECKING:

@@ -10,7 +10,6 @@ from dectool.communicator._job import (
     Settings as Settings,
     StopRun as StopRun,
 )
-from dectool.communicator._one_rank import OneRankCommunicator as OneRankCommunicator
 from dectool.communicator._process_seeds import (
     process_seed as process_seed,
     seeded_process as seeded_process,

@@ -14,9 +14,7 @@ from dectool.kernels._casts import (
 from dectool.kernels._extension import threads
 from dectool.kernels._largest import at_least, largest_places, magnitudes
 from dectool.kernels._levels import (
-    dequantise_levels as dequantise_levels,
     dequantize_levels,
-    quantise_levels as quantise_levels,
     quantize_levels,
 )
 from dectool.kernels._minmax import (

@@ -80,7 +80,3 @@ def _quantize_by_numpy(x: Array, norm: Array, levels: int, uniform: Array) -> Ar
         np.copysign(low, x, out=low)
         low += kind(levels)
     return low
-
-
-quantise_levels, dequantise_levels = quantize_levels, dequantize_levels
-"""Aliases in British spelling."""

@@ -27,9 +27,6 @@ from dectool.optim._data._loader import Loader
 from dectool.optim._engine import _serialization
 from dectool.optim._optimizer import DistributedOptimizer
 
-FORMAT = _manifest.FORMAT
-"""The format version that :func:`save` writes; :func:`load` also reads all earlier ones."""
-
 
 def save(path: str | os.PathLike[str], optimizer: DistributedOptimizer, **others: Any) -> None:
     """Save a checkpoint from which training resumes exactly; every rank must call it.

@@ -12,7 +12,7 @@ import pytest
 
 import dectool
 from dectool import backends, sim, topology
-from dectool.communicator import NeighborPlan, OneRankCommunicator, Operations, Outcome
+from dectool.communicator import NeighborPlan, Operations, Outcome
 from dectool.communicator.operations import FOR_SPEED, ByMessages
 from dectool.communicator.operations._group import GroupMember
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError, UnsupportedOperation
@@ -99,75 +99,6 @@ def test_wrong_registrations_are_refused() -> None:
         dectool.run(len, n=2, backend="thread")
 
 
-class Released(OneRankCommunicator):
-    """A backend as one wrote it before there were operations: a subclass of the communicator."""
-
-    backend = "released"
-
-    def __init__(self, operations: threads.ThreadOperations, settings: Any) -> None:
-        super().__init__(
-            operations.rank, operations.size, seed=settings.seed, local_size=operations.local_size
-        )
-        self._inner = operations
-        self._topology, self._schedule = settings.topology, settings.schedule
-
-    def _post(self, parcel: Any, dest: int, channel: Any) -> None:
-        self._inner.post(parcel, self._world(dest), channel)
-
-    def _expect(self, source: int, channel: Any) -> Any:
-        return self._inner.expect(self._world(source), channel)
-
-    def _await(self, pending: Any) -> list[Any]:
-        return self._inner.wait(pending)
-
-    def _ready(self, pending: Any) -> bool:
-        return self._inner.ready(pending)
-
-    def _background(self, operation: Any) -> Any:
-        twin, _ = self._twin()
-        return self._inner.background(lambda inner: operation(twin))
-
-    def now(self) -> float:
-        return self._inner.clock.now()
-
-    def elapse(self, seconds: float) -> None:
-        self._inner.clock.elapse(self._checked_seconds(seconds))
-
-    @property
-    def bytes_sent(self) -> int:
-        return self._inner.clock.bytes_sent
-
-    def _compute(self, flops: float | None = None) -> None:
-        self._inner.clock.compute(flops)
-
-    def _observe(self, step: int, value: Any) -> None:
-        raise NotImplementedError
-
-
-def test_a_backend_that_subclasses_the_communicator_still_runs(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(threads, "Communicator", Released)
-
-    def program(comm: Any) -> Any:
-        x = np.array([float(comm.rank)])
-        assert isinstance(comm, Released)
-        assert isinstance(comm.node, Released)
-        return [
-            comm.backend,
-            comm.neighbor_allreduce(x)[0],
-            comm.iallreduce(x, "sum").wait()[0],
-            comm.node.allgather(x)[:, 0].tolist(),
-            comm.hierarchical_neighbor_allreduce(x, topology.complete(2))[0],
-            comm.split(comm.rank % 2).broadcast(x)[0],
-            comm.rng("noise").random() == comm.rng("noise", None).random(),
-        ]
-
-    ring = topology.ring(4)
-    result = dectool.run(program, topology=ring, backend="threads", ranks_per_node=2)
-    assert result.values[1] == ["released", 1.0, 6.0, [0.0, 1.0], 1.5, 1.0, False]
-
-
 def subclasses(kind: type) -> Iterator[type]:
     for one in kind.__subclasses__():
         yield one
@@ -184,7 +115,7 @@ def test_backends_override_operations_and_nothing_else() -> None:
     assert {mpi.MPIOperations, ByRows, LoggingOperations} <= set(subclasses(Operations))
     contract = {name for name in vars(Operations) if not name.startswith("_")}
     for kind in subclasses(ByMessages):
-        if not kind.__module__.startswith("dectool.") or "_one_rank" in kind.__module__:
+        if not kind.__module__.startswith("dectool."):
             continue
         own = {name for name in vars(kind) if not name.startswith("__")} - {"_abc_impl"}
         inherited = {name for base in kind.__mro__[1:] for name in vars(base)}
@@ -203,9 +134,7 @@ def test_backends_override_operations_and_nothing_else() -> None:
 def test_no_backend_has_a_communicator_of_its_own() -> None:
     for kind in subclasses(dectool.Communicator):
         if kind.__module__.startswith("dectool."):
-            assert not {n for n in vars(kind) if not n.startswith("_")} - {"backend"} or (
-                kind is OneRankCommunicator
-            ), kind
+            assert not {n for n in vars(kind) if not n.startswith("_")} - {"backend"}, kind
 
 
 def test_every_public_method_stands_in_the_class() -> None:

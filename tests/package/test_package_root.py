@@ -19,7 +19,7 @@ def test_editors_and_dir_know_the_subpackages():
     tree = ast.parse(Path(dectool.__file__).read_text(encoding="utf-8"))
     imports = [node for node in ast.walk(tree) if getattr(node, "module", None) == "dectool"]
     declared = {alias.name for node in imports for alias in node.names}
-    assert dectool._LAZY - {"cluster"} <= declared <= {*dir(dectool)}
+    assert dectool._LAZY <= declared <= {*dir(dectool)}
 
 
 def test_ipython_completes_the_columns_of_a_history():

@@ -50,9 +50,8 @@ from dectool._experiments.studies._solves import (
 from dectool._experiments.studies._storage import hash_optima
 from dectool._experiments.studies._trial import Group, Outcome, Trial
 from dectool._io._lookup import UnreadableError, create_directory, is_directory
-from dectool._runtime._arguments import default_backend
+from dectool._runtime._arguments import checked_faults, default_backend
 from dectool._runtime._pool import BaseCluster
-from dectool._runtime._run import checked_faults
 from dectool._user_code._annotations import read_signature
 from dectool._user_code.hashing._hashing import Unkeyed
 from dectool._utils._checks import check_int, check_seconds

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from itertools import chain, groupby
 from typing import Any, ClassVar, final
 
-import numpy as np
 import torch
 
 from dectool._training._torch_compat import copy_all, foreach
@@ -161,27 +160,3 @@ def _create_codecs(
         return [TensorSigns(n, *tensors) for tensors in zip(z, e, m, strict=True)]
     in_order = not has_native_collectives(r, r.comm)
     return [FusedSigns(n, z, e, m, r.pipeline.constants, in_order=in_order)]
-
-
-def mean_of_signs(comm: Any, z: torch.Tensor, error: Any) -> tuple[Any, Any, Any]:
-    """Return the 1-bit mean of one tensor, this rank's compressed term, and the next error.
-
-    Args:
-        comm: The communicator.
-        z: This rank's values, shape (d,).
-        error: This rank's block of the error of the mean, as a NumPy array; initially 0.
-    """
-    residual = z.clone()
-    mean = torch.empty_like(z)
-    block = server_error(comm, z)
-    # The error has the full length of a block, even where the tensor ends before that. A block
-    # has ⌈d / n⌉ elements, rounded up to a multiple of 8, so that its signs fill whole bytes.
-    next_error = np.zeros(8 * -(-len(z) // (8 * comm.size))) + error
-    block.copy_(torch.from_numpy(next_error[: len(block)]))
-    exchange = SignMean(comm, [[TensorSigns(comm.size, residual, block, mean)]])
-    exchange.wait()
-    exchange.commit()
-    if not z.is_meta:
-        next_error[: len(block)] = block.cpu().double().numpy()
-    # The exchange has left the compression error in `residual`, so the difference is C(z).
-    return mean, z - residual, next_error
