@@ -41,7 +41,6 @@ class ComputeModel(abc.ABC):
 
     def seconds(self, drawn: Any, flops: float | None) -> Any:
         """Convert a sampled value to the duration [s] of a computation of ``flops`` operations."""
-        del flops
         return drawn
 
     @property
@@ -51,7 +50,6 @@ class ComputeModel(abc.ABC):
 
     def gpu(self, rank: int) -> GPU | None:
         """Return the GPU of a rank, which also times its compression and sums, or ``None``."""
-        del rank
         return None
 
     def distribution(self) -> Any:

@@ -99,17 +99,14 @@ class NetworkModel(abc.ABC):
 
     def _seed_transfer(self, get_stream: _Streams) -> Transfer:
         """Return :meth:`transfer` for the single messages of one run."""
-        del get_stream
         return self.transfer
 
     def intake(self, nbytes: float) -> tuple[float, float]:
         """Return how long a message occupies the receiving port, and the gap after it [s]."""
-        del nbytes
         return 0.0, 0.0
 
-    def check_size(self, size: int) -> None:
+    def check_size(self, size: int) -> None:  # noqa: B027
         """Raise if the model's parameters do not match this number of ranks."""
-        del size
 
     def link_seconds(self, nbytes: int, ranks: int) -> np.ndarray[Any, np.dtype[np.float64]]:
         """Return the transfer time of a single message between each pair of ranks.
@@ -393,7 +390,6 @@ class LogGP(NetworkModel):
 
     def transfer(self, source: Any, dest: Any, nbytes: Any, start: Any) -> tuple[Any, Any]:
         """Return when the port may send again and when the first byte arrives."""
-        del source, dest
         return start + max(nbytes - 1, 0) * self.G + self.g, start + self.L
 
     def intake(self, nbytes: float) -> tuple[float, float]:

@@ -83,7 +83,6 @@ def _entry(
     debug: options.Debug = False,
 ) -> None:
     """Decentralized optimization and data parallel training, simulated or on real processes."""
-    del version
     _errors.show_tracebacks(debug)
 
 

@@ -200,7 +200,6 @@ def compare(
 
     Example: dectool compare train.py --network 1Gbps -- --epochs 6
     """
-    del debug
     require("torch", extra="torch", purpose="dectool compare")
     check_detection(detection, fault)
     if output is not None and output.exists() and not output.is_dir():

@@ -170,7 +170,6 @@ def plan(
     The strategies run on meta tensors in the simulator, so no GPU is needed. Example:
     dectool plan llama-2-7b --sites 4 --gpu 8xh100 --uplink 1Gbps --batch 2x4096 --tokens 140B
     """
-    del debug
     torch = require("torch", extra="torch", purpose="dectool plan")
     from dectool.planning import _arguments, _sites
     from dectool.planning._recipe import Recipe

@@ -89,7 +89,6 @@ class BlockTopK(Sparsifier):
 
     def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the indices of the largest magnitudes of each block."""
-        del draw
         n, count = rows.shape
         full = count // self.block * self.block
         blocks = np.ascontiguousarray(rows[:, :full]).reshape(-1, self.block)

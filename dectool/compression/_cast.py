@@ -74,7 +74,6 @@ class Cast(Compressor):
 
     def contraction(self, count: int) -> float:
         """Return 1 - 4**-p."""
-        del count
         return 1.0 - 4.0 ** -_FORMATS[self.dtype][0]
 
     def bound(self, x: Array) -> Array:
@@ -86,11 +85,9 @@ class Cast(Compressor):
         return np.where(size <= largest, rounding, np.inf)
 
     def _size(self, count: int, dtype: str) -> int:
-        del dtype
         return count * _itemsize(self.dtype)
 
     def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
-        del dtype, draw
         n, count = rows.shape
         out = empty_message((n, count * _itemsize(self.dtype)), np.uint8)
         shorter = out.view(_numpy_format(self.dtype))
@@ -102,7 +99,6 @@ class Cast(Compressor):
         return out
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         shorter = unraw(data, _numpy_format(self.dtype))
         if self.dtype in _HALVES:
             return _HALVES[self.dtype][1](shorter).astype(working(dtype), copy=False)

@@ -313,7 +313,6 @@ class Compressor(abc.ABC):
 
     def variance(self, count: int) -> float | None:
         """Return ω for vectors of ``count`` elements, or ``None`` if C is biased."""
-        del count
         return None
 
     @abc.abstractmethod
@@ -414,7 +413,6 @@ class Compressor(abc.ABC):
 
     def _project(self, rows: Array) -> Array | None:
         """Return C(rows) in a new array, if that needs no bytes and has the same payload."""
-        del rows
         return None
 
     def decompress(self, payload: Payload, reference: Any = None) -> Any:
@@ -501,7 +499,6 @@ class Compressor(abc.ABC):
 
     def for_tensor(self, shape: tuple[int, ...]) -> Compressor:
         """Return the compressor that :class:`PerTensor` uses for a tensor of this shape."""
-        del shape
         return self
 
     def check(self, payload: Payload) -> None:
@@ -566,7 +563,6 @@ class Compressor(abc.ABC):
 
     def _wrong(self, row: Array, count: int, dtype: str) -> str:
         """Return an error message if the bytes of a row are invalid, or an empty string."""
-        del row, count, dtype
         return ""
 
     def _open_reference(self, payload: Payload, reference: Any) -> Array:

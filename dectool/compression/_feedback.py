@@ -59,7 +59,6 @@ class ErrorFeedback(StatefulCompressor):
 
     def init_receiver(self, x: Any) -> Memory:
         """Return an empty state."""
-        del x
         return {}
 
     def compress(

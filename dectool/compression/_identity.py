@@ -33,7 +33,6 @@ class Identity(Compressor):
 
     def variance(self, count: int) -> float:
         """Return 0."""
-        del count
         return 0.0
 
     def bound(self, x: Array) -> Array:
@@ -47,9 +46,7 @@ class Identity(Compressor):
         return rows.copy()
 
     def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
-        del draw
         return to_bytes(rows, dtype).copy()
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del count, reference
         return from_bytes(data, dtype).copy()

@@ -174,7 +174,6 @@ class LowRank(Compressor):
         return data, np.stack([right for _, right in factors])
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         left, right = self.unpack(data, count, dtype)
         products = [p @ q.T for p, q in zip(left, right, strict=True)]
         return np.stack([product.reshape(-1)[:count] for product in products])

@@ -102,15 +102,12 @@ class MinMax8(Compressor):
         return min(self.block or count, count)
 
     def _size(self, count: int, dtype: str) -> int:
-        del dtype
         return minmax8_size(count, self._length(count))
 
     def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
-        del draw
         return minmax8_encode(rows, self._length(rows.shape[1]), dtype)
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         return minmax8_decode(data, count, self._length(count), dtype)
 
     def _wrong(self, row: Array, count: int, dtype: str) -> str:

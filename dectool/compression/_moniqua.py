@@ -92,11 +92,9 @@ class Moniqua(Compressor):
         return np.full((*x.shape[:-1], 1), self.error)
 
     def _size(self, count: int, dtype: str) -> int:
-        del dtype
         return packed_size(count, self.bits)
 
     def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
-        del dtype
         n, count = rows.shape
         self._check_range(rows)
         out = np.empty((n, packed_size(count, self.bits)), np.uint8)
@@ -144,6 +142,5 @@ class Moniqua(Compressor):
         return out
 
     def _wrong(self, row: Array, count: int, dtype: str) -> str:
-        del dtype
         good = padding_is_zero(row, count, self.bits)
         return "" if good else "a bit is set after the last code"

@@ -61,7 +61,6 @@ class Natural(Compressor):
 
     def variance(self, count: int) -> float:
         """Return 1/8."""
-        del count
         return 0.125
 
     def bound(self, x: Array) -> Array:
@@ -84,7 +83,6 @@ class Natural(Compressor):
         return out
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         out = np.empty((len(data), count), working(dtype))
         for r, c in tiles(len(data), count):
             high = unpack_from(data[:, count:], r, c, 4 if dtype == "float64" else 1)

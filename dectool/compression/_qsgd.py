@@ -175,7 +175,6 @@ class QSGD(Compressor):
             yield r, c, quantize_levels(rows[r, c], each, self.levels, u)
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         kind = working(dtype)
         head = self._blocks(count) * kind.itemsize
         norms = unraw(data[:, :head], kind)

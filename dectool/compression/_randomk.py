@@ -85,7 +85,6 @@ class RandomK(Sparsifier):
 
     def head_size(self, count: int, many: int) -> int:
         """Return 8, for the seed."""
-        del count, many
         return 8
 
     def factor(self, count: int) -> float:

@@ -63,14 +63,12 @@ class ScaledSign(Compressor):
         return working(dtype).itemsize + packed_size(count, 1)
 
     def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
-        del draw
         head, unit = working(dtype).itemsize, _norms.units(rows)
         out, total = pack_signs(rows, unit, head)
         out[:, :head] = raw(_norms.mean_of(total, unit, rows))
         return out
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         return unpack_signs(data, count, working(dtype).name)
 
     def _wrong(self, row: Array, count: int, dtype: str) -> str:

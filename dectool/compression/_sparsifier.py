@@ -54,7 +54,6 @@ class Sparsifier(Compressor):
 
     def many(self, data: Array, count: int) -> int:
         """Return the number of values in a row's payload; above ``count`` if it is truncated."""
-        del data
         return self.kept(count)
 
     @abc.abstractmethod
@@ -67,12 +66,10 @@ class Sparsifier(Compressor):
 
     def factor(self, count: int) -> float:
         """Return the factor by which the receiver multiplies the values."""
-        del count
         return 1.0
 
     def header_error(self, head: Array, count: int, many: int) -> str:
         """Return an error message if the header of a row is invalid, or an empty string."""
-        del head, count, many
         return ""
 
     wrong_places = header_error  # for ``super().wrong_places``
@@ -103,7 +100,6 @@ class Sparsifier(Compressor):
         ]
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         many = self.many(data[0], count) if len(data) else 0
         head = self.head_size(count, many)
         values = from_bytes(data[:, head:], dtype)
@@ -127,7 +123,6 @@ class WithPlaces(Sparsifier):
 
     def decode_indices(self, head: Array, count: int, many: int) -> Array:
         """Return the indices listed in the headers."""
-        del many
         return read_places(head, count)
 
     def header_error(self, head: Array, count: int, many: int) -> str:
@@ -261,7 +256,6 @@ class Compose(Compressor):
         return [np.concatenate(pair) for pair in zip(heads, bodies, strict=True)]
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         many = self.first.many(data[0], count) if len(data) else 0
         head = self.first.head_size(count, many)
         if not many:

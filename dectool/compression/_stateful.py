@@ -116,24 +116,20 @@ class Stateless(StatefulCompressor):
 
     def init(self, x: Any, *, lead: int | None = None) -> Memory:
         """Return an empty state."""
-        del x, lead
         return {}
 
     def init_receiver(self, x: Any) -> Memory:
         """Return an empty state."""
-        del x
         return {}
 
     def compress(
         self, x: Any, rng: Any, memory: Memory, *, lead: int | None = None
     ) -> tuple[Payload, Memory]:
         """Return the payload of ``x``."""
-        del memory
         return self.inner.compress(x, rng, lead=lead), {}
 
     def decompress(self, payload: Payload, memory: Memory) -> tuple[Any, Memory]:
         """Return the decompressed array."""
-        del memory
         return self.inner.decompress(payload), {}
 
 

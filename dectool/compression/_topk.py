@@ -72,7 +72,6 @@ class TopK(WithPlaces):
 
     def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the indices of the largest magnitudes."""
-        del draw
         places = largest_places(rows, self.kept(rows.shape[1]))
         return write_places(places, rows.shape[1]), places
 
@@ -149,7 +148,6 @@ class Threshold(WithPlaces):
 
     def choose(self, rows: Array, draw: RandomSource) -> tuple[Rows, Rows]:
         """Return the indices of the elements with magnitude at or above the threshold."""
-        del draw
         count = rows.shape[1]
         least = magnitudes(np.array([self.threshold], rows.dtype))[0]
         places = [at_least(row, least)[0] for row in rows]

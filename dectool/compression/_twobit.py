@@ -66,14 +66,12 @@ class TwoBit(Compressor):
         return 2 * working(dtype).itemsize + packed_size(count, 2)
 
     def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
-        del dtype, draw
         large, scales = self._levels(np.abs(rows))
         scales[~np.isfinite(rows).all(axis=1)] = np.nan
         codes = (rows < 0).astype(np.uint8) + 2 * large.astype(np.uint8)
         return np.concatenate([raw(scales), pack(codes, 2)], axis=1)
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
-        del reference
         head = 2 * working(dtype).itemsize
         scales = unraw(data[:, :head], working(dtype))
         codes = unpack(data[:, head:], count, 2)

@@ -75,7 +75,6 @@ class WarmStart(StatefulCompressor):
 
     def init_receiver(self, x: Any) -> Memory:
         """Return an empty state."""
-        del x
         return {}
 
     def compress(
@@ -100,7 +99,6 @@ class WarmStart(StatefulCompressor):
 
     def decompress(self, payload: Payload, memory: Memory) -> tuple[Any, Memory]:
         """Return the product of the factors."""
-        del memory
         return self.inner.decompress(payload), {}
 
 

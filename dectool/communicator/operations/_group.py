@@ -204,7 +204,6 @@ class GroupMember(Operations):
             mine: A message whose buffers are where those of all ranks are; by it a rank without
                 neighbors knows that devices are to be connected.
         """
-        del mine
         for dest, message in sends:
             self.post(message, dest, channel)
         return [self.expect(source, channel) for source, _ in likes]

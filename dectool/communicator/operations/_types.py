@@ -99,7 +99,6 @@ class Clock(abc.ABC):
 
         For all ranks at once, the result may have shape (n,). It is 0 without a compute model.
         """
-        del flops
         return 0.0
 
     def begin_forward(self, flops: float | None) -> None:  # noqa: B027 (a hint)
@@ -122,7 +121,6 @@ class Clock(abc.ABC):
 
     def spend_on(self, compressor: Compressor, what: str, nbytes: Any) -> None:
         """Do :meth:`spend` for a compressor, which may have its own modeled speed."""
-        del compressor
         self.spend(what, nbytes)
 
     def rng(self, purpose: str, number: int | None = None) -> Any:

@@ -315,7 +315,6 @@ class Store(abc.ABC):
 
     def read_at_once(self, source: int, into: Sequence[Buffer]) -> bool:
         """Copy a source's own value to buffers, if that beats :meth:`read`; return whether so."""
-        del source, into
         return False
 
     def on_answer(self) -> None:  # noqa: B027
