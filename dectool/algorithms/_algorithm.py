@@ -75,6 +75,9 @@ class Gradient(Protocol):
     def hessian(self, x: Any) -> Any:
         """Return the Hessian of f_i at x, shape (d, d)."""
 
+    def hvp(self, x: Any, v: Any, batch: Any = None) -> Any:
+        """Return the Hessian of f_i at x times v, on a minibatch or on the whole shard."""
+
     def of(self, problem: Any, batch_size: int | None = None) -> Gradient:
         """Return the oracle of a second problem."""
 

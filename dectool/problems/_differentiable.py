@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, cast, final
 
 import numpy as np
@@ -14,6 +15,7 @@ from dectool._utils._optional import require
 from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._overrides import checked_result
+from dectool.problems._products import backward_twice
 
 
 @final
@@ -75,17 +77,20 @@ class Differentiable:
         result = self.call(self._function, x, arguments)
         return checked_result(self._name, np.mean(result) if np.ndim(result) == 1 else result, ())
 
-    def gradient(self, x: Any, arguments: Sequence[Any] = ()) -> Any:
-        """Return the gradient at x, in its shape."""
+    def gradient(self, x: Any, arguments: Sequence[Any] = (), v: Any = None) -> Any:
+        """Return the gradient at x, in its shape; autograd may instead give the Hessian times v."""
         if self._grad is not None:
             return checked_result("grad", self.call(self._grad, x, arguments), x.shape)
         import torch
 
         with torch.enable_grad():
             point = _copy_to_tensor(x).requires_grad_()
-            value = self._call_in_torch(self._function, point, arguments).mean()
-            (slope,) = torch.autograd.grad(value, point)
-        return _to_array(slope, x)
+            loss = partial(self._call_in_torch, self._function, point, arguments)
+            if v is None:
+                (point.grad,) = torch.autograd.grad(loss().mean(), point)
+            else:
+                backward_twice(loss, [point], [_copy_to_tensor(v.reshape(x.shape))])
+        return _to_array(point.grad, x)
 
     def check(
         self, shape: tuple[int, ...], arguments: Sequence[Any] = (), *, compare: bool = True

@@ -680,6 +680,9 @@ class Problem(CacheOwner, ABC):
         """Return the Hessians (k, batch, dim, dim)."""
         return difference_hessians(self, X, rows)
 
+    def _products(self, X: FloatArray, V: FloatArray, rows: Rows, chosen: IndexArray | None) -> Any:
+        """Return the Hessians at X times V, as ``products_of`` does; ``None`` for differences."""
+
     def _curvature(self) -> Curvature:
         """Return L, L_max, mu and, if known, mu_min."""
         raise NotImplementedError

@@ -74,6 +74,10 @@ class _ProbingOracle(Oracle):
     def layers(self, x: Any) -> dict[str, Any]:
         return Oracle(self._comm, self._owner.problem).layers(x)
 
+    def hvp(self, x: Any, v: Any, batch: Any = None) -> Any:
+        """Return the product of the original problem, since the model's does not vary with x."""
+        return Oracle(self._comm, self._owner.problem).hvp(x, v, batch)
+
     def sample(self, size: int | None = None) -> Batch:
         if size is not None:
             self._refuse_samples()

@@ -416,6 +416,7 @@ class AlgorithmCoroutine:
             "per_sample",
             "value",
             "hessian",
+            "hvp",
             "of",
         ):
             raise AttributeError(name)

@@ -151,7 +151,7 @@ class Among(Problem):
 
         def product(x: Vector, v: Vector) -> Vector:
             X, V = (np.repeat(u.reshape(1, 1, -1), self.size, axis=0) for u in (x, v))
-            return np.asarray(whole._products(X, V, self._chosen).mean(axis=0)[0])
+            return np.asarray(whole._products(X, V, self._chosen, None).mean(axis=0)[0])
 
         return product
 

@@ -57,6 +57,9 @@ class Averaging(Problem):
         (v,) = self._v.take(rows, X)
         return X - v[:, None]
 
+    def _products(self, X: FloatArray, V: FloatArray, rows: Rows, chosen: object) -> FloatArray:
+        return V.copy()
+
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         return np.broadcast_to(np.eye(self.dim, dtype=X.dtype), (*X.shape, self.dim)).copy()
 

@@ -88,7 +88,8 @@ def from_functions(
         shape: Shape of x.
         grad: Gradient of ``loss``, with the same arguments.
         hessian: Hessian of ``loss``, (dim, dim), with the same arguments; default: finite
-            differences. Only proximal methods, the optimum and :mod:`dectool.theory` use it.
+            differences. ``grad.hessian``, ``grad.hvp``, proximal methods, the optimum and
+            :mod:`dectool.theory` use it.
         optimum: The minimizer, if known; runs then record the gap and the distance.
         curvature: Smoothness and strong convexity constants, for ``Algorithm.for_problem``.
         n: Number of ranks; required unless ``data`` is a sequence of shards.
@@ -302,7 +303,14 @@ class FromFunctions(FiniteSum):
         _ = self._is_mean
         return self._evaluate(self._loss.gradient, X, rows, chosen, (self.dim,))
 
-    def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
+    def _products(self, X: FloatArray, V: FloatArray, rows: Rows, chosen: IndexArray | None) -> Any:
+        _ = chosen is None or self._is_mean
+        if self._hessian is not None:
+            return np.vecdot(self._hessians(X, rows, chosen), V[:, :, None])
+        loop = partial(self._loop_over_ranks, self._loss.gradient, rows, chosen, (self.dim,))
+        return loop(X, V) if self._loss._grad is None else None
+
+    def _hessians(self, X: FloatArray, rows: Rows, chosen: IndexArray | None = None) -> FloatArray:
         given, square = self._hessian, (self.dim, self.dim)
         if given is None:
             return super()._hessians(X, rows)
@@ -310,7 +318,7 @@ class FromFunctions(FiniteSum):
         def hessian(x: Any, arguments: Sequence[Any]) -> Any:
             return checked_result("hessian", self._loss.call(given, x, arguments), square)
 
-        return self._evaluate(hessian, X, rows, None, square)
+        return self._evaluate(hessian, X, rows, chosen, square)
 
     @cached_property
     def _is_mean(self) -> bool:
@@ -371,11 +379,12 @@ class FromFunctions(FiniteSum):
 
     def _loop_over_ranks(
         self,
-        function: Callable[[Any, Sequence[Any]], Any],
+        function: Callable[..., Any],
         rows: Rows,
         chosen: IndexArray | None,
         shape: tuple[int, ...],
         X: FloatArray,
+        V: Any = None,
     ) -> FloatArray:
         found = zeros_on(X, (*X.shape[:2], *shape))
         points, places = X.reshape(*X.shape[:2], *self._shape), range(X.shape[1])
@@ -384,7 +393,8 @@ class FromFunctions(FiniteSum):
                 continue
             arguments = self._arguments(rank, X, None if chosen is None else chosen[j])
             for place in places:
-                found[j, place] = function(points[j, place], arguments).reshape(shape)
+                v = () if V is None else (V[j, place],)
+                found[j, place] = function(points[j, place], arguments, *v).reshape(shape)
         return found
 
     def _arguments(self, rank: int, like: Any, chosen: Any = None) -> Sequence[Any]:

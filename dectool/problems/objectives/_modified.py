@@ -21,6 +21,7 @@ from dectool.problems._overrides import (
     values_of,
 )
 from dectool.problems._problem import MODIFIERS, Curvature, Problem
+from dectool.problems._products import differentiate_along, products_of
 from dectool.problems._sampling import Draw, batch_grads_of, batch_values_of
 from dectool.problems.objectives._composite import Composite
 
@@ -102,6 +103,9 @@ class _Modified(FiniteSum):
 
     def _batch_grads(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
         return batch_grads_of(self._base, X, rows, chosen)
+
+    def _products(self, X: FloatArray, V: FloatArray, rows: Rows, chosen: IndexArray | None) -> Any:
+        return products_of(self._base, X, V, rows, chosen)
 
     def _objective(self, X: FloatArray) -> FloatArray:
         return objective_of(self._base, X)
@@ -248,8 +252,22 @@ class Penalized(_Modified):
     def _hessians(self, X: FloatArray, rows: Rows) -> Any:
         if self._own is not None:
             return super()._hessians(X, rows)
-        bends = self._weight * (2.0 - 6.0 * X * X) / (1.0 + X * X) ** 3
+        bends = self._compute_bends(X)
         return hessians_of(self._base, X, rows) + bends[..., None] * np.eye(self.dim, dtype=X.dtype)
+
+    def _compute_bends(self, X: FloatArray) -> Any:
+        """Return the second derivatives of the default penalty, weighted, (k, batch, dim)."""
+        return self._weight * (2.0 - 6.0 * X * X) / (1.0 + X * X) ** 3
+
+    def _products(self, X: FloatArray, V: FloatArray, rows: Rows, chosen: IndexArray | None) -> Any:
+        base = super()._products(X, V, rows, chosen)
+        if self._own is None:
+            return base + self._compute_bends(X) * V
+        if self._own._grad is not None:
+            return base + differentiate_along(self._slope, X, V)
+        pairs = zip(X.reshape(-1, *self._shape), V.reshape(-1, self.dim), strict=True)
+        found = [self._own.gradient(x, (), v) for x, v in pairs]
+        return base + self._weight * np.array(found, X.dtype, like=X).reshape(X.shape)
 
     def _metrics(self, X: FloatArray) -> dict[str, Any]:
         if not self._is_costly:

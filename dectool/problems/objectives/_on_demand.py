@@ -399,6 +399,10 @@ class OnDemand(LoadsShards):
         part, within = self._select(rows)
         return part._grads(X, within)
 
+    def _products(self, X: FloatArray, V: FloatArray, rows: Rows, chosen: IndexArray | None) -> Any:
+        part, within = self._select(rows)
+        return part._products(X, V, within, chosen)
+
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         part, within = self._select(rows)
         return part._hessians(X, within)

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from dectool._device_arrays._placement import current_device, to_host
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._problem import Problem
+from dectool.problems._products import products_of
 from dectool.problems._sampling import Draw
 from dectool.problems.objectives._absent import NoProblem
 from dectool.problems.objectives._composite import Composite
@@ -85,6 +86,11 @@ class DeviceProblem(_Modified):
 
     def _local_metrics(self, X: FloatArray, rank: int) -> Any:
         return self._evaluate(self._base._local_metrics, X, rank)
+
+    def _products(self, X: FloatArray, V: FloatArray, rows: Rows, chosen: IndexArray | None) -> Any:
+        return self._evaluate(
+            lambda X: products_of(self._base, X, np.asarray(V, like=X), rows, chosen), X
+        )
 
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         return self._base._hessians(X, rows)

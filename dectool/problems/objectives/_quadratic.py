@@ -115,6 +115,9 @@ class Quadratic(Problem):
             return lambda x: H * x - b
         return lambda x: self._times(H, x[:, None])[:, 0] - b
 
+    def _products(self, X: FloatArray, V: FloatArray, rows: Rows, chosen: object) -> FloatArray:
+        return self._times(self._data.take(rows, X)[0], V)
+
     def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
         H = self._data.at(X.dtype)[0][rows]
         if self._diagonal:

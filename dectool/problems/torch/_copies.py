@@ -178,7 +178,7 @@ class Copies:
     def vectorize(self, x: FloatArray, *samples: torch.Tensor) -> NDArray[Any]:
         """Return the gradient from ``vmap`` at x (dim,) for inputs, targets and any weights."""
         own = [part[None].clone() for part in samples]
-        parts = self._compute_gradients(*self.split_point(x[None].copy()), *own)
+        parts = self._compute_gradients(len(self._shapes), *self.split_point(x[None].copy()), *own)
         return torch.cat([part.detach().reshape(-1) for part in parts]).numpy()
 
     def on_device_of(self, X: Any) -> Copies:
@@ -203,6 +203,7 @@ class Copies:
         targets: torch.Tensor,
         chosen: IndexArray,
         weights: FloatArray | None = None,
+        V: Any = None,
     ) -> NDArray[Any]:
         """Return the gradient of each copy's loss on its own samples.
 
@@ -212,6 +213,7 @@ class Copies:
             targets: Their targets.
             chosen: Samples of each copy, (k, b).
             weights: Weight of each sample's loss, (k, b); default: 1 / b.
+            V: Vectors (k, dim), to return the Hessians times them instead.
 
         Returns:
             A new array (k, dim) in the dtype of the model.
@@ -225,18 +227,21 @@ class Copies:
             if weights is not None:
                 samples.append(_to_tensor(weights[rows].astype(self.dtype), X))
             into = self._unflatten(_to_tensor(result[rows], X)).values()
+            points = [part for Y in (X, V) if Y is not None for part in self.split_point(Y[rows])]
             with _limit_threads(chosen[rows].size * dim):
-                self._write(tuple(into), *self.split_point(X[rows]), *samples)
+                self._write(tuple(into), len(points), *points, *samples)
         return result
 
     def write_gradient(
-        self, x: FloatArray, batch: Any, count: int, seed: int, into: FloatArray
+        self, x: FloatArray, batch: Any, count: int, seed: int, into: FloatArray, v: Any = None
     ) -> None:
-        """Write the gradient at x (dim,) of an ordinary pass over ``count`` samples to an array."""
+        """Write the gradient at x (dim,) on ``count`` samples, or the Hessian times v."""
         places = self._unflatten(_to_tensor(into, x)).values()
         loss = partial(self.forward.train, batch)
         with _limit_threads(count * self._width):
-            self.replica.write_gradient(self.split_point(x), seed, loss, places)
+            self.replica.write_gradient(
+                self.split_point(x), seed, loss, places, () if v is None else self.split_point(v)
+            )
 
     def compute_loss(self, x: FloatArray, batch: Any, count: int, seed: int) -> float:
         """Return the loss of the pass that :meth:`write_gradient` differentiates."""
@@ -327,7 +332,8 @@ class Copies:
         self._calls[key] += 1
         self._latest.append(key)
         is_frequent = self._calls[key] >= _CALLS and len(self._recorded) < _FEW_TRACES
-        return not self._recorded or is_frequent or self._latest.count(key) == _IN_A_ROW
+        is_first = all(other[0] != key[0] for other in self._recorded)  # gradient, or product
+        return is_first or is_frequent or self._latest.count(key) == _IN_A_ROW
 
     def _open_evaluation(self, x: FloatArray, typical: Typical) -> AbstractContextManager[Any]:
         """Return a context that has the function from inputs to the outputs of the model x."""
@@ -361,19 +367,27 @@ class Copies:
             made.load_state_dict(evaluated.state_dict())
         return made.eval()
 
-    def _write(self, into: tuple[torch.Tensor, ...], *given: torch.Tensor) -> None:
-        """Write the gradients of all copies, one tensor for each parameter of the model."""
-        key = (torch.get_num_threads() == 1, *((part.shape, part.dtype) for part in given))
-        count = len(self._shapes)
+    def _write(self, into: tuple[torch.Tensor, ...], count: int, *given: torch.Tensor) -> None:
+        """Write the results of :meth:`_compute_gradients`, one tensor for each parameter."""
+        key = (count, torch.get_num_threads() == 1, *((part.shape, part.dtype) for part in given))
+        compute = partial(self._compute_gradients, count)
 
         def copy_samples() -> list[torch.Tensor]:  # a pass may change them, and another may follow
             return [*given[:count], *(part.clone() for part in given[count:])]
 
+        def write_plainly(j: int) -> None:
+            own = [part[j] for part in given[:count]]
+            loss = partial(self._apply_loss, *(part[j].clone() for part in given[count:]))
+            places = [place[j] for place in into]
+            self.replica.write_gradient(own[: len(into)], 0, loss, places, own[len(into) :])
+
+        if count > len(into) and not self._calls[key]:
+            write_plainly(0)  # raises for a once_differentiable function, which vmap gets wrong
         if key in self._recorded:
             self._latest.clear()
         elif self._is_worth_tracing(key):
             try:
-                self._recorded[key] = trace(self._compute_gradients, copy_samples())
+                self._recorded[key] = trace(compute, copy_samples())
             except Exception:  # fall back to eager execution if tracing fails
                 self._recorded[key] = None
         repeated = self._recorded.get(key)
@@ -383,17 +397,15 @@ class Copies:
             return
         if self._is_vectorized:
             try:
-                parts = self._compute_gradients(*copy_samples())
+                parts = compute(*copy_samples())
             except Exception:  # such as a recurrent layer on cuDNN; a mistake raises again below
-                self._is_vectorized = False
+                self._is_vectorized = count > len(into)  # gradients may work where products fail
             else:
                 for place, part in zip(into, parts, strict=True):
                     place.copy_(part)
                 return
         for j in range(len(into[0])):
-            own = [part[j] for part in given]
-            loss = partial(self._apply_loss, *own[count:])
-            self.replica.write_gradient(own[:count], 0, loss, [place[j] for place in into])
+            write_plainly(j)
 
     def _apply_loss(self, *arguments: Any) -> Any:
         """Return the loss of inputs, targets and optional weights under the model, given last."""
@@ -403,15 +415,23 @@ class Copies:
             return self._loss(outputs, targets)
         return (self._per_sample_losses(outputs, targets) * weights[0]).sum()
 
-    def _compute_gradients(self, *given: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Compute the gradients of all copies; ``given`` is the parameters, then the samples."""
-        parameters, samples = given[: len(self._shapes)], given[len(self._shapes) :]
-        named = dict(zip(self._shapes, parameters, strict=True))
+    def _compute_gradients(self, count: int, *given: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """Compute the gradients of all copies, or their Hessians times a direction.
+
+        The first ``count`` tensors are the parameters and any direction; the samples follow.
+        """
+        direction, samples = given[len(self._shapes) : count], given[count:]
+        named = dict(zip(self._shapes, given, strict=False))
 
         def loss(parameters: Any, *own: torch.Tensor) -> Any:
             return self._apply_loss(*own, lambda a: functional_call(self._model, parameters, (a,)))
 
-        return tuple(vmap(grad(loss))(named, *samples).values())
+        def slope(parameters: Any, v: Any, *own: torch.Tensor) -> Any:
+            first = grad(loss)(parameters, *own).values()
+            return sum((g * part).sum() for g, part in zip(first, v, strict=True))
+
+        function, arguments = (slope, (direction, *samples)) if direction else (loss, samples)
+        return tuple(vmap(grad(function))(named, *arguments).values())
 
     def _per_sample_losses(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the loss of each sample."""

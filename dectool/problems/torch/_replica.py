@@ -14,6 +14,7 @@ from typing import Any, final
 import torch
 
 from dectool._utils._torch_compat import NormBase
+from dectool.problems._products import backward_twice
 from dectool.problems.torch._judging import judged_model
 from dectool.problems.torch._model import copy_trained, list_trained
 from dectool.problems.torch._seeding import Seeder
@@ -111,12 +112,18 @@ class Replica:
         seed: int,
         compute_loss: Callable[[torch.nn.Module], torch.Tensor],
         into: Iterable[torch.Tensor],
+        direction: Iterable[torch.Tensor] = (),
     ) -> None:
-        """Write the gradient of a function of the model, one tensor for each parameter."""
+        """Write the gradient of a function of the model, one tensor for each parameter.
+
+        With a ``direction``, write the Hessian times that.
+        """
         with self.train(parameters, seed) as model, torch.enable_grad():
-            # Unlike autograd.grad, backward also supports reentrant activation checkpointing.
             model.zero_grad()
-            torch.autograd.backward(compute_loss(model))
+            if direction:
+                backward_twice(lambda: compute_loss(model), self._trained, direction)
+            else:  # unlike autograd.grad, backward also supports reentrant activation checkpointing
+                torch.autograd.backward(compute_loss(model))
         for place, own in zip(into, self._trained, strict=True):
             if own.grad is None:
                 place.zero_()

@@ -152,9 +152,11 @@ class TracingOracle:
         """Refuse: the class describes one problem."""
         raise Refusal("not linear", "the step uses a second problem")
 
-    def hessian(self, x: Any) -> NoReturn:
+    def hessian(self, *args: Any, **options: Any) -> NoReturn:
         """Refuse: a Hessian is no vector."""
         raise Refusal("not linear", "the step uses a Hessian")
+
+    hvp = hessian
 
     def value(self, *args: Any) -> NoReturn:
         """Refuse: function values are not linear."""

@@ -40,6 +40,7 @@ REFUSED = {
         "length": lambda comm, grad, x: x * (1 - 0.01 / len(x)),
         "dtype": lambda comm, grad, x: x if x.dtype == object else np.minimum(x, 0),
         "maximum": lambda comm, grad, x: comm.allreduce(x, "max"),
+        "hvp": lambda comm, grad, x: grad.hvp(x, v=x),
         "value": lambda comm, grad, x: x * (grad.value(x) < 1e9),
     },
     "random": {

@@ -125,8 +125,11 @@ def _evaluate(call: tuple[str, Any, bool], arguments: Any, oracle: Oracle) -> An
         numbers: Any = batch.number
         return positions, combine(numbers.tolist()) if np.ndim(numbers) else numbers
     if size is not ...:
-        x, positions, numbers = arguments
-        arguments = x, Batch(positions, size, numbers if type(numbers) is int else stacked(numbers))
+        *points, positions, numbers = arguments
+        arguments = (
+            *points,
+            Batch(positions, size, numbers if type(numbers) is int else stacked(numbers)),
+        )
     return getattr(VectorizedOracle(oracle), name)(*arguments, **({"pad": True} if pad else {}))
 
 
@@ -322,9 +325,9 @@ class GroupOracle:
         raise NotVectorized(f"uses grad.{name}")
 
     def _evaluate(self, name: str, x: Any, *given: Any, pad: bool = False) -> Any:
-        if given and type(batch := given[0]) is Batch:
+        if given and type(batch := given[-1]) is Batch:
             request = ORACLE, (name, batch.size, pad)
-            return self._group.meet(request, (x, batch.indices, batch.number))
+            return self._group.meet(request, (x, *given[:-1], batch.indices, batch.number))
         return self._group.meet((ORACLE, (name, ..., pad)), (x, *given))
 
     def __call__(self, x: Any, batch: Any = None) -> Any:
@@ -345,6 +348,10 @@ class GroupOracle:
     def hessian(self, x: Any) -> Any:
         """See :meth:`Oracle.hessian`."""
         return self._evaluate("hessian", x)
+
+    def hvp(self, x: Any, v: Any, batch: Any = None) -> Any:
+        """See :meth:`Oracle.hvp`."""
+        return self._evaluate("hvp", x, v, batch)
 
     def prox(self, v: Any, weight: Any) -> Any:
         """See :meth:`Oracle.prox`."""
