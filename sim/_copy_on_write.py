@@ -12,9 +12,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.sim._mapping import map_privately, open_memory_file
-
-_Array = np.ndarray[Any, Any]
 
 _MOST = 30_000
 """Maximum number of live mappings; Linux allows 65,530 per process, shared with other code."""
@@ -23,7 +22,7 @@ _MOST_SEPARATE = 8
 all of a private mapping, so a rank that reads only its shard must not map those of the others."""
 _ALIGNMENT = 64
 
-_live = weakref.WeakValueDictionary[int, _Array]()
+_live = weakref.WeakValueDictionary[int, Array]()
 
 
 class _Entry(NamedTuple):
@@ -35,7 +34,7 @@ class _Entry(NamedTuple):
     dtype: np.dtype[Any]
     strides: tuple[int, ...]
 
-    def view(self, memory: Any, start: int = 0) -> _Array:
+    def view(self, memory: Any, start: int = 0) -> Array:
         """Return the array in a mapping that begins at byte ``start`` of the file."""
         return np.ndarray(self.shape, self.dtype, memory, self.offset - start, self.strides)
 
@@ -48,7 +47,7 @@ class Pages:
         ranks: Number of ranks.
     """
 
-    def __init__(self, arrays: Mapping[Hashable, _Array], ranks: int) -> None:
+    def __init__(self, arrays: Mapping[Hashable, Array], ranks: int) -> None:
         self._entries: dict[Hashable, _Entry] = {}
         self._size = 0
         for key, x in arrays.items():
@@ -57,7 +56,7 @@ class Pages:
             self._size += x.nbytes + -x.nbytes % _ALIGNMENT
         # By rank: how many more arrays it may map separately, and its mapping of the whole file.
         self._separate = [min(_MOST_SEPARATE, _MOST // ranks - 1)] * ranks
-        self._whole = weakref.WeakValueDictionary[int, _Array]()
+        self._whole = weakref.WeakValueDictionary[int, Array]()
         if arrays:
             self._file = open_memory_file(self._size)
             weakref.finalize(self, self._file.close)
@@ -69,7 +68,7 @@ class Pages:
     def __contains__(self, key: Hashable) -> bool:
         return key in self._entries
 
-    def copy(self, key: Hashable, rank: int) -> _Array:
+    def copy(self, key: Hashable, rank: int) -> Array:
         """Return a rank's writable copy of an array; call it once for each array and rank."""
         entry = self._entries[key]
         if (memory := self._whole.get(rank)) is not None:
@@ -84,7 +83,7 @@ class Pages:
         self._whole[rank] = memory
         return entry.view(memory)
 
-    def _map(self, start: int, stop: int) -> _Array:
+    def _map(self, start: int, stop: int) -> Array:
         memory = map_privately(self._file.fileno(), start, stop - start)
         _live[id(memory)] = memory
         return memory

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, final
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.backends.bulk._frames import FRAME
 from dectool.backends.bulk._receiving import Bytes
 from dectool.backends.bulk._sending import OutgoingTransfer
@@ -27,7 +28,6 @@ from dectool.kernels import combine, divide
 if TYPE_CHECKING:
     from dectool.backends.bulk._operations import StreamingOperations
 
-_Array = np.ndarray[Any, Any]
 _Span = tuple[int, int]
 
 _EAGER_BYTES = 2 * FRAME
@@ -48,7 +48,7 @@ def _overlap(a: _Span, b: _Span) -> bool:
 class _WorkingArray:
     """The array of a collective: the result where a round has written, and else the input."""
 
-    def __init__(self, x: _Array | Joined, *, in_place: bool) -> None:
+    def __init__(self, x: Array | Joined, *, in_place: bool) -> None:
         self._input = x if isinstance(x, Joined) else Joined([x])
         self.result = x if in_place and isinstance(x, np.ndarray) else self._input.find_room()
         # Ranges (start, stop) of elements whose present values are still in the input.
@@ -61,7 +61,7 @@ class _WorkingArray:
         ranges that no round has written yet, and of the result for the rest.
         """
         position, stop = span
-        pieces = list[_Array]()
+        pieces = list[Array]()
         for first, last in self._unwritten:
             if _overlap((first, last), span):
                 pieces.append(self.result[position : max(first, position)])
@@ -78,7 +78,7 @@ class _WorkingArray:
         rest = [((a, min(b, span[0])), (max(a, span[1]), b)) for a, b in self._unwritten]
         self._unwritten = [part for pair in rest for part in pair if part[0] < part[1]]
 
-    def complete(self) -> _Array:
+    def complete(self) -> Array:
         """Return the result, after copying the parts that no round has written."""
         for start, stop in self._unwritten:
             np.concatenate(self._input.slice(start, stop), out=self.result[start:stop])
@@ -95,7 +95,7 @@ class StreamedCollective:
     def __init__(
         self,
         ops: StreamingOperations,
-        x: _Array | Joined,
+        x: Array | Joined,
         dtype: str,
         op: str | None,
         operation: str,
@@ -116,7 +116,7 @@ class StreamedCollective:
         # Every transfer that has been started, with the round that sends it.
         self._outgoing: list[tuple[Round, OutgoingTransfer]] = []
 
-    def run(self, steps: Sequence[Round], divisor: int = 1) -> _Array:
+    def run(self, steps: Sequence[Round], divisor: int = 1) -> Array:
         """Run this rank's rounds of the collective, and return the result.
 
         Each round sends one segment of the array and receives one; a ``dest`` or ``source`` of -1
@@ -267,7 +267,7 @@ class _SegmentSink:
     """
 
     def __init__(
-        self, target: _Array, own: Joined | None, op: str, dtype: str, is_left: bool, divisor: int
+        self, target: Array, own: Joined | None, op: str, dtype: str, is_left: bool, divisor: int
     ) -> None:
         """Create the consumer of a round's frames, which stores or reduces them into ``target``.
 
@@ -337,7 +337,7 @@ class _SegmentSink:
             for transfer in self._forwarded:
                 transfer.release(ready)
 
-    def _combine(self, left: _Array, right: _Array, out: _Array) -> None:
+    def _combine(self, left: Array, right: Array, out: Array) -> None:
         """Reduce into ``out``; an overflow is kept in ``error``, as other ranks need the result."""
         try:
             combine(self._op, left, right, self._dtype, out)

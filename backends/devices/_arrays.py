@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.backends.devices._device import (
     MOST_TERMS,
     Convert,
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from dectool.backends.devices._mean_plan import MeanPlan
     from dectool.compression import Compressor
 
-_Array = np.ndarray[Any, Any]
 
 _MOST_PLANS = 4096
 
@@ -116,7 +116,7 @@ class Arrays(DeviceArrays):
     def brief_work(self) -> AbstractContextManager[None]:
         return self.streams.brief_work()
 
-    def fetch(self, x: OnDevice) -> _Array:
+    def fetch(self, x: OnDevice) -> Array:
         """Copy a buffer to the host, and block until it is there."""
         with self.streams.on_side_stream(x.package):
             # Pools never free pinned memory, so a large array passes through a few small slots.
@@ -129,14 +129,14 @@ class Arrays(DeviceArrays):
             self.streams.synchronize(x.package)
         return values
 
-    def _copy_by_ring(self, x: OnDevice, values: _Array, uploads: bool) -> None:
+    def _copy_by_ring(self, x: OnDevice, values: Array, uploads: bool) -> None:
         """Do :meth:`copy_in_pieces` on the current stream, and block until it is done."""
         self.streams.refuse_capture(x.package)
         for event in self.copy_in_pieces(x, values, uploads, self._stream(x)):
             self.device.synchronize(event)
 
     def copy_in_pieces(
-        self, x: OnDevice, values: _Array, uploads: bool, stream: Any
+        self, x: OnDevice, values: Array, uploads: bool, stream: Any
     ) -> Iterator[Any]:
         """Copy between a device buffer and contiguous host ``values``.
 
@@ -154,7 +154,7 @@ class Arrays(DeviceArrays):
         starts = range(0, x.nbytes, SLOT)
         ring = [device.pinned(min(SLOT, x.nbytes)) for _ in range(min(SLOTS, len(starts)))]
         # Each entry is (event that marks the copy's end, pinned slot, part of `host`).
-        copies_in_flight: deque[tuple[Any, _Array, _Array]] = deque()
+        copies_in_flight: deque[tuple[Any, Array, Array]] = deque()
 
         def complete_oldest() -> Iterator[Any]:
             """Wait for the oldest copy of the ring, so that its slot can be reused."""
@@ -178,7 +178,7 @@ class Arrays(DeviceArrays):
         while copies_in_flight:
             yield from complete_oldest()
 
-    def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
+    def start_fetch(self, x: OnDevice) -> Callable[[], Array | None]:
         """Start a copy to the host; the function returns it, or ``None`` until it is done."""
         with self.streams.on_side_stream(x.package) as branch:
             values = self._enqueue_fetch(x)
@@ -188,7 +188,7 @@ class Arrays(DeviceArrays):
         branch.join()
         return lambda: values if self.device.is_done(branch.end) else None
 
-    def _enqueue_fetch(self, x: OnDevice) -> _Array:
+    def _enqueue_fetch(self, x: OnDevice) -> Array:
         """Enqueue a copy to pinned memory; the result is valid once the stream has done it."""
         self.streams.refuse_capture(x.package)
         host = self.device.pinned(x.nbytes)
@@ -196,7 +196,7 @@ class Arrays(DeviceArrays):
         self.fetched += x.nbytes
         return host.view(stored_as(x.dtype)).reshape(x.shape)
 
-    def copy(self, into: OnDevice, values: OnDevice | _Array) -> None:
+    def copy(self, into: OnDevice, values: OnDevice | Array) -> None:
         """Copy a device or host array into a buffer; host arrays pass through pinned memory."""
         if isinstance(values, OnDevice):
             to = self.memory(into)

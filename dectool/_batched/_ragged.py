@@ -12,7 +12,7 @@ from typing import Any, final
 
 import numpy as np
 
-_Array = np.ndarray[Any, Any]
+from dectool._utils._types import Array
 
 LARGEST = 256
 """Mean number of elements per rank above which new large arrays cost more than a call per rank."""
@@ -30,7 +30,7 @@ class Lengths:
         self.owners = np.arange(len(each)).repeat(each)
 
     @cached_property
-    def groups(self) -> list[tuple[_Array, _Array]]:
+    def groups(self) -> list[tuple[Array, Array]]:
         """For each length k, the m ranks that have it, and the positions (m, k) of their items."""
         each = np.array(self.each)
         starts = each.cumsum() - each
@@ -38,7 +38,7 @@ class Lengths:
         return [(own, starts[own, None] + np.arange(k)) for k, own in ranks.items()]
 
     @cached_property
-    def extended(self) -> tuple[Lengths, _Array]:
+    def extended(self) -> tuple[Lengths, Array]:
         """The lengths with a further first item, and the order of ``[*first_items, *items]``."""
         owners = np.concatenate([np.arange(len(self.each)), self.owners])
         return find_lengths(tuple(k + 1 for k in self.each)), owners.argsort(kind="stable")
@@ -51,20 +51,20 @@ find_lengths = lru_cache(16)(Lengths)
 class Ragged:
     """Rank i has the next ``lengths.each[i]`` items, at least one, of the C-contiguous ``flat``."""
 
-    def __init__(self, flat: _Array, lengths: Lengths) -> None:
+    def __init__(self, flat: Array, lengths: Lengths) -> None:
         self.flat = flat
         self.lengths = lengths
 
     def __len__(self) -> int:
         return len(self.lengths.each)
 
-    def __getitem__(self, rank: int) -> _Array:
+    def __getitem__(self, rank: int) -> Array:
         return self.flat[self.lengths.parts[rank]]
 
-    def __iter__(self) -> Iterator[_Array]:
+    def __iter__(self) -> Iterator[Array]:
         return map(self.flat.__getitem__, self.lengths.parts)
 
-    def flatten(self, rows: Any) -> _Array | None:
+    def flatten(self, rows: Any) -> Array | None:
         """Return other values of the ranks as an operand for ``flat``, if they broadcast alike."""
         ndim = self.flat.ndim
         if type(rows) is Ragged:
@@ -80,13 +80,13 @@ class Ragged:
                 return np.concatenate(rows)
         return None
 
-    def prepend(self, rows: _Array) -> Ragged:
+    def prepend(self, rows: Array) -> Ragged:
         """Return the arrays with one of the ``rows`` as the first item of each."""
         lengths, order = self.lengths.extended
         return Ragged(np.concatenate([rows, self.flat]).take(order, 0), lengths)
 
 
-def reduce_by_length(rule: Callable[..., Any], operands: Sequence[Ragged]) -> _Array | None:
+def reduce_by_length(rule: Callable[..., Any], operands: Sequence[Ragged]) -> Array | None:
     """Call a rule whose results have one shape, once for the ranks of each length."""
     result = None
     for ranks, places in operands[0].lengths.groups:

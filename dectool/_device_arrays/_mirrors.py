@@ -16,8 +16,7 @@ import numpy as np
 import torch
 
 from dectool._device_arrays._dtypes import NUMPY_DTYPES, TORCH_DTYPES
-
-_Array = np.ndarray[Any, Any]
+from dectool._utils._types import Array
 
 _MOST_PINNED = 8 << 20
 """Size [byte] above which an upload blocks instead, because PyTorch never frees pinned memory."""
@@ -27,11 +26,11 @@ _MOST_PINNED = 8 << 20
 class _Mirror:
     """The bytes of a storage on the host."""
 
-    def __init__(self, values: _Array) -> None:
+    def __init__(self, values: Array) -> None:
         self.values = values
-        self._lent: list[weakref.ref[_Array]] = []
+        self._lent: list[weakref.ref[Array]] = []
 
-    def lend(self) -> _Array:
+    def lend(self) -> Array:
         """Return the bytes, as the base of further views."""
         # Without the memoryview, NumPy would make `values` the base of those views.
         base = np.frombuffer(self.values.data, np.uint8)
@@ -48,7 +47,7 @@ class _Mirror:
 _mirrors: weakref.WeakKeyDictionary[Any, _Mirror] = weakref.WeakKeyDictionary()
 
 
-def view_on_host(tensor: torch.Tensor) -> _Array:
+def view_on_host(tensor: torch.Tensor) -> Array:
     """Return a NumPy array that behaves as if it shared the memory of a tensor."""
     dtype = NUMPY_DTYPES[tensor.dtype]
     if not tensor.numel():
@@ -80,12 +79,12 @@ def _storage_bytes(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.as_strided((count,), (1,), 0).view(torch.uint8)
 
 
-def copy_to_host(tensor: torch.Tensor) -> _Array:
+def copy_to_host(tensor: torch.Tensor) -> Array:
     """Return a new NumPy array; this waits for the device."""
     return tensor.to("cpu", copy=True).numpy()
 
 
-def copy_to_device(array: _Array, place: torch.device) -> torch.Tensor:
+def copy_to_device(array: Array, place: torch.device) -> torch.Tensor:
     """Return a new contiguous tensor; this waits for the device only if the array is large."""
     dtype = TORCH_DTYPES[array.dtype]
     if place.type != "cuda":

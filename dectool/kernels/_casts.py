@@ -8,14 +8,12 @@ from typing import Any
 import numpy as np
 
 from dectool.kernels import _extension
-from dectool.kernels._extension import KINDS, contiguous
+from dectool.kernels._extension import KINDS, Array, contiguous
 from dectool.kernels._room import empty
 from dectool.kernels._tiles import TILE
 
-_Array = np.ndarray[Any, Any]
 
-
-def bfloat16_to_float32(bits: _Array, out: _Array | None = None) -> _Array:
+def bfloat16_to_float32(bits: Array, out: Array | None = None) -> Array:
     """Return the float32 values of bfloat16 ``bits`` (uint16); exact.
 
     Args:
@@ -29,7 +27,7 @@ def bfloat16_to_float32(bits: _Array, out: _Array | None = None) -> _Array:
     return _cast("bfloat16", bits, np.dtype(np.float32), out, _widen_bfloat16)
 
 
-def float32_to_bfloat16(values: _Array, out: _Array | None = None) -> _Array:
+def float32_to_bfloat16(values: Array, out: Array | None = None) -> Array:
     """Round float32 ``values`` to bfloat16 bits (uint16), to nearest and ties to even.
 
     A NaN stays a quiet NaN with its sign. ``out`` receives the result, if given.
@@ -41,7 +39,7 @@ def float32_to_bfloat16(values: _Array, out: _Array | None = None) -> _Array:
     return _cast("bfloat16", values, np.dtype(np.uint16), out, _narrow_bfloat16)
 
 
-def float16_to_float32(halves: _Array, out: _Array | None = None) -> _Array:
+def float16_to_float32(halves: Array, out: Array | None = None) -> Array:
     """Return float16 numbers as float32, exactly; ``out`` receives the result, if given.
 
     Example:
@@ -51,7 +49,7 @@ def float16_to_float32(halves: _Array, out: _Array | None = None) -> _Array:
     return _cast("float16", halves, np.dtype(np.float32), out, _widen_float16)
 
 
-def float32_to_float16(values: _Array, out: _Array | None = None) -> _Array:
+def float32_to_float16(values: Array, out: Array | None = None) -> Array:
     """Round float32 ``values`` to float16, to nearest and ties to even.
 
     Values out of range become infinity; a NaN stays a quiet NaN with its sign. ``out`` receives the
@@ -66,11 +64,11 @@ def float32_to_float16(values: _Array, out: _Array | None = None) -> _Array:
 
 def _cast(
     half: str,
-    given: _Array,
+    given: Array,
     wanted: np.dtype[Any],
-    out: _Array | None,
-    by_numpy: Callable[[_Array], _Array],
-) -> _Array:
+    out: Array | None,
+    by_numpy: Callable[[Array], Array],
+) -> Array:
     expected = np.dtype(_STORED[half] if wanted == np.float32 else np.float32)
     given = given.astype(given.dtype.newbyteorder("="), copy=False)
     if given.dtype != expected:
@@ -91,11 +89,11 @@ def _cast(
 _STORED = {"bfloat16": "uint16", "float16": "float16"}
 
 
-def _widen_bfloat16(bits: _Array) -> _Array:
+def _widen_bfloat16(bits: Array) -> Array:
     return (bits.astype(np.uint32) << np.uint32(16)).view(np.float32)
 
 
-def _narrow_bfloat16(values: _Array) -> _Array:
+def _narrow_bfloat16(values: Array) -> Array:
     bits = values.view(np.uint32)
     rounding = ((bits >> np.uint32(16)) & np.uint32(1)) + np.uint32(0x7FFF)
     with np.errstate(over="ignore"):
@@ -104,11 +102,11 @@ def _narrow_bfloat16(values: _Array) -> _Array:
     return np.where(np.isnan(values), quiet, rounded)
 
 
-def _widen_float16(halves: _Array) -> _Array:
+def _widen_float16(halves: Array) -> Array:
     return halves.astype(np.float32)
 
 
-def _narrow_float16(values: _Array) -> _Array:
+def _narrow_float16(values: Array) -> Array:
     with np.errstate(over="ignore"):
         halves = values.astype(np.float16)
     missing = np.isnan(values)
@@ -127,7 +125,7 @@ def is_half(dtype: str) -> bool:
     return dtype in ("float16", "bfloat16") or dtype.startswith("float8")
 
 
-def widen(buffer: _Array, dtype: str) -> _Array:
+def widen(buffer: Array, dtype: str) -> Array:
     """Convert a buffer to the type used in arithmetic: real, and at least float32.
 
     Complex numbers become pairs of reals, which a real weight scales in the same way.
@@ -141,7 +139,7 @@ def widen(buffer: _Array, dtype: str) -> _Array:
     return buffer
 
 
-def narrow(values: _Array, dtype: str) -> _Array:
+def narrow(values: Array, dtype: str) -> Array:
     """Convert back from :func:`widen`, rounding once."""
     if dtype == "bfloat16":
         return float32_to_bfloat16(values)

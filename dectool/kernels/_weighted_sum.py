@@ -15,6 +15,7 @@ import numpy as np
 import scipy.sparse as sp
 
 from dectool.kernels._casts import narrow, widen
+from dectool.kernels._extension import Array
 
 _csr_matvecs: Callable[..., None] | None
 try:
@@ -32,7 +33,6 @@ try:
 except ImportError:  # installed without a C compiler
     _native = None
 
-_Array = np.ndarray[Any, Any]
 
 _KINDS = {"float64": 0, "float32": 1, "float16": 2, "bfloat16": 3, "complex128": 0, "complex64": 1}
 """Number of each dtype that the C kernel supports; a complex number is two reals."""
@@ -43,8 +43,8 @@ _PLAIN = frozenset({"float64", "float32", "float128", "longdouble"})
 
 
 def weighted_sum(
-    weights: Sequence[float], buffers: Sequence[_Array], dtype: str, out: _Array | None = None
-) -> _Array:
+    weights: Sequence[float], buffers: Sequence[Array], dtype: str, out: Array | None = None
+) -> Array:
     r"""Return :math:`\sum_k w_k b_k`, in the order given.
 
     Args:
@@ -70,7 +70,7 @@ def weighted_sum(
     return _by_numpy(weights, buffers, dtype)
 
 
-def product_in_place(W: Sequence[Sequence[float]], X: Sequence[_Array], dtype: str) -> None:
+def product_in_place(W: Sequence[Sequence[float]], X: Sequence[Array], dtype: str) -> None:
     """Replace the rows of X by those of W X, each with the bits of :func:`weighted_sum`.
 
     Args:
@@ -92,14 +92,14 @@ def product_in_place(W: Sequence[Sequence[float]], X: Sequence[_Array], dtype: s
         x[...] = total
 
 
-def _by_numpy(weights: Sequence[float], buffers: Sequence[_Array], dtype: str) -> _Array:
+def _by_numpy(weights: Sequence[float], buffers: Sequence[Array], dtype: str) -> Array:
     """Compute the same bits as the C kernel, for any dtype and memory order."""
     plain = dtype in _PLAIN
     first = buffers[0] if plain else widen(buffers[0], dtype)
     factors, zero = _scalars(tuple(weights), first.dtype)
     total = first * factors[0]
     total += zero
-    product: _Array | None = None
+    product: Array | None = None
     for index in range(1, len(buffers)):
         buffer = buffers[index] if plain else widen(buffers[index], dtype)
         if product is None:
@@ -111,12 +111,12 @@ def _by_numpy(weights: Sequence[float], buffers: Sequence[_Array], dtype: str) -
 
 
 @lru_cache(maxsize=4096)
-def _scalars(weights: tuple[float, ...], dtype: np.dtype[Any]) -> tuple[list[_Array], _Array]:
+def _scalars(weights: tuple[float, ...], dtype: np.dtype[Any]) -> tuple[list[Array], Array]:
     """Return weights and zero as 0-d arrays; floats would be converted in every product."""
     return [np.array(weight, dtype) for weight in weights], np.array(0.0, dtype)
 
 
-def scale(buffer: _Array, weight: float | _Array, dtype: str) -> _Array:
+def scale(buffer: Array, weight: float | Array, dtype: str) -> Array:
     """Return ``weight`` times the buffer, rounded once to its dtype.
 
     Args:
@@ -133,7 +133,7 @@ def scale(buffer: _Array, weight: float | _Array, dtype: str) -> _Array:
     return narrow(wide * factor, dtype)
 
 
-def add_scaled(into: _Array, buffer: _Array, weight: float, dtype: str) -> None:
+def add_scaled(into: Array, buffer: Array, weight: float, dtype: str) -> None:
     """Add ``weight`` times the buffer to ``into``, in place; the product is rounded first.
 
     Args:
@@ -161,12 +161,12 @@ def add_scaled(into: _Array, buffer: _Array, weight: float, dtype: str) -> None:
         into += buffer * np.array(weight, buffer.dtype)
 
 
-def _parts(buffer: _Array) -> _Array:
+def _parts(buffer: Array) -> Array:
     """Return the interleaved real and imaginary parts, as a view if the buffer is contiguous."""
     return np.ascontiguousarray(buffer).view(buffer.real.dtype)
 
 
-def divide(buffer: _Array, count: int, dtype: str, out: _Array | None = None) -> _Array:
+def divide(buffer: Array, count: int, dtype: str, out: Array | None = None) -> Array:
     """Return the buffer divided by ``count``, rounded once to its dtype.
 
     Args:
@@ -184,7 +184,7 @@ def divide(buffer: _Array, count: int, dtype: str, out: _Array | None = None) ->
     return narrow(widen(buffer, dtype) / count, dtype)
 
 
-_COMBINE: dict[str, Callable[..., _Array]] = {
+_COMBINE: dict[str, Callable[..., Array]] = {
     "sum": np.add,
     "mean": np.add,
     "max": np.maximum,
@@ -193,7 +193,7 @@ _COMBINE: dict[str, Callable[..., _Array]] = {
 }
 
 
-def combine(op: str, left: _Array, right: _Array, dtype: str, out: _Array | None = None) -> _Array:
+def combine(op: str, left: Array, right: Array, dtype: str, out: Array | None = None) -> Array:
     """Return ``left`` and ``right`` reduced element by element; halves are added in float32.
 
     Args:
@@ -217,7 +217,7 @@ def combine(op: str, left: _Array, right: _Array, dtype: str, out: _Array | None
     return narrow(_COMBINE[op](widen(left, dtype), widen(right, dtype)), dtype)
 
 
-def _complex_product(left: _Array, right: _Array) -> _Array:
+def _complex_product(left: Array, right: Array) -> Array:
     """Multiply with every product rounded; NumPy may fuse some, depending on the position."""
     product = np.empty_like(left)
     product.real = left.real * right.real - left.imag * right.imag
@@ -225,7 +225,7 @@ def _complex_product(left: _Array, right: _Array) -> _Array:
     return product
 
 
-def sparse_product(matrix: sp.csr_array, stacked: _Array, dtype: str) -> _Array:
+def sparse_product(matrix: sp.csr_array, stacked: Array, dtype: str) -> Array:
     """Return ``matrix @ stacked`` with the bits that :func:`weighted_sum` gives for each row.
 
     Args:
@@ -248,14 +248,14 @@ def sparse_product(matrix: sp.csr_array, stacked: _Array, dtype: str) -> _Array:
         matrix = sp.csr_array(
             (matrix.data.astype(wide.dtype), matrix.indices, matrix.indptr), shape=matrix.shape
         )
-    product: _Array = _times(matrix, wide) if _rounds_products() else _by_columns(matrix, wide)
+    product: Array = _times(matrix, wide) if _rounds_products() else _by_columns(matrix, wide)
     return product if plain else narrow(product, dtype)
 
 
-def _times(matrix: sp.csr_array, wide: _Array) -> _Array:
+def _times(matrix: sp.csr_array, wide: Array) -> Array:
     """Return ``matrix @ wide`` without SciPy's checks, which take longer than a small product."""
     if _csr_matvecs is None:
-        checked: _Array = matrix @ wide
+        checked: Array = matrix @ wide
         return checked
     (rows, columns), (given, width) = matrix.shape, wide.shape
     if given != columns:
@@ -279,7 +279,7 @@ def _rounds_products() -> bool:
     return all(bool((result == rounded).all()) for result in both)
 
 
-def _by_columns(matrix: sp.csr_array, wide: _Array) -> _Array:
+def _by_columns(matrix: sp.csr_array, wide: Array) -> Array:
     """Compute the product with NumPy, one stored entry of every row at a time."""
     counts = np.diff(matrix.indptr)
     total = np.zeros((matrix.shape[0], wide.shape[1]), wide.dtype)

@@ -15,6 +15,7 @@ from dectool._display._column_table import ColumnTable
 from dectool._display._html import display, panel, picture_of
 from dectool._display._progress import progress_bar
 from dectool._io._archive import read_archive, write_archive
+from dectool._utils._types import Bools, Floats
 from dectool.communicator import Communicator
 from dectool.communicator._timeline import Number
 from dectool.communicator.operations._site import find_loop
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 
-_Array = np.ndarray[Any, np.dtype[np.float64]]
-_Mask = np.ndarray[Any, np.dtype[np.bool_]]
 _Row = list[float | None]
 """Step, time, bytes, and a value for each name; it may end early."""
 _FORMAT = 1
@@ -251,11 +250,11 @@ class Record:
     def _row(self, step: Any, spent: Sequence[Any], values: Mapping[str, Any]) -> _Row:
         return [step, *spent, *map(values.get, self._names)]
 
-    def _spent(self) -> _Array:
+    def _spent(self) -> Floats:
         """Return time [s] and bytes sent, including those before a resume."""
         return self._total(self._costs.spent()[:2])
 
-    def _total(self, spent: tuple[Number, Number]) -> _Array:
+    def _total(self, spent: tuple[Number, Number]) -> Floats:
         return self._offset + np.array(spent, np.float64)
 
     def state_dict(self) -> dict[str, Any]:
@@ -306,7 +305,7 @@ class Record:
 
     def _gather(
         self, spent: tuple[Number, Number], members: Communicator, ranks: Sequence[int]
-    ) -> tuple[dict[str, _Array], dict[str, _Mask], list[tuple[Number, Number]]]:
+    ) -> tuple[dict[str, Floats], dict[str, Bools], list[tuple[Number, Number]]]:
         """Combine the logs of the live ranks into one table; collective.
 
         ``spent`` is this rank's time and bytes so far. The results are each column's values, of
@@ -374,13 +373,13 @@ class Curves(ColumnTable):
     """
 
     def __init__(
-        self, ranks: Mapping[str, _Array], name: str, logged: Mapping[str, _Mask] | None = None
+        self, ranks: Mapping[str, Floats], name: str, logged: Mapping[str, Bools] | None = None
     ) -> None:
         self.ranks = dict(ranks)
         self.name = name
         self.logged = dict.fromkeys(ranks, ~np.isnan(ranks["step"])) | dict(logged or {})
 
-    def __getitem__(self, column: str) -> _Array:
+    def __getitem__(self, column: str) -> Floats:
         """Return a column reduced over ranks: the maximum time, total bytes, or mean metric.
 
         A metric is the mean over the ranks that logged it, and NaN where none did.
@@ -398,7 +397,7 @@ class Curves(ColumnTable):
             return np.asarray(total if column == "bytes" else total / present.sum(axis=0))
 
     @property
-    def records(self) -> dict[str, _Array]:  # type: ignore[override]
+    def records(self) -> dict[str, Floats]:  # type: ignore[override]
         """All columns."""
         return {name: self[name] for name in self.ranks}
 

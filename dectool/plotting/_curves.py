@@ -18,6 +18,7 @@ from dectool._utils._columns import (
     require_number,
 )
 from dectool._utils._text import nearest
+from dectool._utils._types import Floats
 from dectool.errors import ArgumentError
 from dectool.plotting._axes import as_label, escape_text, label_axes, new_axes
 from dectool.plotting._data import ComparisonData, HistoryData, TrainingData
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 _Names = tuple[str, ...]
-_Array = np.ndarray[Any, np.dtype[np.float64]]
 
 _BEYOND = 30.0
 """Diverged curves are cut off at this multiple of the largest other value."""
@@ -69,7 +69,7 @@ def draw_history(
     return axes
 
 
-def _draw_entries(axes: Axes, along: _Array, values: _Array, look: dict[str, Any]) -> None:
+def _draw_entries(axes: Axes, along: Floats, values: Floats, look: dict[str, Any]) -> None:
     """Draw a line for each entry of an array (records, ...); a label names all, or each color."""
     colors = next(length for length in reversed(values.shape) if length > 1)
     styles = CurveStyles(colors, first=_count_styles(axes))
@@ -89,8 +89,8 @@ def _draw_entries(axes: Axes, along: _Array, values: _Array, look: dict[str, Any
 
 def draw_line(
     axes: Axes,
-    along: _Array,
-    values: _Array,
+    along: Floats,
+    values: Floats,
     name: str,
     settings: Mapping[str, Any],
     line: dict[str, Any],
@@ -239,7 +239,7 @@ def set_scale(axes: Axes, y: str, tables: Sequence[Mapping[str, Any]]) -> float:
     return -np.inf if linear else 0.0
 
 
-def _decays(arrays: _Array) -> bool:
+def _decays(arrays: Floats) -> bool:
     """Return whether the largest entry falls by more than two decades, as that of errors does."""
     largest = np.fmax.reduce(arrays.reshape(len(arrays), -1), axis=1)
     return bool(np.fmax.reduce(largest) > 100.0 * largest[-1])
@@ -257,8 +257,8 @@ def find_cutoff(comparison: Iterable[Any], y: str) -> float:
 
 @np.errstate(over="ignore", invalid="ignore")  # of diverged runs
 def _summarize_seeds(
-    along: _Array, values: _Array, average: str, bottom: float, top: float
-) -> _Array:
+    along: Floats, values: Floats, average: str, bottom: float, top: float
+) -> Floats:
     """Return x, and the average of some values (seeds, records) between its band; (4, records).
 
     The band of a median is the interquartile range, and that of a mean one standard error. Records
@@ -275,7 +275,7 @@ def _summarize_seeds(
         # If one seed dominates, the band would reach far below all others on a logarithmic axis.
         low = np.maximum(mean - error, np.where(values > bottom, values, mean).min(axis=0))
         band = np.stack([low, mean, mean + error])[:, shown]
-    drawn: _Array = np.stack([along[shown], *band])
+    drawn: Floats = np.stack([along[shown], *band])
     return drawn[:, drawn[2] <= top]
 
 

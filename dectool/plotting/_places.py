@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._types import Bools, Ints
+
 Floats = np.ndarray[Any, np.dtype[np.float64]]
-_Ints = np.ndarray[Any, np.dtype[np.int64]]
-_Bools = np.ndarray[Any, np.dtype[np.bool_]]
 
 _CUBE = 6
 """Largest dimension of a hypercube whose projection is readable."""
@@ -21,10 +21,10 @@ class GraphLayout(NamedTuple):
     """Positions of the ranks, shape (n, 2), and a mask of the wraparound edges of a grid."""
 
     at: Floats
-    around: _Bools
+    around: Bools
 
 
-def arrange(size: int, first: _Ints, second: _Ints) -> GraphLayout:
+def arrange(size: int, first: Ints, second: Ints) -> GraphLayout:
     """Lay out a graph whose undirected edges are listed once each.
 
     Grids and tori are drawn as grids, hypercubes in projection, trees from their center outward,
@@ -48,7 +48,7 @@ def arrange(size: int, first: _Ints, second: _Ints) -> GraphLayout:
     return GraphLayout(at, np.zeros(len(first), bool))
 
 
-def complete_positions(positions: Floats, first: _Ints, second: _Ints) -> Floats:
+def complete_positions(positions: Floats, first: Ints, second: Ints) -> Floats:
     """Return the positions, with each unknown one (NaN) next to those of the rank's neighbors."""
     at = positions.copy()
     known = np.asarray(np.isfinite(at).all(axis=1))
@@ -65,7 +65,7 @@ def complete_positions(positions: Floats, first: _Ints, second: _Ints) -> Floats
     return at
 
 
-def _lay_out_grid(size: int, first: _Ints, second: _Ints) -> GraphLayout | None:
+def _lay_out_grid(size: int, first: Ints, second: Ints) -> GraphLayout | None:
     """Return a grid layout if the graph is a complete grid or torus in row-major order."""
     for rows in range(math.isqrt(size), 1, -1):
         if size % rows == 0:
@@ -83,7 +83,7 @@ def _lay_out_grid(size: int, first: _Ints, second: _Ints) -> GraphLayout | None:
     return None
 
 
-def _lay_out_cube(size: int, first: _Ints, second: _Ints) -> Floats | None:
+def _lay_out_cube(size: int, first: Ints, second: Ints) -> Floats | None:
     """Return the projection of a hypercube, in which neighbors differ in one bit."""
     dimension = size.bit_length() - 1
     flipped = first ^ second
@@ -99,7 +99,7 @@ def _lay_out_cube(size: int, first: _Ints, second: _Ints) -> Floats | None:
     return np.asarray(bits @ np.array(_AXES[:dimension]), dtype=np.float64)
 
 
-def _lay_out_tree(size: int, first: _Ints, second: _Ints) -> Floats | None:
+def _lay_out_tree(size: int, first: Ints, second: Ints) -> Floats | None:
     """Return a radial layout with evenly spaced leaves; ``None`` for a path or a non-tree."""
     import networkx as nx
 

@@ -10,9 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.testing._compare import to_numpy
-
-Array = np.ndarray[Any, Any]
 
 
 def weighted_sum(weights: Sequence[float], arrays: Sequence[Any]) -> Array:

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._types import Bytes
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
@@ -51,7 +52,6 @@ packet at 1 Gbit/s. Larger UCX segments and different spin and sleep times do no
 ALIGNED = 64
 """Alignment of buffers in shared memory [byte]."""
 
-_Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 _Specs = tuple[tuple[str, tuple[int, ...], int], ...]
 
 
@@ -86,7 +86,7 @@ def encode(
     piece: int,
     number: int = -1,
     ticket: Any = None,
-) -> tuple[_Bytes, list[_Bytes]]:
+) -> tuple[Bytes, list[Bytes]]:
     """Return the first packet of a message, and the data packets that follow it.
 
     The first packet has the header, and also the data if they are small. ``piece`` is the size of
@@ -106,7 +106,7 @@ def encode(
     return (np.concatenate([head, *data]) if data else head), []
 
 
-def decode(message: _Bytes) -> tuple[Header, _Bytes]:
+def decode(message: Bytes) -> tuple[Header, Bytes]:
     """Return the header of a first packet, and the data in it."""
     packet = message.data
     length = int.from_bytes(packet[:8], "little")
@@ -127,7 +127,7 @@ def empty_buffers(header: Header) -> tuple[Buffer, ...]:
     )
 
 
-def fill(buffers: Sequence[Buffer], data: _Bytes) -> None:
+def fill(buffers: Sequence[Buffer], data: Bytes) -> None:
     """Copy the data of a first packet into the buffers."""
     start = 0
     for buffer in buffers:
@@ -138,7 +138,7 @@ def fill(buffers: Sequence[Buffer], data: _Bytes) -> None:
             start += flat.size
 
 
-def raw(buffers: Sequence[Buffer], size: int) -> Iterator[_Bytes]:
+def raw(buffers: Sequence[Buffer], size: int) -> Iterator[Bytes]:
     """Yield the bytes of all buffers as views, one for each data packet."""
     for buffer in buffers:
         # Other buffers stand for meta tensors, which have no data.
@@ -148,7 +148,7 @@ def raw(buffers: Sequence[Buffer], size: int) -> Iterator[_Bytes]:
                 yield flat[start : start + size]
 
 
-def as_bytes(buffer: np.ndarray[Any, Any]) -> _Bytes:
+def as_bytes(buffer: np.ndarray[Any, Any]) -> Bytes:
     """Return a buffer as a flat array of bytes: a view, or a copy if it is not contiguous."""
     return np.ascontiguousarray(buffer).reshape(-1).view(np.uint8)
 

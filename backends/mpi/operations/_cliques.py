@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.backends.mpi.memory._shareable import Shareable
 from dectool.backends.mpi.memory._shared_buffers import describe
 from dectool.backends.mpi.memory._shared_memory import MemoryHandle
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
 LARGE = 8 << 20
 """Minimum array size at which this is faster than sending the array [byte]."""
 
-_Array = np.ndarray[Any, Any]
 _OFFER = struct.Struct("QQ QQQ16s")
 """Digest of an array's layout, and its :class:`MemoryHandle`; zeros if it is not shared."""
 
@@ -74,7 +74,7 @@ class CliqueAverage:
         # The average takes the next sequence number on the channel, as one by messages would.
         self._channel, self._number = ops.numbered("neighbor_allreduce")
 
-    def replace(self, x: _Array, layout: Layout) -> None:
+    def replace(self, x: Array, layout: Layout) -> None:
         """Average a flat array in place; fall back to messages unless all arrays can be shared.
 
         Each member of the clique maps the arrays of all members (the rows of X), and computes its
@@ -105,7 +105,7 @@ class CliqueAverage:
                 return
         (x[:],) = ops.average_by_message((x,), layout, self._plan, self._channel, self._number)
 
-    def _map_arrays(self, x: _Array, pages: Shareable | None, layout: Layout) -> list[_Array]:
+    def _map_arrays(self, x: Array, pages: Shareable | None, layout: Layout) -> list[Array]:
         """Return the arrays of all members; ``[]`` if one differs in layout or cannot be mapped.
 
         The call is collective over the clique. ``pages`` is the shareable memory behind ``x``, if

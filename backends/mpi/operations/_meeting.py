@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import numpy as np
 
+from dectool._utils._types import Array, Bytes
 from dectool.backends.mpi.memory._rendezvous import AGREED, BUSY, BY_MPI, WAITING, Rendezvous
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._receipts import MPIReceipt
@@ -18,9 +18,6 @@ from dectool.communicator.operations._collectives import left_to_right
 
 LOCAL_REDUCE_BYTES = 1 << 13
 """Size up to which every rank reduces all elements itself, which saves a second wait [byte]."""
-
-_Bytes = np.ndarray[Any, np.dtype[np.uint8]]
-_Array = np.ndarray[Any, Any]
 
 
 class RendezvousGroup:
@@ -62,7 +59,7 @@ class RendezvousGroup:
     def small(
         self,
         plan: Moves | Reduction,
-        buffers: Sequence[_Array],
+        buffers: Sequence[Array],
         op: str | None,
         dtypes: Sequence[str],
         shapes: Shapes,
@@ -78,7 +75,7 @@ class RendezvousGroup:
             return None
         return small(plan, buffers, self._shared, self._me, op, dtypes, shapes)
 
-    def results(self, make: Small, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+    def results(self, make: Small, buffers: Sequence[Array]) -> tuple[Array, ...]:
         """Compute the results of a single-step collective, and release its shared memory.
 
         ``make`` is the function from :meth:`small`. It gets the index (0 or 1) of the shared buffer
@@ -94,7 +91,7 @@ class RendezvousGroup:
         self,
         digest: tuple[int, int],
         channel: Channel,
-        arrays: tuple[_Array, ...],
+        arrays: tuple[Array, ...],
         offsets: tuple[int, ...],
     ) -> bool:
         """Enter the next slot; return whether all members have entered it for the same operation.
@@ -168,7 +165,7 @@ class RendezvousGroup:
         self._native.leave(self._number)
 
     def move(
-        self, plan: Moves, flat: Sequence[_Bytes], out: Sequence[_Bytes], channel: Channel
+        self, plan: Moves, flat: Sequence[Bytes], out: Sequence[Bytes], channel: Channel
     ) -> None:
         """Run a collective that only copies bytes, such as an all-gather, through shared memory.
 
@@ -192,8 +189,8 @@ class RendezvousGroup:
         self,
         plan: Reduction,
         op: str,
-        buffers: Sequence[_Array],
-        out: Sequence[_Array],
+        buffers: Sequence[Array],
+        out: Sequence[Array],
         dtypes: Sequence[str],
         channel: Channel,
     ) -> None:
@@ -253,8 +250,8 @@ class RendezvousGroup:
         self,
         plan: Rows,
         op: str,
-        buffers: Sequence[_Array],
-        out: Sequence[_Array],
+        buffers: Sequence[Array],
+        out: Sequence[Array],
         dtypes: Sequence[str],
         channel: Channel,
     ) -> None:
@@ -284,9 +281,9 @@ class RendezvousGroup:
     def _gather_shards(
         self,
         pieces: Sequence[Piece],
-        latest: Sequence[_Bytes],
-        buffers: Sequence[_Array],
-        results: Sequence[_Bytes],
+        latest: Sequence[Bytes],
+        buffers: Sequence[Array],
+        results: Sequence[Bytes],
     ) -> None:
         """Copy the shards that the other ranks have reduced.
 
@@ -311,7 +308,7 @@ class RendezvousGroup:
     def _write(
         self,
         pieces: Sequence[Piece],
-        flat: Sequence[_Bytes],
+        flat: Sequence[Bytes],
         sources: tuple[int, ...],
         channel: Channel,
     ) -> None:
@@ -340,19 +337,19 @@ class RendezvousGroup:
     def _block(self, done: Callable[[], bool], channel: Channel) -> None:
         self._engine.block(done, lambda: self._missing(channel))
 
-    def _latest_buffers(self) -> list[_Bytes]:
+    def _latest_buffers(self) -> list[Bytes]:
         """Return the buffer that each rank has written last."""
         latest = self._native.buffers(self._number, self._places)
         return [pair[which] for pair, which in zip(self._shared, latest, strict=True)]
 
 
-def _flat(buffers: Sequence[_Array]) -> list[_Bytes]:
+def _flat(buffers: Sequence[Array]) -> list[Bytes]:
     return [buffer.reshape(-1).view(np.uint8) for buffer in buffers]
 
 
 def arrays_of(
-    pieces: Sequence[Piece], flat: Sequence[_Bytes]
-) -> tuple[tuple[_Bytes, ...], tuple[int, ...]]:
+    pieces: Sequence[Piece], flat: Sequence[Bytes]
+) -> tuple[tuple[Bytes, ...], tuple[int, ...]]:
     """Return the contents of pieces, and their offsets in shared memory."""
     return (
         tuple(flat[buffer][start:stop] for buffer, start, stop, _ in pieces),

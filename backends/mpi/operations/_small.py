@@ -10,24 +10,24 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.backends.mpi.operations._moves import Moves, Read, Reduction, Rows
 from dectool.backends.mpi.operations._trees import value
 from dectool.communicator.operations._collectives import left_to_right
 from dectool.kernels import combine
 
-_Array = np.ndarray[Any, Any]
-_Views = tuple[_Array, _Array]
-_Shared = Sequence[Sequence[_Array]]
+_Views = tuple[Array, Array]
+_Shared = Sequence[Sequence[Array]]
 Shapes = Sequence[tuple[tuple[int, ...], Any]]
 """Shape and dtype of each result."""
 
-Small = Callable[[bytes, Sequence[_Array]], tuple[_Array, ...]]
+Small = Callable[[bytes, Sequence[Array]], tuple[Array, ...]]
 """Computes the results from the index (0 or 1) of each rank's current buffer and the local data."""
 
 
 def small(
     plan: Moves | Reduction,
-    buffers: Sequence[_Array],
+    buffers: Sequence[Array],
     shared: _Shared,
     me: int,
     op: str | None,
@@ -115,7 +115,7 @@ def _reduction(
         dtype = dtypes[0]
         is_own_first = trees[0][0] == me
 
-        def reduce_two(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+        def reduce_two(latest: bytes, buffers: Sequence[Array]) -> tuple[Array, ...]:
             """Combine this rank's buffer with the other's, in the order of the tree."""
             own_buffer = buffers[0]
             other = views[latest[1 - me]]
@@ -125,7 +125,7 @@ def _reduction(
         return reduce_two
     work = list(zip(tables, trees, dtypes, strict=True))
 
-    def reduce(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+    def reduce(latest: bytes, buffers: Sequence[Array]) -> tuple[Array, ...]:
         """Reduce each buffer over the ranks' latest shared buffers and this rank's own data."""
         results = []
         for (table, tree, dtype), buffer in zip(work, buffers, strict=True):
@@ -137,7 +137,7 @@ def _reduction(
     return reduce
 
 
-def _copy_from_one_rank(read: Read, buffer: _Array, shared: _Shared) -> Small:
+def _copy_from_one_rank(read: Read, buffer: Array, shared: _Shared) -> Small:
     """Return the function that copies the result from one rank, as in a broadcast."""
     source = read.source
     views = _views(shared[source], read.offset, buffer.shape, buffer.dtype)
@@ -166,7 +166,7 @@ def _rows(
         (read.source, _views(shared[read.source], read.offset, tuple(row), dtype)) for read in reads
     ]
 
-    def collect(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+    def collect(latest: bytes, buffers: Sequence[Array]) -> tuple[Array, ...]:
         """Copy this rank's row and each other rank's into a new array."""
         # `latest` has the index (0 or 1) of the shared buffer that each rank has written.
         rows = np.empty(*shape)
@@ -199,7 +199,7 @@ def _move(plan: Moves, rows: Sequence[_Row], shapes: Shapes) -> Small:
         for buffer, start, stop, target in plan.copies
     ]
 
-    def move(latest: bytes, buffers: Sequence[_Array]) -> tuple[_Array, ...]:
+    def move(latest: bytes, buffers: Sequence[Array]) -> tuple[Array, ...]:
         """Fill new results from this rank's buffers and the other ranks' shared ones."""
         out = [np.empty(shape, dtype) for shape, dtype in shapes]
         flat = [result.reshape(-1).view(np.uint8) for result in out]
@@ -212,7 +212,7 @@ def _move(plan: Moves, rows: Sequence[_Row], shapes: Shapes) -> Small:
     return move
 
 
-def _views(pair: Sequence[_Array], offset: int, shape: Any, dtype: np.dtype[Any]) -> _Views:
+def _views(pair: Sequence[Array], offset: int, shape: Any, dtype: np.dtype[Any]) -> _Views:
     """Return views of the data at an offset in both buffers of a rank."""
     size = int(np.prod(shape)) * dtype.itemsize
     first, second = (whole[offset : offset + size].view(dtype).reshape(shape) for whole in pair)

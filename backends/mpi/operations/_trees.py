@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
-import numpy as np
-
+from dectool._utils._types import Array
 from dectool.backends.mpi.operations._order import Tree
 from dectool.kernels import combine
 
 BLOCK = 1 << 17
 """Bytes reduced at a time, so that intermediate results stay in the cache."""
 
-_Array = np.ndarray[Any, Any]
 
-
-def value(tree: Tree, terms: Sequence[_Array], op: str, dtype: str) -> _Array:
+def value(tree: Tree, terms: Sequence[Array], op: str, dtype: str) -> Array:
     """Reduce one term for each rank in the order of a tree.
 
     Example:
@@ -30,7 +26,7 @@ def value(tree: Tree, terms: Sequence[_Array], op: str, dtype: str) -> _Array:
     return combine(op, value(left, terms, op, dtype), value(right, terms, op, dtype), dtype)
 
 
-def reduce_into(out: _Array, tree: Tree, terms: Sequence[_Array], op: str, dtype: str) -> None:
+def reduce_into(out: Array, tree: Tree, terms: Sequence[Array], op: str, dtype: str) -> None:
     """Reduce the terms in the order of a tree into an array of their shape, block by block.
 
     A tree is the index of a term, or a pair of trees to combine. Blocks keep the intermediate

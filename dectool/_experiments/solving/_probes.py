@@ -11,6 +11,7 @@ import numpy as np
 
 from dectool._experiments.solving._streams import SideStreams
 from dectool._user_code._effects import may_draw
+from dectool._utils._types import Array
 from dectool.problems import Network, Problem
 from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._overrides import values_of
@@ -18,7 +19,6 @@ from dectool.problems._overrides import values_of
 if TYPE_CHECKING:
     from dectool.topology import Schedule
 
-_Array = np.ndarray[Any, Any]
 
 GRAPHS = 8
 """Number of steps whose graphs are compared."""
@@ -45,7 +45,7 @@ class Objective(NamedTuple):
         return f"resume ends with the objective {self.stored:.6g}, but this problem has {now:.6g}"
 
 
-def project(matrix: Any) -> _Array:
+def project(matrix: Any) -> Array:
     """Return two numbers that change with any entry of a matrix, and with their order."""
     rows, columns = matrix.shape
     left = np.sin(np.arange(1.0, rows + 1))
@@ -54,15 +54,15 @@ def project(matrix: Any) -> _Array:
     return np.array([left @ product, np.linalg.norm(product)])
 
 
-def probe_graphs(schedule: Schedule, steps: Sequence[int]) -> _Array:
+def probe_graphs(schedule: Schedule, steps: Sequence[int]) -> Array:
     """Return two numbers for each of the first graphs of some steps, without repeating a period."""
     graphs = map(schedule.at, steps[: min(schedule.period or GRAPHS, GRAPHS)])
     return np.array([project(graph.W) for graph in graphs])
 
 
 def probe_shards(
-    problem: Problem, point: _Array, ranks: slice, *, repeats: bool = True
-) -> list[_Array] | None:
+    problem: Problem, point: Array, ranks: slice, *, repeats: bool = True
+) -> list[Array] | None:
     """Return numbers that depend on the shard of each rank, or ``None`` if there are none.
 
     Args:
@@ -75,14 +75,14 @@ def probe_shards(
     if source.size != problem.size and isinstance(source, Network):
         return None
 
-    def evaluate() -> list[_Array]:
+    def evaluate() -> list[Array]:
         if isinstance(source, Network):  # a pass of the model may be slow, or need a GPU
             return [source._sketch_shard(rank) for rank in chosen]
         # At the origin, many losses do not depend on the data.
         x = point + np.random.default_rng(0).uniform(0.0, 0.1, point.size).astype(point.dtype)
         return [*values_of(problem.smooth, np.tile(x, (len(chosen), 1, 1)), ranks)]
 
-    def confirm() -> list[_Array] | None:
+    def confirm() -> list[Array] | None:
         values = evaluate()
         is_random = repeats and [*map(bytes, values)] != [*map(bytes, evaluate())]
         return None if is_random else values
@@ -109,20 +109,20 @@ def probe_order(problem: Problem) -> list[float]:
     return [*map(float, project(gradients.reshape(problem.size, -1)))]
 
 
-def condense(shards: list[_Array]) -> _Array:
+def condense(shards: list[Array]) -> Array:
     """Return two numbers for the probes of all ranks, in the precision that those have."""
     values = np.concatenate(shards)
     return project(np.nan_to_num(values, posinf=0.0, neginf=0.0)[:, None]).astype(_narrow(values))
 
 
-def _narrow(values: _Array) -> Any:
+def _narrow(values: Array) -> Any:
     """Return the dtype in which some values were computed; a function may return a wider one."""
     with np.errstate(over="ignore"):
         is_single = np.array_equal(values, values.astype(np.float32), equal_nan=True)
     return np.float32 if is_single else np.float64
 
 
-def differ(first: _Array, second: _Array) -> bool:
+def differ(first: Array, second: Array) -> bool:
     """Return whether two probes differ by more than rounding."""
     # Data in float32 may be rounded differently even if the values are in float64.
     precision = 1e-5 if _narrow(first) is np.float32 else 3e-8

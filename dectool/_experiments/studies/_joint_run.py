@@ -34,13 +34,12 @@ from dectool._user_code._effects import protect_arrays
 from dectool._user_code._held import HeldData, find_held_data
 from dectool._user_code._walk import find_reachable
 from dectool._utils._origin import is_builtin
+from dectool._utils._types import Array
 from dectool.algorithms import Algorithm, check_needs
 from dectool.communicator._used_graphs import UsedGraphs, describe_split
 from dectool.metrics import _select_measured
 from dectool.problems import Problem
 from dectool.topology import Schedule, as_schedule
-
-_Array = np.ndarray[Any, Any]
 
 _BLOCK = 1 << 20
 """Elements of the iterates that wait to be measured."""
@@ -233,7 +232,7 @@ class JointRun:
             }
         )
 
-    def _measure_states(self, X: _Array, state: Mapping[str, Any]) -> None:
+    def _measure_states(self, X: Array, state: Mapping[str, Any]) -> None:
         """Evaluate the user's metrics now, since the next step replaces the state."""
         names = [*state]
         is_finite = np.isfinite(X if self._judged.mask is None else X[:, self._judged.mask])

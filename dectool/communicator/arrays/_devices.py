@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeGuard, final
 import numpy as np
 
 from dectool._device_arrays._placement import is_device_array, note_fallback
+from dectool._utils._types import Array
 from dectool.errors import UnsupportedOperation
 
 ON_DEVICE = " on a device"
@@ -33,7 +34,6 @@ SUMMED = frozenset({"float64", "float32", "float16", "bfloat16", "complex128", "
 MOVED = SUMMED | {"bool", *(np.dtype(code).name for code in "bhiqBHIQ")}
 """Dtypes that devices can send."""
 
-_Array = np.ndarray[Any, Any]
 _STAGED = "this communication or compression"
 
 
@@ -110,15 +110,15 @@ class DeviceArrays(abc.ABC):
         """Return the context of :func:`brief_work`."""
 
     @abc.abstractmethod
-    def fetch(self, x: OnDevice) -> _Array:
+    def fetch(self, x: OnDevice) -> Array:
         """Return the values on the host; this alone blocks until the work before it is done."""
 
     @abc.abstractmethod
-    def start_fetch(self, x: OnDevice) -> Callable[[], _Array | None]:
+    def start_fetch(self, x: OnDevice) -> Callable[[], Array | None]:
         """Return a function that gives the values on the host, or ``None`` until they are there."""
 
     @abc.abstractmethod
-    def copy(self, into: OnDevice, values: OnDevice | _Array) -> None:
+    def copy(self, into: OnDevice, values: OnDevice | Array) -> None:
         """Copy as many bytes as ``into`` has, from the device or the host."""
 
     @abc.abstractmethod
@@ -316,7 +316,7 @@ class OnDevice:
         device_arrays().copy(made, values)
         return made
 
-    def host(self) -> _Array:
+    def host(self) -> Array:
         """Return the values as a buffer of the host."""
         note_fallback(_STAGED)
         arrays = device_arrays()
@@ -350,7 +350,7 @@ def are_on_device(buffers: Sequence[object]) -> TypeGuard[Sequence[OnDevice]]:
     return bool(buffers) and type(buffers[0]) is OnDevice
 
 
-def on_device(values: _Array, dtype: str, origin: str) -> Any:
+def on_device(values: Array, dtype: str, origin: str) -> Any:
     """Return a buffer where arrays of an origin live: on a device, or the values themselves."""
     if _installed is None or not origin.endswith(ON_DEVICE):
         return values

@@ -5,13 +5,12 @@ from __future__ import annotations
 import itertools
 from bisect import bisect_right
 from collections.abc import Sequence
-from typing import Any, final
+from typing import final
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.kernels._room import empty_message
-
-_Array = np.ndarray[Any, Any]
 
 
 @final
@@ -25,14 +24,14 @@ class Joined:
 
     __slots__ = ("_pieces", "_starts", "dtype", "into", "itemsize", "nbytes", "shape", "size")
 
-    def __init__(self, pieces: Sequence[_Array], into: _Array | None = None) -> None:
+    def __init__(self, pieces: Sequence[Array], into: Array | None = None) -> None:
         self.dtype, self.itemsize, self.into = pieces[0].dtype, pieces[0].itemsize, into
         self._pieces = [one.ravel() for one in pieces if one.size]
         self._starts = [0, *itertools.accumulate(map(len, self._pieces))]
         self.size = self._starts[-1]
         self.shape, self.nbytes = (self.size,), self.size * self.itemsize
 
-    def slice(self, start: int, stop: int) -> list[_Array]:
+    def slice(self, start: int, stop: int) -> list[Array]:
         """Return views of the elements from ``start`` to ``stop``."""
         views, k = [], bisect_right(self._starts, start) - 1
         while start < stop:
@@ -46,11 +45,11 @@ class Joined:
         views = self.slice(start // self.itemsize, stop // self.itemsize)
         return [one.view(np.uint8).data for one in views]
 
-    def find_room(self) -> _Array:
+    def find_room(self) -> Array:
         """Return ``into``, or else an uninitialized array of this size."""
         return empty_message(self.shape, self.dtype) if self.into is None else self.into
 
-    def copy(self) -> _Array:
+    def copy(self) -> Array:
         """Return the values as one array, in :meth:`find_room`."""
         room = self.find_room()
         return np.concatenate(self._pieces, out=room) if self._pieces else room

@@ -21,13 +21,12 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._utils._types import Ints
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._rounds import Round, either
 
 ALIGNMENT = 16
 """Arrays are cut at multiples of this size [byte]; NCCL copies unaligned data byte by byte."""
-
-_Int = np.ndarray[Any, np.dtype[np.int64]]
 
 
 @final
@@ -139,7 +138,7 @@ class Grid:
         self._factors = _prime_factors(rails) + _prime_factors(self.nodes)
         self._local = len(_prime_factors(rails))
 
-    def cuts(self, elements: int, itemsize: int) -> _Int:
+    def cuts(self, elements: int, itemsize: int) -> Ints:
         """Return the boundaries of nearly equal blocks, at multiples of :data:`ALIGNMENT`."""
         return _aligned_blocks(elements, itemsize, self._cells)
 
@@ -154,13 +153,13 @@ class Grid:
         return found
 
     @cached_property
-    def rows(self) -> _Int:
+    def rows(self) -> Ints:
         """Row of each rank in the buffer of :meth:`allgather`, in which messages are contiguous."""
-        rows: _Int = self.row_cuts[self._blocks] + self._depth
+        rows: Ints = self.row_cuts[self._blocks] + self._depth
         return rows
 
     @cached_property
-    def row_cuts(self) -> _Int:
+    def row_cuts(self) -> Ints:
         """Boundaries of the blocks of :meth:`allgather`, in rows."""
         return np.concatenate([[0], np.cumsum(np.bincount(self._blocks))])
 
@@ -305,9 +304,9 @@ def _plain(value: Any) -> Any:
 
 
 @lru_cache(maxsize=256)
-def _aligned_blocks(elements: int, itemsize: int, count: int) -> _Int:
+def _aligned_blocks(elements: int, itemsize: int, count: int) -> Ints:
     unit = ALIGNMENT // math.gcd(ALIGNMENT, itemsize)
-    cuts: _Int = np.minimum(_rounds.blocks(-(-elements // unit), count) * unit, elements)
+    cuts: Ints = np.minimum(_rounds.blocks(-(-elements // unit), count) * unit, elements)
     return cuts
 
 

@@ -9,6 +9,7 @@ import numpy as np
 
 from dectool._display._html import shorten
 from dectool._utils._checks import is_int
+from dectool._utils._types import Array
 from dectool.algorithms import TorchAlgorithm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Network, Problem
@@ -17,8 +18,6 @@ from dectool.problems.torch._network import require_network
 
 if TYPE_CHECKING:
     from dectool.problems.torch.rounds._judged import ModelJudge
-
-_Array = np.ndarray[Any, Any]
 
 
 class Judged(NamedTuple):
@@ -31,14 +30,14 @@ class Judged(NamedTuple):
     """
 
     problem: Problem
-    mask: _Array | None
+    mask: Array | None
     rank: int | None = None
 
-    def rows(self, X: _Array) -> _Array:
+    def rows(self, X: Array) -> Array:
         """Return their rows of an array with one row per rank."""
         return X if self.mask is None else X[self.mask]
 
-    def models(self, X: _Array) -> _Array:
+    def models(self, X: Array) -> Array:
         """Return the rows of the models that are judged."""
         return self.rows(X) if self.rank is None else X[[self.rank]]
 

@@ -16,13 +16,13 @@ import numpy as np
 
 from dectool._device_arrays._placement import to_host
 from dectool._experiments.solving.records._shard_meter import Summary
+from dectool._utils._types import Array
 from dectool.metrics import _find_worst, _list_origins, _measure_means
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
     from dectool._experiments.solving.arguments._among import Judged
 
-_Array = np.ndarray[Any, Any]
 
 _ELEMENTS = 1 << 20
 """Elements that are converted to float64 at a time, which bounds the memory of a record."""
@@ -40,7 +40,7 @@ class DeviceMeter:
         judged: Judged,
         optimum: bool,
         call: Callable[..., Any],
-        previous: _Array | None,
+        previous: Array | None,
         *,
         is_model: bool,
     ) -> None:
@@ -76,7 +76,7 @@ class DeviceMeter:
         columns = {name: np.asarray(value).item() for name, value in columns.items()}
         return Summary(columns, norm, nonfinite, None)
 
-    def _reduce_columns(self, X: Any) -> tuple[_Array, dict[str, _Array], _Array]:
+    def _reduce_columns(self, X: Any) -> tuple[Array, dict[str, Array], Array]:
         """Return the mean, each judged rank's squared distances, and whether it is finite."""
         previous = self._device.upload(self._previous)
         rows = self._judged.rows

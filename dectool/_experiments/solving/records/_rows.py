@@ -8,7 +8,7 @@ from typing import Any, final
 
 import numpy as np
 
-_Array = np.ndarray[Any, Any]
+from dectool._utils._types import Array
 
 LARGE = 1 << 22
 """Numbers in the iterates of all ranks beyond which a run avoids every copy of them."""
@@ -20,20 +20,20 @@ _PART = 1 << 15
 class Rows:
     """An array of shape (n, dim) whose rows lie anywhere; several may be one array."""
 
-    def __init__(self, rows: Iterable[_Array]) -> None:
+    def __init__(self, rows: Iterable[Array]) -> None:
         self._rows = list(rows)
 
     def __len__(self) -> int:
         return len(self._rows)
 
-    def __iter__(self) -> Iterator[_Array]:
+    def __iter__(self) -> Iterator[Array]:
         return iter(self._rows)
 
     def __getitem__(self, ranks: Any) -> Rows:
         """Return the rows that a mask or a list of ranks selects."""
         return Rows(self._rows[rank] for rank in np.arange(len(self))[ranks])
 
-    def copy(self) -> _Array:
+    def copy(self) -> Array:
         """Return the rows as one new array."""
         return np.stack(self._rows)
 
@@ -46,11 +46,11 @@ class Rows:
                 norms[key] = float(np.linalg.norm(row.astype(np.float64)))
         return math.hypot(*(norms[id(row)] for row in self))
 
-    def find_finite(self) -> _Array:
+    def find_finite(self) -> Array:
         """Return whether each row is finite, (n,)."""
         return np.array([np.isfinite(row).all() for row in self])
 
-    def measure_spread(self, previous: Rows | None) -> tuple[_Array, dict[str, _Array]]:
+    def measure_spread(self, previous: Rows | None) -> tuple[Array, dict[str, Array]]:
         """Return :func:`dectool.metrics._measure_spread` of one record, without an optimum."""
         mean = np.zeros(len(self._rows[0]))
         apart = _Distances(self, [mean] * len(self))
@@ -80,7 +80,7 @@ class Rows:
 class _Distances:
     """The distances of some rows from their origins; each distinct pair is measured once."""
 
-    def __init__(self, rows: Iterable[_Array], origins: Iterable[_Array]) -> None:
+    def __init__(self, rows: Iterable[Array], origins: Iterable[Array]) -> None:
         pairs = [*zip(rows, origins, strict=False)]
         self._keys = [(id(row), id(origin)) for row, origin in pairs]
         self._pairs = dict(zip(self._keys, pairs, strict=True))
@@ -88,7 +88,7 @@ class _Distances:
         self._scratch = np.empty(_PART)
 
     @property
-    def squares(self) -> _Array:
+    def squares(self) -> Array:
         """Their squares over the entries that have been added, (n,)."""
         return np.array([self._sums[key] for key in self._keys])
 
