@@ -12,7 +12,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import Any
 
@@ -20,6 +20,7 @@ import greenlet
 import numpy as np
 
 from dectool._utils._patches import GLOBAL_GENERATORS
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import process_seed
 
 PYTHON: Any = random._inst
@@ -205,13 +206,8 @@ class _Turns:
             _numpy().set_state(drawn.gauss)
         self._now = drawn
 
-    @contextmanager
-    def _exchange(self) -> Iterator[None]:
-        self.exchanging = True
-        try:
-            yield
-        finally:
-            self.exchanging = False
+    def _exchange(self) -> AbstractContextManager[None]:
+        return set_attribute(self, "exchanging", True)
 
 
 _TURNS = _Turns()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
 
 from dectool._batched._values import RUNNING_RANK
+from dectool._utils._scopes import set_variable
 from dectool.communicator import entry_for_each, has_entry_for_each
 from dectool.communicator._random import create_streams
 from dectool.errors import ArgumentError, UnsupportedOperation
@@ -22,14 +22,9 @@ _VECTORS = {
 """The parameters for which one rank cannot pass a number, so a vector is the same on all ranks."""
 
 
-@contextmanager
-def for_all_ranks() -> Iterator[None]:
+def for_all_ranks() -> AbstractContextManager[None]:
     """Clear :data:`RUNNING_RANK` for a block, and restore it afterwards."""
-    token = RUNNING_RANK.set(None)
-    try:
-        yield
-    finally:
-        RUNNING_RANK.reset(token)
+    return set_variable(RUNNING_RANK, None)
 
 
 class StackedGenerator:

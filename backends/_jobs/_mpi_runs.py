@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
+from dectool._utils._scopes import set_variable
 from dectool.communicator import Settings
 
 _watchers: ContextVar[tuple[Callable[[Settings], None], ...]] = ContextVar("watchers", default=())
 
 
-@contextmanager
-def watch_runs(watcher: Callable[[Settings], None]) -> Iterator[None]:
+def watch_runs(watcher: Callable[[Settings], None]) -> AbstractContextManager[None]:
     """Call a function with the settings of each MPI run without hosts that starts in the block."""
-    token = _watchers.set((watcher, *_watchers.get()))
-    try:
-        yield
-    finally:
-        _watchers.reset(token)
+    return set_variable(_watchers, (watcher, *_watchers.get()))
 
 
 def report_run(settings: Settings) -> None:

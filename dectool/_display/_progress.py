@@ -12,6 +12,7 @@ from html import escape
 from typing import Any
 
 from dectool._display._tracebacks import shell
+from dectool._utils._scopes import set_variable
 
 _Advance = Callable[..., None]
 """Takes the step reached and what to say of it; by name, a new ``total`` and the time ``left``."""
@@ -31,24 +32,14 @@ _open_bars: set[_Advance] = set()
 """The bars of a notebook. No context variable, since a bar may be closed in another cell."""
 
 
-@contextmanager
-def hide_progress() -> Iterator[None]:
+def hide_progress() -> AbstractContextManager[None]:
     """Draw no bar by default inside the block, which is part of something that has its own."""
-    token = _is_hidden.set(True)
-    try:
-        yield
-    finally:
-        _is_hidden.reset(token)
+    return set_variable(_is_hidden, True)
 
 
-@contextmanager
-def show_status(get_status: Callable[[], str]) -> Iterator[None]:
+def show_status(get_status: Callable[[], str]) -> AbstractContextManager[None]:
     """End the bars that the block opens with a text, such as the latest metrics."""
-    token = _status.set(get_status)
-    try:
-        yield
-    finally:
-        _status.reset(token)
+    return set_variable(_status, get_status)
 
 
 def is_shown(show: bool | None) -> bool:
@@ -109,12 +100,12 @@ def search_progress(label: str, unit: str = "", total: int = 0) -> Iterator[Call
         done += 1
         redraw()
 
-    with _notebook_bar(label, total, unit) as advance, hide_progress():
-        token = _redraw.set(redraw)
-        try:
-            yield count
-        finally:
-            _redraw.reset(token)
+    with (
+        _notebook_bar(label, total, unit) as advance,
+        hide_progress(),
+        set_variable(_redraw, redraw),
+    ):
+        yield count
 
 
 def refresh_progress() -> None:

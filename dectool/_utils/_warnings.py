@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import final
 
 from dectool._utils._origin import is_dectool
+from dectool._utils._scopes import set_variable
 from dectool.errors import AdviceWarning
 
 adviser: ContextVar[Callable[[str], None] | None] = ContextVar("adviser", default=None)
@@ -67,8 +68,5 @@ def advise_once() -> Iterator[None]:
                 warnings.filters, warnings.showwarning = filters, handler
                 warn(text)
 
-    token = adviser.set(show)
-    try:
+    with set_variable(adviser, show):
         yield
-    finally:
-        adviser.reset(token)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, redirect_stdout
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -16,6 +16,7 @@ from dectool._runtime._command import describe_script, hash_used
 from dectool._runtime._run import DETECTION
 from dectool._user_code._loading import annotate_errors, extend_path, import_file
 from dectool._utils._optional import require
+from dectool._utils._scopes import set_attribute
 from dectool._utils._spec import plain
 from dectool._utils._text import nearest
 from dectool.cli import _check, _elastic, _options as options, _script, _specs as specs
@@ -245,7 +246,7 @@ def _call(
     file: Path, function: str, argv: tuple[str, ...], backend: Any, settings: dict[str, Any]
 ) -> dectool.Result:
     """Run a function defined in a file on every rank."""
-    with extend_path(file), annotate_errors(file), _set_argv(argv):
+    with extend_path(file), annotate_errors(file), set_attribute(sys, "argv", list(argv)):
         program = _bind_argv(_find_function(file, function), argv, backend)
         if not isinstance(backend, str):
             command = describe_script(file, argv[1:], function=function, seed=settings["seed"])
@@ -277,16 +278,6 @@ def _find_function(file: Path, name: str) -> Callable[..., Any]:
     own = [k for k, v in vars(module).items() if getattr(v, "__module__", "") == module.__name__]
     there = nearest(name, own) if own else f"define one: def {name}(comm): ..."
     raise ArgumentError(f"{file} has no function {name!r} (--function); {there}")
-
-
-@contextmanager
-def _set_argv(argv: tuple[str, ...]) -> Iterator[None]:
-    """Set ``sys.argv`` within the block."""
-    before, sys.argv = sys.argv, list(argv)
-    try:
-        yield
-    finally:
-        sys.argv = before
 
 
 def _bind_argv(program: Callable[..., Any], argv: tuple[str, ...], backend: Any) -> Any:

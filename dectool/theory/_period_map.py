@@ -11,8 +11,8 @@ on x, and they converge. The warm-up then continues until they change only by ro
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import Any, NoReturn, cast, final
 
@@ -20,6 +20,7 @@ import numpy as np
 
 from dectool._runtime._run import run
 from dectool._utils._origin import is_builtin
+from dectool._utils._scopes import set_attribute
 from dectool.algorithms import Algorithm, State
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
@@ -310,14 +311,9 @@ class PeriodMap:
             self._stepper.graph = None
             self.noise = {}
 
-    @contextmanager
-    def skip_watching(self) -> Iterator[None]:
+    def skip_watching(self) -> AbstractContextManager[None]:
         """Omit the check for random draws, in steps whose results are tested against others."""
-        self._stepper.is_watched = False
-        try:
-            yield
-        finally:
-            self._stepper.is_watched = True
+        return set_attribute(self._stepper, "is_watched", False)
 
     def run(self, state: State, later: int = 0) -> list[State]:
         """Return the state after a period, preceded by the intermediate states if requested.

@@ -6,9 +6,11 @@ for its graphs as the run does, and all must get the same ones.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
+
+from dectool._utils._scopes import set_variable
 
 study_seeds: ContextVar[tuple[int, ...]] = ContextVar("study_seeds", default=())
 """That seed; none outside a study, and several while runs are computed together."""
@@ -19,11 +21,6 @@ def get_study_seed() -> int:
     return next(iter(study_seeds.get()), 0)
 
 
-@contextmanager
-def use_study_seeds(seeds: Iterable[int]) -> Iterator[None]:
+def use_study_seeds(seeds: Iterable[int]) -> AbstractContextManager[None]:
     """Set :data:`study_seeds` for a block."""
-    token = study_seeds.set(tuple(dict.fromkeys(seeds)))
-    try:
-        yield
-    finally:
-        study_seeds.reset(token)
+    return set_variable(study_seeds, tuple(dict.fromkeys(seeds)))

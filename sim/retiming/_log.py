@@ -18,6 +18,7 @@ from enum import IntEnum
 from numbers import Integral
 from typing import Any, NamedTuple, final
 
+from dectool._utils._scopes import set_variable
 from dectool.communicator import Channel
 
 FORMAT = 1
@@ -120,11 +121,8 @@ _requested: ContextVar[RunLog | None] = ContextVar("requested log", default=None
 def logging_run(*, has_processes: bool) -> Iterator[RunLog]:
     """Yield the log of the first simulation that starts in the block."""
     log = RunLog(has_processes=has_processes)
-    token = _requested.set(log)
-    try:
+    with set_variable(_requested, log):
         yield log
-    finally:
-        _requested.reset(token)
 
 
 def take_requested_log() -> RunLog | None:

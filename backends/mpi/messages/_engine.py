@@ -15,14 +15,15 @@ from __future__ import annotations
 import contextvars
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 import greenlet
 import numpy as np
 
 from dectool._utils._greenlets import create_greenlet
+from dectool._utils._scopes import set_attribute
 from dectool.backends._jobs._endings import (
     GRACE,
     RETURNED,
@@ -237,15 +238,9 @@ class MPIEngine(MPIMailbox):
             self.is_polling = was_polling
             self.missing = outer
 
-    @contextmanager
-    def limit_timeout(self, seconds: float) -> Iterator[None]:
+    def limit_timeout(self, seconds: float) -> AbstractContextManager[None]:
         """Let the waits of a block raise after at most this time without progress."""
-        usual = self._timeout
-        self._timeout = min(usual, seconds)
-        try:
-            yield
-        finally:
-            self._timeout = usual
+        return set_attribute(self, "_timeout", min(self._timeout, seconds))
 
     def _poll(
         self,

@@ -19,6 +19,7 @@ from dectool._experiments.studies._storage import DOUBT
 from dectool._user_code._modules import prepare_to_send
 from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._one_thread import one_thread
+from dectool._utils._scopes import set_variable
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
@@ -160,11 +161,8 @@ def _run_with_doubt(manifest: Manifest, job: Callable[[], Any]) -> Any:
         "results may differ, and are not stored. Give them the same files, and restart them; "
         "compute a value that is meant to differ inside a function"
     )
-    token = has_other_code.set(True)
-    try:
+    with set_variable(has_other_code, True):
         return {**job(), DOUBT: doubt}
-    finally:
-        has_other_code.reset(token)
 
 
 def _run_sent(manifest: Manifest, number: int, payload: Payload) -> Any:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from dectool._utils._patches import LOAD_PLANNER, SAVE_PLANNER
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import _ambient, when_imported
 from dectool.errors import UnsupportedOperation
 from dectool.optim._engine._serialization import KEY
@@ -127,12 +128,8 @@ def _patch_save_planner() -> None:
         def create_global_plan(self: DefaultSavePlanner, all_plans: list[SavePlan]) -> object:
             if not _has_differing_replica(all_plans):
                 return create(self, all_plans)
-            previous = self.dedup_save_to_lowest_rank
-            self.dedup_save_to_lowest_rank = True
-            try:
+            with set_attribute(self, "dedup_save_to_lowest_rank", True):
                 return create(self, all_plans)
-            finally:
-                self.dedup_save_to_lowest_rank = previous
 
     when_imported(PLANNERS, patch)
 

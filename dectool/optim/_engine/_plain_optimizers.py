@@ -9,8 +9,8 @@ search of the heap could not recover the order, on which the ranks must agree.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, MutableMapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
 
@@ -25,6 +25,7 @@ from dectool._utils._patches import (
     SAVED_STATE,
     SCHEDULER_REGISTRY,
 )
+from dectool._utils._scopes import set_variable
 from dectool.optim._engine import _dcp
 from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._wrapping import find_innermost
@@ -68,14 +69,9 @@ omits_strategies: ContextVar[bool] = ContextVar("omits_strategies", default=Fals
 """Whether ``state_dict`` returns only the optimizer's own state."""
 
 
-@contextmanager
-def without_strategies() -> Iterator[None]:
+def without_strategies() -> AbstractContextManager[None]:
     """Make an optimizer's ``state_dict`` omit the strategy's state within the block."""
-    token = omits_strategies.set(True)
-    try:
-        yield
-    finally:
-        omits_strategies.reset(token)
+    return set_variable(omits_strategies, True)
 
 
 def copy_options(group: Mapping[str, Any]) -> dict[str, Any]:

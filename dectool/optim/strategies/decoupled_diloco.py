@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, final
 
@@ -13,6 +13,7 @@ import torch
 from dectool import topology
 from dectool._utils._checks import check_int, check_real
 from dectool._utils._fields import OPTIONAL, format_call
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import brief_work
 from dectool.compression import Compressor
@@ -243,12 +244,6 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         return s.replace(steps=0, version=int(version))
 
 
-@contextmanager
-def _raising_on_loss(comm: Communicator) -> Iterator[None]:
+def _raising_on_loss(comm: Communicator) -> AbstractContextManager[None]:
     """Raise for a lost message, since half a report would corrupt the global model."""
-    policy = comm.missing
-    comm.missing = "error"
-    try:
-        yield
-    finally:
-        comm.missing = policy
+    return set_attribute(comm, "missing", "error")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Sized
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, final
@@ -19,6 +19,7 @@ from dectool._user_code._caches import (
 )
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._inputs import Change
+from dectool._utils._scopes import set_variable
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
@@ -34,14 +35,9 @@ NO_SAMPLES = "the function that loads the shards returns no samples for any rank
 _refusal: ContextVar[str] = ContextVar("refusal", default="")
 
 
-@contextmanager
-def refuse_loading(message: str) -> Iterator[None]:
+def refuse_loading(message: str) -> AbstractContextManager[None]:
     """Raise an ``ArgumentError`` if the block needs a shard that this process has not loaded."""
-    token = _refusal.set(message)
-    try:
-        yield
-    finally:
-        _refusal.reset(token)
+    return set_variable(_refusal, message)
 
 
 class Summary(NamedTuple):

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from dectool._display._tracebacks import shell
+from dectool._utils._scopes import set_variable
 from dectool.errors import DectoolError
 
 if TYPE_CHECKING:
@@ -33,14 +33,9 @@ def attach_comparison(error: BaseException, comparison: Comparison) -> None:
     error.add_note(f"{runs_are} in {_keep(error, 'comparison')}")
 
 
-@contextmanager
-def expect_errors() -> Iterator[None]:
+def expect_errors() -> AbstractContextManager[None]:
     """Create no variables for the errors of dectool in a block, which handles them."""
-    token = _expects_errors.set(True)
-    try:
-        yield
-    finally:
-        _expects_errors.reset(token)
+    return set_variable(_expects_errors, True)
 
 
 def _keep(error: BaseException, attribute: str) -> str:

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.futures import Future
 
 from dectool._training._torch_compat import in_backward_node
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import Communicator, _ambient, _stop
 from dectool.communicator._timeline import Number
 from dectool.communicator.operations._survivors import Fallible
@@ -89,12 +90,8 @@ def apply_timeout(group: dist.ProcessGroup) -> Iterator[None]:
     if script is None or group not in timeouts:
         yield
         return
-    previous = script.timeout
-    script.timeout = timeouts[group]
-    try:
+    with set_attribute(script, "timeout", timeouts[group]):
         yield
-    finally:
-        script.timeout = previous
 
 
 def finish_collectives(chosen: Callable[[ScriptWork], bool] = lambda work: True) -> None:
