@@ -476,7 +476,6 @@ def install() -> None:
     It takes the ``id`` of every global variable of every module, which is an audit event. So call
     it before an audit hook is added, and before the ranks are forked.
     """
-    when_imported("torch", _follow_backward)
     for module, places in _NATIVE_METHODS.items():
         for place in places:
             when_imported(module, functools.partial(_route_native, place))
@@ -508,4 +507,5 @@ def route_until_exit(files: DryFiles) -> None:
     """Route this process's calls until it ends."""
     global active
     install()
+    when_imported("torch", _follow_backward)
     active = files
