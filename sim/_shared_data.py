@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._optional import is_tensor
 from dectool.sim._copy_on_write import Pages
 
 _LARGE = 1 << 14
@@ -21,7 +22,7 @@ def is_data(value: Any) -> bool:
     """Return whether a value is a tensor, or a plain array without Python objects."""
     if type(value) is np.ndarray:
         return not value.dtype.hasobject
-    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+    return is_tensor(value)
 
 
 def list_data(value: Any) -> list[Any]:

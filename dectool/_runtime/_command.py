@@ -8,7 +8,6 @@ workers: a change of those finds the same run, which then asks what to do.
 from __future__ import annotations
 
 import dataclasses
-import dis
 import functools
 import hashlib
 import inspect
@@ -17,7 +16,7 @@ import re
 import shlex
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import CodeType
@@ -26,6 +25,7 @@ from typing import Any
 import numpy as np
 
 from dectool._io._run_directory import VALUE, Command, hash_text
+from dectool._user_code._code import list_instructions
 
 _DEPTH = 5
 """Levels of containers and objects that count in a description."""
@@ -204,8 +204,5 @@ def _list_variables(function: Any) -> Mapping[str, Any]:
     return dict(sorted(variables.items()))
 
 
-def _list_globals(code: CodeType) -> Iterator[str]:
-    yield from (op.argval for op in dis.get_instructions(code) if op.opname == "LOAD_GLOBAL")
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _list_globals(constant)
+def _list_globals(code: CodeType) -> list[str]:
+    return [step.argval for step in list_instructions(code) if step.opname == "LOAD_GLOBAL"]

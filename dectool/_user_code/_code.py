@@ -7,7 +7,8 @@ import re
 import sys
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FunctionType
+from typing import Any
 
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import is_dectool
@@ -157,3 +158,8 @@ def assigned_in(code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
             names[0].update(inner[0])
             names[1].update(inner[1] & set(code.co_freevars))
     return frozenset(names[0]), frozenset(names[1])
+
+
+def is_written(value: Any) -> bool:
+    """Return whether a value is a function whose code is in a module of the user."""
+    return type(value) is FunctionType and is_user_module(value.__globals__.get("__name__"))

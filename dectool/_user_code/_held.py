@@ -11,13 +11,12 @@ import copy
 import operator
 from collections.abc import Callable
 from itertools import chain
-from types import FunctionType
 from typing import Any, TypeVar, final
 
 import numpy as np
 
 from dectool._batched._stops import NotVectorized
-from dectool._user_code._code import assigned_in, globals_in, is_user_module
+from dectool._user_code._code import assigned_in, globals_in, is_written
 from dectool._user_code._effects import find_data, is_stateless
 from dectool._user_code._undo import restore_items
 from dectool._user_code._walk import find_reachable, list_names
@@ -40,7 +39,7 @@ def find_held_data(code: Any, size: int) -> HeldData | None:
     containers = containers if found.writes_items else []
     if len(arrays) > _ARRAYS * (size + 4) or sum(map(len, containers)) > _ITEMS * (size + 4):
         return None
-    names = set().union(*map(list_names, filter(_is_written, reached)))
+    names = set().union(*map(list_names, filter(is_written, reached)))
     if arrays and not _LOOPHOLES.isdisjoint(names):
         return None
     writable = [array for array in arrays if array.flags.writeable]
@@ -98,7 +97,7 @@ class HeldData:
         self._unprotected = unprotected
         self._containers = [value for value in reached if type(value) in (dict, list, set)]
         self._mutable = {*map(identify, (*arrays, *self._containers))}
-        codes = [value.__code__ for value in reached if _is_written(value)]
+        codes = [value.__code__ for value in reached if is_written(value)]
         self._variables = {name for code in codes for name in globals_in(code) + code.co_freevars}
 
     def holds(self, value: Any) -> bool:
@@ -111,7 +110,7 @@ class HeldData:
 
     def is_assigned_by(self, code: Any) -> bool:
         """Return whether other code assigns a variable of a name that this code reads."""
-        functions = filter(_is_written, find_reachable(code))
+        functions = filter(is_written, find_reachable(code))
         assigned = chain.from_iterable(assigned_in(value.__code__) for value in functions)
         return any(names & self._variables for names in assigned)
 
@@ -142,10 +141,6 @@ class HeldData:
 def _set_writable(arrays: list[Any], flag: bool) -> None:
     for array in arrays:
         array.setflags(flag)  # a keyword takes twice as long
-
-
-def _is_written(value: Any) -> bool:
-    return type(value) is FunctionType and is_user_module(value.__globals__.get("__name__"))
 
 
 def identify(value: Any) -> int:

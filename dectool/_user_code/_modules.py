@@ -33,6 +33,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._user_code._code import list_codes
 from dectool._user_code._summaries import summarize_setting
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import read_members
@@ -400,7 +401,7 @@ def _parse(name: str, mtime_ns: int, size: int) -> _ParsedSource:
                 else:
                     computed_or_reassigned.add(qualified_name)
     # The file is compiled but not run, to learn its code objects and the names that they mention.
-    codes = set(_codes(compile(tree, name, "exec", dont_inherit=True)))
+    codes = set(list_codes(compile(tree, name, "exec", dont_inherit=True)))
     names = {each for code in codes for each in (*code.co_names, *code.co_varnames)}
     constants = {
         qualified_name: value
@@ -433,11 +434,3 @@ def _functions(
         # Only top-level classes are searched, as only their attributes are compared.
         elif isinstance(node, ast.ClassDef) and not outer:
             yield from _functions(node, (node.name,))
-
-
-def _codes(code: CodeType) -> Iterator[CodeType]:
-    """Yield a code object and all that are nested in it."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _codes(constant)

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from functools import lru_cache
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, ModuleType
 from typing import Any, cast, final
 
 import numpy as np
@@ -25,12 +25,14 @@ from dectool._batched._values import Batched
 from dectool._user_code._code import (
     globals_in,
     is_user_module,
+    is_written,
     list_codes,
     list_instructions,
     names_in,
 )
 from dectool._user_code._effects import find_data
-from dectool._user_code._undo import _is_tensor, prepare_undo
+from dectool._user_code._undo import prepare_undo
+from dectool._utils._optional import is_tensor
 
 _PACKAGES = frozenset({
     "__future__", "abc", "argparse", "array", "bisect", "builtins", "cmath", "collections",
@@ -67,10 +69,10 @@ def may_repeat(reached: list[Any], changeable: list[Any]) -> bool:
         reached: The objects that the code refers to.
         changeable: Those that it may change.
     """
-    codes = [value.__code__ for value in reached if _is_written(value)]
+    codes = [value.__code__ for value in reached if is_written(value)]
     names = {name for code in codes for name in names_in(code)}
     # Neither the gradients of parameters nor the order of a set can be restored.
-    if "backward" in names and any(_is_tensor(one) and one.requires_grad for one in changeable):
+    if "backward" in names and any(is_tensor(one) and one.requires_grad for one in changeable):
         return False
     # A call such as np.add.at writes even to a read-only array, of which no copy is made.
     has_ufunc = np.ufunc in map(type, (*reached, *map(vars(np).get, names)))
@@ -98,11 +100,7 @@ def count_changeable(reached: list[Any]) -> int:
     """Return the size of the containers and writable arrays among some objects [byte]."""
     arrays = (value for value in reached if type(value) is np.ndarray and value.flags.writeable)
     items = sum(len(value) for value in reached if type(value) in (deque, dict, list, set))
-    return 64 * items + sum(int(value.nbytes) for value in (*arrays, *filter(_is_tensor, reached)))
-
-
-def _is_written(value: Any) -> bool:
-    return type(value) is FunctionType and is_user_module(value.__globals__.get("__name__"))
+    return 64 * items + sum(int(value.nbytes) for value in (*arrays, *filter(is_tensor, reached)))
 
 
 @lru_cache(1024)
@@ -131,7 +129,7 @@ def _is_restorable(value: Any) -> bool:
         return True
     if issubclass(kind, _HIDDEN_STATE) or hasattr(kind, "cache_info"):
         return False
-    if _is_tensor(value):
+    if is_tensor(value):
         return bool(value.is_contiguous())
     if kind is ModuleType:
         return _is_known(value.__name__) and not _EFFECTS.fullmatch(value.__name__.split(".")[-1])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import operator
 import random
-import sys
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
@@ -18,6 +17,7 @@ import numpy as np
 from dectool._user_code._caches import _Watch
 from dectool._user_code._code import assigned_in, is_user_module
 from dectool._user_code._walk import read_cells, read_slots
+from dectool._utils._optional import is_tensor
 from dectool._utils._origin import is_builtin
 
 _MOST_BYTES = 1 << 27
@@ -49,13 +49,9 @@ def prepare_undo(reached: Iterable[Any], largest: int = _MOST_BYTES) -> Callable
     return stack.close
 
 
-def _is_tensor(value: Any) -> bool:
-    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
-
-
 def is_dense_tensor(value: Any) -> bool:
     """Return whether a value is a tensor that :func:`prepare_undo` can copy."""
-    return _is_tensor(value) and bool(value.is_contiguous())
+    return is_tensor(value) and bool(value.is_contiguous())
 
 
 def _is_opaque(value: Any) -> bool:
@@ -66,7 +62,7 @@ def _is_opaque(value: Any) -> bool:
         return False
     if type(value) is _Watch:  # it changes only between runs
         return False
-    return _is_tensor(value) or not hasattr(value, "__dict__")
+    return is_tensor(value) or not hasattr(value, "__dict__")
 
 
 def _save(value: Any, stack: ExitStack, largest: int) -> None:
@@ -93,7 +89,7 @@ def _save(value: Any, stack: ExitStack, largest: int) -> None:
     elif isinstance(value, type):
         if not is_builtin(value):
             stack.callback(_restore_attributes, value, dict(vars(value)))
-    elif _is_tensor(value):
+    elif is_tensor(value):
         if value.is_contiguous() and value.nbytes <= largest:
             stack.callback(value.data.copy_, value.data.clone())
     else:

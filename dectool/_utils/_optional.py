@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from types import ModuleType
 
 from dectool.errors import MissingDependencyError
@@ -26,3 +27,8 @@ def require(module: str, *, extra: str, purpose: str) -> ModuleType:
             f"{purpose} needs {package}, which is not installed. Install it from the dectool "
             f"checkout with: pip install '.[{extra}]'"
         ) from error
+
+
+def is_tensor(value: object) -> bool:
+    """Return whether a value is a PyTorch tensor, without importing PyTorch."""
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)

@@ -21,6 +21,7 @@ from dectool._user_code.hashing import _hashing
 from dectool._user_code.hashing._hashing import Hasher, is_users
 from dectool._user_code.hashing._imports import add_imported_files
 from dectool._utils._installed import is_installed
+from dectool._utils._optional import is_tensor
 from dectool._utils._origin import is_dectool
 
 Variable = tuple[str, str]
@@ -194,7 +195,7 @@ def list_own_parts(value: Any) -> Iterator[Any]:
 def _is_array(value: Any) -> bool:
     if isinstance(value, np.ndarray):
         return not value.dtype.hasobject
-    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+    return is_tensor(value)
 
 
 def _is_generator(value: Any) -> bool:

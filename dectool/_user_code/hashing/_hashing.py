@@ -22,8 +22,10 @@ import numpy as np
 
 from dectool._user_code._code import is_user_module, names_in
 from dectool._user_code._files import ReadFiles
+from dectool._user_code._inputs import is_users_module
 from dectool._user_code.hashing._pieces import Pieces
 from dectool._user_code.hashing._source_text import describe_source
+from dectool._utils._optional import is_tensor
 from dectool._utils._origin import is_dectool, read_members
 
 _PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
@@ -162,7 +164,7 @@ def list_contents(value: Any) -> list[Any] | None:
     if isinstance(value, np.ndarray):
         content = value.tolist() if value.dtype.hasobject else value.tobytes()
         return [str(value.dtype), value.shape, content]
-    if "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor):
+    if is_tensor(value):
         if value.is_meta:
             return [str(value.dtype), tuple(value.shape)]
         flat = value.detach().cpu().to_dense().contiguous().reshape(-1)
@@ -176,12 +178,7 @@ def is_users(value: Any) -> bool:
     """Return whether a value is a module, function or class of the user's."""
     if isinstance(value, ModuleType):
         return is_user_module(value.__name__)
-    return isinstance(value, (FunctionType, type)) and _is_users_module(value.__module__)
-
-
-def _is_users_module(name: str | None) -> bool:
-    # A module that was loaded from its file, or sent from a notebook, may not be in sys.modules.
-    return is_user_module(name) or name not in sys.modules
+    return isinstance(value, (FunctionType, type)) and is_users_module(value.__module__)
 
 
 def _name_package(module: str) -> str:
@@ -215,7 +212,7 @@ def _describe_function(function: FunctionType) -> Iterator[Any]:
 
 def has_users_code(function: FunctionType) -> bool:
     """Return whether a function is the user's, and not a library's wrapper around one."""
-    return _is_users_module(function.__globals__.get("__name__"))
+    return is_users_module(function.__globals__.get("__name__"))
 
 
 def list_closure(function: FunctionType) -> Iterator[tuple[str, Any]]:

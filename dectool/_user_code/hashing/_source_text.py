@@ -11,6 +11,8 @@ from functools import lru_cache
 from types import CodeType, FunctionType
 from typing import Any
 
+from dectool._user_code._code import list_codes
+
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
 
@@ -54,12 +56,9 @@ def _compile(text: str, flags: int) -> tuple[ast.Module, list[CodeType]]:
 def _list_code(tree: ast.Module, flags: int) -> list[CodeType]:
     try:
         with warnings.catch_warnings(action="ignore"):
-            codes = [compile(tree, "<source>", "exec", flags, dont_inherit=True)]
+            return list_codes(compile(tree, "<source>", "exec", flags, dont_inherit=True))
     except (SyntaxError, ValueError):
         return []
-    for code in codes:
-        codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-    return codes
 
 
 def _get_first_line(node: ast.stmt | ast.expr) -> int:

@@ -31,6 +31,7 @@ from dectool._user_code._walk import read_slots
 from dectool._user_code.hashing import _hashing
 from dectool._user_code.hashing._pieces import Pieces
 from dectool._user_code.hashing._source_text import describe_source
+from dectool._utils._optional import is_tensor
 from dectool.topology import Schedule, Topology
 
 EMPTY = "empty"
@@ -237,8 +238,7 @@ def _coarsen(part: Any) -> Any:
         sample = np.nan_to_num(np.asarray(part.flat[:: part.size // 16 | 1], np.float64))
         levels = np.floor(sample / (np.abs(sample).max() or 1.0) * 100 * _OFF_ROUND + 0.5)
         return part.shape, levels.astype(np.int16).tobytes()
-    is_tensor = "torch" in sys.modules and isinstance(part, sys.modules["torch"].Tensor)
-    return tuple(part.shape) if is_tensor or type(part) is Pieces else part
+    return tuple(part.shape) if is_tensor(part) or type(part) is Pieces else part
 
 
 def _is_cache(part: Any) -> bool:
