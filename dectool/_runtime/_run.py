@@ -351,6 +351,6 @@ def _check_received(unreceived: Sequence[tuple[int, int, Any]]) -> None:
         raise ContractError(
             f"{len(lost)} message{'s' if len(lost) > 1 else ''} sent but never received: "
             f"{listing(lost, most=4)}; every send needs a matching receive in the same operation, "
-            "and each destination must list its source. Only solve(duration=) with waits = False "
-            "may end with messages in flight"
+            "each destination must list its source, and all ranks must run a backward pass through "
+            "an operation. Only solve(duration=) with waits = False may end with messages in flight"
         )

@@ -177,6 +177,9 @@ ROWS = {
         lambda c, x, w: c.neighbor_allreduce(x, w * (A + EYE).to(w.device)),
         lambda X, w: w * (A + EYE) @ X,
     ),
+    "constant tensor as matrix": Row(
+        "neighbor_allreduce", lambda c, x, w: c.neighbor_allreduce(x, A), lambda X, w: A @ X
+    ),
     "gather": Row(
         "neighbor_allgather",
         lambda c, x, w: sum_weighted(c, c.neighbor_allgather(x)),

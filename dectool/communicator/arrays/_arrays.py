@@ -243,16 +243,16 @@ def _open_torch(torch: Any, x: Any, lead: int) -> tuple[Buffer, Leaf]:
         raise ArgumentTypeError(f"cannot send a {x.layout} tensor; make it dense first")
     if there and name in MOVED:
         return _open_on_device(x, lead)
-    flat = x.detach().resolve_conj().resolve_neg().reshape((*shape[:lead], count)).contiguous()
+    plain = x.detach().resolve_conj().resolve_neg().contiguous()
     try:
-        buffer = _tidy((flat.view(torch.uint16) if name == BFLOAT16 else flat).numpy())
+        array = (plain.view(torch.uint16) if name == BFLOAT16 else plain).numpy()
     except (TypeError, RuntimeError) as error:
         raise ArgumentTypeError(
             f"cannot send a tensor of dtype {x.dtype}; convert it to a dtype that NumPy supports, "
             "or to bfloat16, first. Inside a transform of torch.func, no tensor can be sent; use "
             "torch.autograd with comm.differentiable()"
         ) from error
-    return buffer, Leaf("torch", name, shape[lead:])
+    return _tidy(array.reshape((*shape[:lead], count))), Leaf("torch", name, shape[lead:])
 
 
 def close_array(buffer: Any, leaf: Leaf, lead_shape: tuple[int, ...] = ()) -> Any:
@@ -279,10 +279,8 @@ def close_array(buffer: Any, leaf: Leaf, lead_shape: tuple[int, ...] = ()) -> An
         return close_array(buffer, leaf._replace(origin=_HOST[leaf.origin]), lead_shape)
     if leaf.origin == "torch":
         torch = _torch()
-        tensor = torch.from_numpy(np.ascontiguousarray(buffer))
-        if leaf.dtype == BFLOAT16:
-            tensor = tensor.view(torch.bfloat16)
-        return tensor.reshape(shape)
+        tensor = torch.from_numpy(np.ascontiguousarray(buffer).reshape(shape))
+        return tensor.view(torch.bfloat16) if leaf.dtype == BFLOAT16 else tensor
     array = buffer.reshape(shape)
     if leaf.dtype == BFLOAT16:
         import ml_dtypes

@@ -67,7 +67,9 @@ def record(operation: Callable[..., Any], given: dict[str, Any]) -> Any:
     if name.endswith((*_WEIGHTED, "neighbor_allreduce")):
         weights += list_tracked([given.get("topology")])
     obstacle = _find_obstacle(comm, name, x, given, has_weights=bool(weights))
-    if weights and obstacle is None:
+    # Any matrix may be learned, so it must also be accepted as a constant.
+    has_matrix = name in _WEIGHTED and isinstance(given.get("topology"), torch.Tensor)
+    if (weights or has_matrix) and obstacle is None:
         __deadlock_hint__ = "If one rank's weights require grad, those of all must"  # noqa: F841
         return _weights.average(comm, name, x, given)
     with torch.no_grad(), comm._scope.set(is_open=False):

@@ -31,7 +31,7 @@ def average(comm: Communicator, name: str, x: Any, given: dict[str, Any]) -> Any
     """Return ``neighbor_allreduce``, ``mix`` or ``pair_gossip`` of ``x``, with their arguments."""
     if not all(map(is_float, flatten(x)[0])):
         raise ArgumentTypeError(
-            f"{name} has weights that require grad, so its values must be floating-point tensors; "
+            f"{name} has tensors as weights, so its values must be floating-point tensors; "
             "convert the others with torch.as_tensor, or average them in a call of their own"
         )
     if name == "pair_gossip":
@@ -75,7 +75,7 @@ def _average_by_dicts(
         or sources is None
     ):
         raise UnsupportedOperation(
-            "neighbor_allreduce takes weights that require grad in one of two forms: a matrix as "
+            "neighbor_allreduce takes tensors as weights in one of two forms: a matrix as "
             "topology, or, except on 'stacked', self_weight and src_weights, with or without "
             "dst_weights"
         )
