@@ -190,6 +190,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.own_loops
 	$(BIN)/python -m benchmarks.unrolled
 	$(BIN)/python -m benchmarks.tiny_problem
+	$(BIN)/python -m benchmarks.derivatives_hvp
 	$(BIN)/python -m benchmarks.paper_sizes
 	$(BIN)/python -m benchmarks.asynchronous
 	$(BIN)/python -m benchmarks.asynchronous_mpi
