@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 from dectool._display._html import display, panel, picture_of, table_of
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import write_text
 from dectool._io._paths import expand_home
 from dectool._utils._text import format_size, format_table
 from dectool.errors import ArgumentError
@@ -316,6 +316,5 @@ class Trace:
             for link in self.links
             for time, rate in zip(link.times, link.rates, strict=True)
         ]
-        with written_whole(path) as temporary:
-            temporary.write_text(json.dumps({"traceEvents": events}), encoding="utf-8")
+        write_text(path, json.dumps({"traceEvents": events}))
         return Path(path)

@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import write_text
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
 from dectool._utils._system import try_lock
 from dectool.errors import ArgumentError, DataError
@@ -353,8 +353,7 @@ def read_json(path: Path) -> dict[str, Any] | None:
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
     """Replace a file atomically."""
-    with written_whole(path) as draft:
-        draft.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
+    write_text(path, json.dumps(content, indent=1) + "\n")
 
 
 def _read_time(path: Path) -> float:

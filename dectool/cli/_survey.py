@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import write_text
 from dectool._utils._text import duration, format_size, listing
 from dectool.comparison import Comparison, _run
 from dectool.errors import ContractError
@@ -109,8 +109,7 @@ def _check_once(script: Options, settings: Mapping[str, Any], file: Path) -> dic
         result: dict[str, Any] = json.loads(file.read_bytes())
     except (OSError, ValueError):
         result = dataclasses.asdict(check_script(script, settings["topology"].size, settings))
-        with written_whole(file) as temporary:
-            temporary.write_text(json.dumps(result), encoding="utf-8")
+        write_text(file, json.dumps(result))
     return result
 
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Self, final
 import numpy as np
 
 from dectool._display._html import display, panel
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import write_text, written_whole
 from dectool._io._csv import write_csv
 from dectool._io._paths import expand_home
 from dectool._utils import _columns
@@ -673,8 +673,7 @@ class Comparison:
         """
         path = expand_home(path)
         text = _report.html(self, self.ranking())
-        with written_whole(path) as temporary:
-            temporary.write_text(text, encoding="utf-8", errors="replace")
+        write_text(path, text, errors="replace")
         return Path(path)
 
     def save(self, path: str | os.PathLike[str]) -> Path:
@@ -695,8 +694,7 @@ class Comparison:
         if self._bandwidths.times:
             content["bandwidths"] = self._bandwidths.to_json()
         text = json.dumps(content, allow_nan=False)
-        with written_whole(path) as temporary:
-            temporary.write_text(text, encoding="utf-8")
+        write_text(path, text)
         return Path(path)
 
     @classmethod

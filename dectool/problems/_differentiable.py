@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, cast, final
@@ -11,7 +10,7 @@ import numpy as np
 from scipy import sparse
 
 from dectool._device_arrays._placement import is_device_array
-from dectool._utils._optional import require
+from dectool._utils._optional import is_tensor, require
 from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._overrides import checked_result
@@ -142,12 +141,6 @@ def _copy_to_tensor(x: Any) -> Any:
 
 def _to_array(tensor: Any, like: Any) -> Any:
     return like.owner.wrap(tensor.to(like.device)) if is_device_array(like) else tensor.numpy()
-
-
-def is_tensor(value: Any) -> bool:
-    """Return whether a value is a PyTorch tensor, without importing PyTorch."""
-    torch = sys.modules.get("torch")
-    return torch is not None and isinstance(value, torch.Tensor)
 
 
 def to_tensor(value: Any, dtype: np.dtype[Any], device: Any = "cpu") -> Any:

@@ -14,7 +14,7 @@ import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import write_text
 from dectool._io._source import Source
 from dectool.errors import ArgumentError
 from dectool.sim import _values as values
@@ -158,8 +158,7 @@ def write(path: str | os.PathLike[str], arguments: Mapping[str, Any]) -> None:
     document = {"version": VERSION} | {key: _plain(value) for key, value in arguments.items()}
     for key in {"overhead", "switch_latency", "bucket_overhead"} & arguments.keys():
         document[key] = values.spelled_seconds(arguments[key])
-    with written_whole(path) as temporary:
-        temporary.write_text("\n".join([_HEADER, *_lines(document), ""]), encoding="utf-8")
+    write_text(path, "\n".join([_HEADER, *_lines(document), ""]))
 
 
 def _plain(value: Any) -> Any:

@@ -26,7 +26,7 @@ from dectool._experiments.studies._versions import (
     read_version,
     reuses_old_runs,
 )
-from dectool._io._atomic import REFUSALS, suppress_refusal, written_whole
+from dectool._io._atomic import REFUSALS, suppress_refusal, write_text, written_whole
 from dectool._io._lookup import ABSENT, create_directory, exists, list_names
 from dectool._user_code._files import has_changed, is_readable
 from dectool._user_code._searches import SEPARATOR
@@ -204,8 +204,7 @@ def save(place: Path, outcome: Outcome, origin: str = "") -> Outcome:
         x = _store_iterates(place, outcome.get("x"))
         entry = {"x": {"file": x.path.name, "dtype": x.dtype}} if x else {}
         content |= {"format": _FORMAT if x else 1, "outcome": to_json({**outcome, **entry})}
-        with written_whole(place / "result.json") as temporary:
-            temporary.write_text(json.dumps(content), encoding="utf-8")
+        write_text(place / "result.json", json.dumps(content))
     except OSError as error:
         warn(f"a run is not stored, so a later study will repeat it: {error}")
         return outcome

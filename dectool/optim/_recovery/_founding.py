@@ -74,7 +74,6 @@ class StartFinder:
     ) -> None:
         """Prepare the starting ranks ``group`` to find the checkpoint from which they continue."""
         self._group = group
-        self._site = site  # the ranks that share this one's checkpoint directory
         self._directory = site.directory
         self._size = size  # of the whole run, including absent ranks
         self._shard = shard  # what this rank holds under FSDP

@@ -16,9 +16,10 @@ from dectool._device_arrays._placement import is_device_array, zeros_on
 from dectool._user_code._annotations import read_signature
 from dectool._user_code._caches import accept_caches, drop_properties, export_state, supersede
 from dectool._utils._checks import check_int
+from dectool._utils._optional import is_tensor
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array
-from dectool.problems._differentiable import Differentiable, is_tensor, to_tensor
+from dectool.problems._differentiable import Differentiable, to_tensor
 from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._overrides import checked_result
 from dectool.problems._problem import Curvature, Problem

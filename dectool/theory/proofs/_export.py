@@ -21,7 +21,7 @@ from typing import Any, NoReturn, final
 
 import numpy as np
 
-from dectool._io._atomic import written_whole
+from dectool._io._atomic import write_text
 from dectool._io._paths import expand_home
 from dectool.algorithms import Algorithm
 from dectool.errors import UnsupportedOperation
@@ -160,8 +160,7 @@ def _write_script(
         *sources,
         'if __name__ == "__main__":\n    raise SystemExit(report(THEOREMS, CERTIFICATES))\n',
     ]
-    with written_whole(path) as temporary:
-        temporary.write_text("\n\n\n".join(parts), encoding="utf-8")
+    write_text(path, "\n\n\n".join(parts))
     return Path(path)
 
 
