@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
@@ -11,7 +11,6 @@ import numpy as np
 
 from dectool._io._containers import map_items
 from dectool._utils._device_base import is_device_array as is_device_array
-from dectool._utils._scopes import set_variable
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
@@ -23,9 +22,14 @@ metric_device: ContextVar[Callable[[], ArrayDevice] | None] = ContextVar("metric
 """Returns the device of the run whose metrics are being computed; those get NumPy arrays."""
 
 
-def leave_device() -> AbstractContextManager[None]:
+@contextmanager
+def leave_device() -> Iterator[None]:
     """Return a context in which the communicator and the problem give NumPy arrays."""
-    return set_variable(current_device, None)
+    token = current_device.set(None)
+    try:
+        yield
+    finally:
+        current_device.reset(token)
 
 
 def to_host(x: Any) -> Any:
