@@ -75,8 +75,12 @@ class _ProbingOracle(Oracle):
     def layers(self, x: Any) -> dict[str, Any]:
         return Oracle(self._comm, self._owner.problem).layers(x)
 
+    def hessian(self, x: Any) -> Any:
+        """Return that of the original problem, since the model's does not vary with x."""
+        return Oracle(self._comm, self._owner.problem).hessian(x)
+
     def hvp(self, x: Any, v: Any, batch: Any = None) -> Any:
-        """Return the product of the original problem, since the model's does not vary with x."""
+        """Return the product of the original problem, likewise."""
         return Oracle(self._comm, self._owner.problem).hvp(x, v, batch)
 
     def sample(self, size: int | None = None) -> Batch:

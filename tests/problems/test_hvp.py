@@ -197,7 +197,8 @@ class Method(Algorithm):
             g = g - grad.of(LOGISTIC).hvp(x, v=g, batch=POSITIONS)
         if self.form == "branch" and g[0] > 0:
             g = g - grad.hvp(x, g, grad.sample(2)) + grad.hvp(x, g)
-        return State(x=comm.neighbor_allreduce(x) - self.lr * (g - grad.hvp(x, g, batch)))
+        product = grad.hessian(x) @ g if self.form == "matrix" else grad.hvp(x, g, batch)
+        return State(x=comm.neighbor_allreduce(x) - self.lr * (g - product))
 
 
 @pytest.mark.parametrize(
@@ -264,8 +265,9 @@ def test_wrong_arguments_raise(backend):
 
 
 @pytest.mark.parametrize("problem", [problems.Quadratic(h=0.1 + X**2 / 9, b=V), LOGISTIC])
-def test_the_predicted_rate_includes_the_change_of_the_hessian(problem):
-    ring, method = topology.ring(N), Method(0.5)
+@pytest.mark.parametrize("form", ["plain", "matrix"])
+def test_the_predicted_rate_includes_the_change_of_the_hessian(problem, form):
+    ring, method = topology.ring(N), Method(0.5, form)
     limit = dectool.solve(method, problem, topology=ring, steps=600).x
 
     def step(x):
