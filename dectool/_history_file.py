@@ -55,6 +55,8 @@ def write_history(history: History, path: str | os.PathLike[str]) -> Path:
         head["evaluations"] = history._evaluations.tolist()
     if history._timing is not None:
         head["timing"] = encode(history._timing, "timing", arrays)
+    if history._inboxes is not None:
+        head["inboxes"] = encode(history._inboxes, "messages in transit", arrays)
     starts = history._starts
     if history._has_state and history._rank_states is not None:
         head["ranks"] = _encode_ranks(history._rank_states, arrays)
@@ -109,6 +111,8 @@ def read_history(kind: type[_H], path: str | os.PathLike[str], *, with_values: b
             history._evaluations = np.array(head["evaluations"], np.int64)
         if "timing" in head:
             history._timing = decode(head["timing"], arrays)
+        if "inboxes" in head:
+            history._inboxes = decode(head["inboxes"], arrays)
         if "ranks" in head:
             history._rank_states = _decode_ranks(head["ranks"], arrays)
         if "previous" in arrays:

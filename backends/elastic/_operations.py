@@ -141,10 +141,10 @@ class ElasticClock(WallClock):
         """Payload bytes that this worker has sent."""
         return self._worker.mailbox.bytes
 
-    def _discount(self, nbytes: int) -> None:
+    def _discount(self, nbytes: int, messages: int = 1) -> None:
         mailbox = self._worker.mailbox
         with mailbox.lock:  # not by `count`, in which a record could keep the message
-            mailbox.messages -= 1
+            mailbox.messages -= messages
             mailbox.bytes -= nbytes
 
     def observe(self, step: int, value: object) -> None:

@@ -13,6 +13,7 @@ from dectool.communicator._generators import seed_globals
 from dectool.errors import TopologyError
 from dectool.topology import Schedule, Topology
 from dectool.topology._schedule import _CACHED
+from dectool.topology.schedules._links import find_links
 
 _REPEATED = 8
 """Number of steps that are made twice, if the code creates generators."""
@@ -83,7 +84,7 @@ def name_random_schedules(schedule: Schedule) -> set[str]:
             names.add(schedule.name)
     for part in parts:
         make = part._make._make if isinstance(part._make, _SeededSteps) else part._make
-        seed = getattr(make, "seed", None)
+        seed = getattr(find_links(part) or make, "seed", None)
         if isinstance(seed, int):
             names.add(f"{part.name}, seed={seed}")
         elif part._law is not None and part.period is None:

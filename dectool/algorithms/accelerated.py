@@ -83,7 +83,7 @@ class Mudag(KeptGradient):
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``."""
-        return State(x=x, y=x, y_prev=x, g_prev=0.0 * x, lr_prev=0.0)
+        return State(x=x, y=x, y_prev=x, g_prev=0.0 * x, lr_prev=self.lr)
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Take a corrected gradient step, run K rounds of gossip, and extrapolate."""

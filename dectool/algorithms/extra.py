@@ -82,7 +82,7 @@ class EXTRA(KeptGradient):
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
         """Start at ``x``, with previous values chosen to give the paper's first iterate."""
-        return State(x=x, x_prev=x, Wx_prev=x, g_prev=0.0 * x, lr_prev=0.0)
+        return State(x=x, x_prev=x, Wx_prev=x, g_prev=0.0 * x, lr_prev=self.lr)
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Average, take a gradient step, and apply the correction from the previous step."""

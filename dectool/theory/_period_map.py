@@ -32,6 +32,7 @@ from dectool.theory._split import split_fields
 from dectool.theory._stepper import Stepper, flatten_state
 from dectool.theory._units import find_units
 from dectool.topology import Schedule, Topology
+from dectool.topology.schedules._links import find_links
 
 # Warm-up periods that take every algorithm past its initial steps, unless it keeps counts.
 WARM = 2
@@ -125,6 +126,7 @@ class PeriodMap:
 
     Attributes:
         period: Steps in a period.
+        least_warm: The periods after which the state has its lasting form.
         fields: Names and shapes of the arrays that make up s.
         units: The units in which s has some of them; see :meth:`choose_units`.
         shared: The other values of the state, which all vectors share.
@@ -154,7 +156,10 @@ class PeriodMap:
         self.draws = 0
         self.noise: Mapping[int, Floats] = {}
         self._within = within
-        self._warm = WARM
+        self._links = find_links(schedule)
+        # The messages in transit repeat once the longest delay has passed twice.
+        filling = 0 if self._links is None else 2 * int(self._links.longest.max(initial=0)) + 2
+        self._warm = self.least_warm = WARM + -(-filling // self.period)
         self._settled: set[str] = set()
         self._stepper = Stepper(comm, algorithm, schedule, partial(_ProbingOracle, self), coin)
 
@@ -188,7 +193,7 @@ class PeriodMap:
         Raises:
             ChangingError: A value outside s changes in the next period.
         """
-        self._warm = periods
+        self._warm = max(periods, self.least_warm)
         states = self._run_from(x0)
         self._settled = self._settle(x0, states) if settle else set()
         self._define(states[-1])
@@ -206,6 +211,10 @@ class PeriodMap:
             ArgumentError: The state is not one of this algorithm.
         """
         name = self.algorithm.name
+        if self._links is not None:
+            raise ArgumentError(
+                f"at lacks the messages in transit on {self.schedule.name}; omit at"
+            )
         initial = self._stepper.init(x0)
         state = State(**{key: _widen(value) for key, value in flatten_state(given).items()})
         if missing := [key for key in initial if key not in state]:
@@ -369,7 +378,7 @@ class PeriodMap:
 
     def _apply_chunk(self, columns: Floats) -> Floats:
         # A user's code may not expect an axis of states, and per-edge states cannot have one.
-        if is_builtin(type(self.algorithm)):
+        if is_builtin(type(self.algorithm)) and self._links is None:
             with suppress(ValueError):
                 return self._apply_batch(columns)
         return np.stack([self.apply(column) for column in columns.T], axis=1)

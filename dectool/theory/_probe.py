@@ -36,6 +36,7 @@ from dectool.theory._setting import RunEnd
 from dectool.theory._split import BasisChange, choose_basis, visit
 from dectool.theory._units import find_gradient_unit, spread_units
 from dectool.topology import Schedule, Topology, as_schedule
+from dectool.topology.schedules._links import open_links
 
 
 @final
@@ -135,7 +136,7 @@ def probe_algorithm(
     """
     check_algorithm(algorithm)
     check_problem(problem)
-    schedule = as_schedule(topology)
+    schedule = open_links(as_schedule(topology), needs_period=True)
     if schedule.period is None:
         raise ArgumentError(
             f"topology {schedule.name} is random and has no period, so no single matrix describes "
@@ -271,7 +272,7 @@ class _Reader:
         first = period.warm_up(x0, max(WARM, model.size) if settle else WARM, settle)
         warm = period.pack(first[-1])
         # A queue of past iterates may not be full yet after the first periods.
-        soon = first[WARM * period.period]
+        soon = first[period.least_warm * period.period]
         early = period.pack(soon) if period.fits(soon) else warm
         total = len(warm)
         try:

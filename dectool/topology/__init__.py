@@ -47,6 +47,7 @@ from dectool.topology.schedules._basic import (
 )
 from dectool.topology.schedules._equi import equidyn, equistatic
 from dectool.topology.schedules._failing_links import failing_links
+from dectool.topology.schedules._imperfect import imperfect
 from dectool.topology.schedules._law import Law
 from dectool.topology.schedules._matcha import MatchaPlan, matcha, matcha_plan
 from dectool.topology.schedules._pairs import (
@@ -115,6 +116,7 @@ __all__ = [
     "grid",
     "hyper_hypercube",
     "hypercube",
+    "imperfect",
     "inner_outer_exponential",
     "inner_outer_ring",
     "laplacian_sequence",

@@ -324,8 +324,8 @@ class RemoteClock(CollectiveClock):
         """Payload bytes that this rank has sent."""
         return cast(int, self.mirror.get("bytes_sent"))
 
-    def _discount(self, nbytes: int) -> None:
-        self.mirror.call("_discount", nbytes)
+    def _discount(self, nbytes: int, messages: int = 1) -> None:
+        self.mirror.call("_discount", nbytes, messages)
 
     def observe(self, step: int, value: Any) -> None:
         """Pass a value to the run's observer."""

@@ -122,6 +122,10 @@ class RowsClock(Clock):
         """Payload bytes that each rank has sent."""
         return self.clocks.sent.by_rank.copy()
 
+    def _discount(self, nbytes: Any, messages: Any = 1) -> None:
+        self.clocks.sent.by_rank[:] -= nbytes
+        self.clocks.messages -= int(np.add.reduce(messages, None))
+
     def rng(self, purpose: str, number: int | None = None) -> Any:
         """Return a generator that draws from the streams (seed, rank, ``purpose``) of all ranks."""
         rank = RUNNING_RANK.get()

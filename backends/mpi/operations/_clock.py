@@ -104,8 +104,8 @@ class MPIClock(WallClock):
             self._is_ringing = False
         return ()
 
-    def _discount(self, nbytes: int) -> None:
-        self._engine.messages -= 1
+    def _discount(self, nbytes: int, messages: int = 1) -> None:
+        self._engine.messages -= messages
         self._engine.bytes -= nbytes
 
     def observe(self, step: int, value: Any) -> None:

@@ -50,21 +50,19 @@ def get_ranks(comm: Communicator) -> Any:
 
 def list_edges(comm: Communicator, graph: Topology) -> tuple[Any, Any]:
     """Return the receiver and the sender of each row of an edge array."""
-    if not comm._operations.lead:
-        senders = np.array(graph.in_neighbors(comm.rank), np.intp)
-        return np.full(len(senders), comm.rank), senders
-    receivers = np.arange(comm.size).repeat(np.diff(graph.W.indptr))
-    is_edge = receivers != graph.W.indices
-    return receivers[is_edge], graph.W.indices[is_edge].astype(np.intp)
+    if comm._operations.lead:
+        return graph._edge_ends
+    senders = np.array(graph.in_neighbors(comm.rank), np.intp)
+    return np.full(len(senders), comm.rank), senders
 
 
 def sum_edges(comm: Communicator, graph: Topology, edges: torch.Tensor) -> torch.Tensor:
     """Return the sum of each rank's rows of an edge array."""
     if not comm._operations.lead:
         return edges.sum(0)
-    receivers = torch.arange(comm.size).repeat_interleave(torch.tensor(graph.in_degrees))
+    receivers = torch.as_tensor(graph._edge_ends[0], device=edges.device)
     zeros = edges.new_zeros((comm.size, *edges.shape[1:]))
-    return zeros.index_add(0, receivers.to(edges.device), edges)
+    return zeros.index_add(0, receivers, edges)
 
 
 def find_pair_weights(comm: Communicator, peer: Any, *weights: Any) -> list[torch.Tensor]:

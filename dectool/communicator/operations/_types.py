@@ -147,8 +147,8 @@ class Clock(abc.ABC):
     def bytes_sent(self) -> Any:
         """Payload bytes sent so far; for all ranks at once, shape (n,)."""
 
-    def _discount(self, nbytes: int) -> None:  # noqa: B027 (it then stays in the counts)
-        """Take the message that the rank has just sent out of the run's counts."""
+    def _discount(self, nbytes: Any, messages: Any = 1) -> None:  # noqa: B027 (they then count)
+        """Take what the rank has just sent out of the run's counts; for all ranks, shape (n,)."""
 
     @abc.abstractmethod
     def observe(self, step: int, value: Any) -> None:

@@ -20,6 +20,7 @@ from dectool.theory.random_graphs._law_moments import Variance
 from dectool.theory.random_graphs._moments import check_size
 from dectool.theory.random_graphs._steps import NeedsSampleError
 from dectool.topology import Schedule, Topology, as_schedule
+from dectool.topology.schedules._links import find_links, open_links
 from dectool.topology.schedules._sample import Sample, draw_graphs, find_law, list_graphs
 
 _T = TypeVar("_T")
@@ -49,7 +50,7 @@ def predict_on(
     """
     check_algorithm(algorithm)
     check_problem(problem)
-    schedule = as_schedule(topology)
+    schedule = open_links(as_schedule(topology), needs_period=True)
     if isinstance(problem, NoProblem):
         if schedule.period is None:
             raise ArgumentError(
@@ -69,6 +70,11 @@ def predict_on(
     def predict(has_coin: bool) -> _T:
         if schedule.period is not None and not has_coin:
             return fixed(schedule)
+        if find_links(schedule) is not None:
+            raise ArgumentError(
+                f"{algorithm.name} draws random numbers, which no prediction on {schedule.name} "
+                "covers; measure it with dectool.solve"
+            )
         known = listed if schedule.period is None else Sample((schedule.at(0),), np.ones(1))
         if known is None and (found := _find_moments(who, schedule)):
             with suppress(NeedsSampleError):

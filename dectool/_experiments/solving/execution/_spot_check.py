@@ -96,6 +96,12 @@ class SpotCheck:
         while self._tapes:
             self._tapes.pop().clear()
 
+    def forget(self, is_dropped: Any) -> None:
+        """Let the ranks in a mask start from their rows again, and not from their own results."""
+        for tape in self._tapes:
+            if is_dropped[tape.row]:
+                tape.clear()
+
     def is_due(self, k: int) -> bool:
         """Count a call of step k, and return whether to check it."""
         self.calls += 1

@@ -1,0 +1,32 @@
+"""The options of ``solve`` that an imperfect network excludes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dectool._utils._text import listing
+from dectool.algorithms import Algorithm, TorchAlgorithm
+from dectool.errors import UnsupportedOperation
+
+if TYPE_CHECKING:
+    from dectool._experiments.solving._options import Options
+
+
+def check_links(algorithm: Algorithm, options: Options, backend: str) -> None:
+    """Raise if a run on ``topology.imperfect`` has a second clock or a second model of failures."""
+    timed = options.pick("duration", "network", "compute")
+    refused = {
+        **{f"{name}=": value is not None for name, value in timed.items()},
+        "trace=": options.trace,
+        "faults=": options.faults,
+        "missing=": options.missing != "error",
+        "device=": options.device is not None and str(options.device) != "cpu",
+        "backend='elastic'": backend == "elastic",
+        f"the asynchronous {algorithm.name}": algorithm.asynchronous,
+        "a TorchAlgorithm": isinstance(algorithm, TorchAlgorithm),
+    }
+    if names := [*filter(refused.get, refused)]:
+        raise UnsupportedOperation(
+            "topology.imperfect counts in steps that all ranks take together on the CPU, so it "
+            f"does not support {listing(names)}; omit that, or pass the plain graph"
+        )

@@ -1,0 +1,124 @@
+"""Keeps the rows of idle ranks in a state of all ranks."""
+
+from __future__ import annotations
+
+import copy
+from itertools import combinations
+from typing import Any, final
+
+import numpy as np
+
+from dectool._batched._ragged import Ragged
+from dectool._batched._stops import NotVectorized
+from dectool._batched._values import Batched, combine, is_singleton
+from dectool._utils._types import Array
+from dectool.algorithms._states import _SCALARS, _like, _parts, is_plain, map_leaves
+
+
+@final
+class IdleRows:
+    """Joins the new rows of active ranks and the old rows of idle ones.
+
+    Args:
+        is_batched: Whether the state has batched values, instead of arrays with a rank axis.
+        may_write: Whether the step may change its state in place.
+    """
+
+    def __init__(self, *, is_batched: bool, may_write: bool) -> None:
+        self._is_batched = is_batched
+        self._may_write = may_write
+        self._has_overlapped = False
+        self._arrays: list[tuple[Array, Array]] = []  # those of the state, each with its copy
+
+    def keep(self, state: Any) -> Any:
+        """Return a state that the next step does not change."""
+        self._arrays = []
+        return map_leaves(self._copy, state) if self._may_write else state
+
+    def _copy(self, leaf: Any) -> Any:
+        if type(leaf) is Batched:
+            rows = leaf._rows
+            is_whole = type(rows) in (np.ndarray, Ragged)
+            return Batched(self._copy(rows) if is_whole else [*map(self._copy, rows)])
+        if type(leaf) is Ragged:
+            return Ragged(self._copy(leaf.flat), leaf.lengths)
+        if type(leaf) is np.ndarray and not leaf.dtype.hasobject:
+            self._arrays.append((leaf, copy.copy(leaf)))
+            return self._arrays[-1][1]
+        if isinstance(leaf, _SCALARS) or is_singleton(leaf):
+            return leaf
+        raise NotVectorized(f"keeps a {type(leaf).__name__} in its state while ranks are idle", "")
+
+    def select(self, is_idle: Array, new: Any, old: Any) -> Any:
+        """Return the state after a step, given its result and that of :meth:`keep`."""
+        if self._may_write:
+            self._check_overlaps(new)
+        return self._select(is_idle, new, old) if is_idle.any() else new
+
+    def _check_overlaps(self, new: Any) -> None:
+        """Decline a write in place once fields have shared memory, since a selection parts them."""
+        if not self._has_overlapped:
+            leaves: list[Any] = []
+            map_leaves(leaves.append, new)
+            rows = (leaf._rows if type(leaf) is Batched else leaf for leaf in leaves)
+            after = [each.flat if type(each) is Ragged else each for each in rows]
+            self._has_overlapped = _overlap(after) or _overlap([own for own, _ in self._arrays])
+        if self._has_overlapped and any(a.tobytes() != b.tobytes() for a, b in self._arrays):
+            what = "changes its state in place, where two fields have been one array"
+            raise NotVectorized(what, "give each field its own copy")
+
+    def _select(self, is_idle: Array, new: Any, old: Any) -> Any:
+        if type(new) is type(old) is np.ndarray and not self._is_batched:
+            if _are_alike(new, old) and new.shape[:1] == is_idle.shape:
+                return _where(is_idle, new, old)
+        elif self._is_batched and (type(new) is Batched or is_plain(new)):
+            return _select_batched(is_idle, new, old)
+        elif new is old or (type(new) is type(old) and isinstance(new, _SCALARS) and new == old):
+            return new
+        elif (keys := _list_common_keys(new, old)) is not None:
+            return _like(new, [self._select(is_idle, new[key], old[key]) for key in keys])
+        raise NotVectorized("has a counter or a form of its state that idle ranks make differ", "")
+
+
+def _list_common_keys(new: Any, old: Any) -> list[Any] | None:
+    """Return the keys of two containers of one type, if they have the same."""
+    parts, earlier = _parts(new), _parts(old)
+    if type(new) is type(old) and parts and earlier and {*parts[0]} == {*earlier[0]}:
+        return parts[0]
+    return None
+
+
+def _select_batched(is_idle: Array, new: Any, old: Any) -> Any:
+    a, b = (_list_rows(value, len(is_idle)) for value in (new, old))
+    if type(a) is type(b) is np.ndarray and _are_alike(a, b):
+        return Batched(_where(is_idle, a, b))
+    if type(a) is type(b) is Ragged and a.lengths is b.lengths and _are_alike(a.flat, b.flat):
+        return Batched(Ragged(_where(is_idle[a.lengths.owners], a.flat, b.flat), a.lengths))
+    each = [kept if is_kept else own for is_kept, own, kept in zip(is_idle, a, b, strict=True)]
+    if not all(map(is_plain, each)):
+        raise NotVectorized("keeps an object in its state while ranks are idle", "")
+    return combine([copy.copy(value) for value in each])
+
+
+def _list_rows(value: Any, size: int) -> Any:
+    if type(value) is np.ndarray and value.ndim:
+        return np.broadcast_to(value, (size, *value.shape))
+    return value._rows if type(value) is Batched else [value] * size
+
+
+def _are_alike(new: Array, old: Array) -> bool:
+    return new.shape == old.shape and new.dtype == old.dtype
+
+
+def _where(is_idle: Array, new: Array, old: Array) -> Array:
+    return np.where(is_idle.reshape(-1, *[1] * (new.ndim - 1)), old, new)
+
+
+def _overlap(values: list[Any]) -> bool:
+    """Return whether the first rows of any two arrays may share memory."""
+    by_owner: dict[int, list[Array]] = {}
+    for array in values:
+        if type(array) is np.ndarray and array.ndim:
+            by_owner.setdefault(id(array if array.base is None else array.base), []).append(array)
+    pairs = (pair for arrays in by_owner.values() for pair in combinations(arrays, 2))
+    return any(np.may_share_memory(a[:1], b[:1]) for a, b in pairs)
