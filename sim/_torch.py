@@ -99,8 +99,8 @@ class TorchModes:
         if compat.graph_task_id() != self._backward:
             raise BackendError(
                 "on backend 'sim', a hook or an autograd.Function cannot wait for other ranks in a "
-                "backward pass; call the operation itself inside comm.differentiable(), or use "
-                "backend='sim-processes'"
+                "backward pass; call the operation itself inside comm.differentiable(), pass "
+                "use_reentrant=False to activation checkpointing, or use backend='sim-processes'"
             )
         if (
             torch.is_grad_enabled() is self._grad

@@ -53,12 +53,17 @@ def differentiate_along(gradient: Callable[[Any], Any], X: FloatArray, V: FloatA
     lengths = _find_largest(V)
     direction = V / np.where(lengths > 0.0, lengths, 1.0)
     result = previous = np.full_like(direction, np.nan)
+    size = np.maximum(1.0, _find_largest(X * direction))  # of the entries that move
     for digits in range(5, 12):
-        h = 5.0 * 10.0**-digits * np.maximum(1.0, _find_largest(X))
+        h = 5.0 * 10.0**-digits * size
         ahead, behind = gradient(X + h * direction), gradient(X - h * direction)
         slope = (ahead - behind) / (2.0 * h)
         # The last two terms allow for rounding, and for a product that is zero.
-        allowed = 1e-5 * _find_largest(slope) + 1e-15 * _find_largest(ahead) / h + 1e-7
+        allowed = (
+            1e-5 * _find_largest(slope)
+            + 1e-15 * _find_largest(ahead * (ahead != behind)) / h
+            + 1e-7
+        )
         # A gradient in float32 is constant at small spacings, where its differences would agree.
         is_precise = (digits == 6) | (_find_largest(ahead - ahead.astype(np.float32)) > 0.0)
         is_settled = is_precise & (_find_largest(slope - previous) <= allowed)

@@ -121,7 +121,18 @@ def descend(mix, x):
 
 def gossip(comm, x, own, other):
     peers = PEERS if is_stacked(comm) else int(PEERS[comm.rank])
-    return comm.pair_gossip(x, peers, own, other)
+    if not is_stacked(comm):
+        return comm.pair_gossip(x, peers, own, other)
+    y = comm.pair_gossip(x, reused := peers.copy(), own, other)
+    reused[:] = -1
+    return y
+
+
+def shift(comm, x, w):
+    dest, source = (comm.rank + 1) % N, (comm.rank - 1) % N
+    y = comm.sendrecv(x, dest, source)
+    dest += 1  # on "stacked", that changes the array
+    return y
 
 
 def gossip_densely(X, own, other):
@@ -196,7 +207,7 @@ ROWS = {
     ),
     "mix by a tensor": Row(
         "mix",
-        lambda c, x, w: c.mix(c.neighbor_allgather(x), w * A.to(w.device)),
+        lambda c, x, w: c.mix(c.neighbor_allgather(x, W := w * A.to(w.device)), W),
         lambda X, w: w * A @ X,
     ),
     "pair": Row(
@@ -244,7 +255,7 @@ ROWS = {
     ),
     "shift": Row(
         "sendrecv",
-        lambda c, x, w: c.sendrecv(x, (c.rank + 1) % N, (c.rank - 1) % N),
+        shift,
         lambda X, w: X.roll(1, 0),
     ),
     "exchange": Row(

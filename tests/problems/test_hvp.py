@@ -388,3 +388,16 @@ def test_what_has_no_second_derivative_raises(torch):
         multiply(problem, X, V)
     with pytest.raises(ArgumentError, match=r"use grad\.hvp"):
         problem.hessian(X[0], 0)
+
+
+@pytest.mark.parametrize("large", [1e5, 1e8])
+def test_a_large_entry_that_does_not_move_leaves_the_spacing_alone(large):
+    problem = problems.from_functions(
+        lambda x, rank: x[0] ** 4 / 4 + np.cos(10 * x[1]),
+        grad=lambda x, rank: np.array([x[0] ** 3, -10 * np.sin(10 * x[1])]),
+        n=N,
+        shape=2,
+    )
+    x, v = np.array([large, 0.1]), np.array([0.0, 1.0])
+    found = on_ranks(problem, lambda grad, rank: grad.hvp(x, v), "sim")
+    np.testing.assert_allclose(found, [[0.0, -100 * np.cos(1)]] * N, rtol=1e-5)

@@ -36,9 +36,9 @@ from tests.solving import same_bits, same_records
 # -- every operation -------------------------------------------------------------------------------
 
 SEND_NO_VALUES = {
-    Communicator: "backend barrier bytes_sent computing elapse gone ibarrier local_rank local_size "
-    "members missing mix node_rank now num_nodes per_rank rank rejoining restarts rng schedule "
-    "size steps topology windows",
+    Communicator: "backend barrier bytes_sent computing differentiable elapse gone ibarrier "
+    "local_rank local_size members missing mix node_rank now num_nodes per_rank rank rejoining "
+    "restarts rng schedule size steps topology windows",
     Window: "age collect debiased fence flush free load_state_dict lock set slot staleness "
     "state_dict update value version wait weight",
 }

@@ -7,6 +7,7 @@ structures of their values, so one that skips an adjoint gets an error, not anot
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -77,9 +78,10 @@ def _transpose(comm: Communicator, name: str, given: dict[str, Any]) -> Callable
             is_root = get_ranks(comm) == given["root"]
             return lambda g: map_leaves(partial(scale, is_root), comm.allreduce(g, "sum"))
         case "sendrecv":
-            return partial(comm.sendrecv, dest=given["source"], source=given["dest"])
+            return partial(comm.sendrecv, dest=copy(given["source"]), source=copy(given["dest"]))
         case "pair_gossip":
-            return _transpose_pair(comm, given["peer"], given["self_weight"], given["peer_weight"])
+            peer = copy(given["peer"])  # the caller may reuse an array of peers
+            return _transpose_pair(comm, peer, given["self_weight"], given["peer_weight"])
         case "neighbor_allreduce":
             return _transpose_average(comm, given)
         case "hierarchical_neighbor_allreduce":
@@ -135,10 +137,8 @@ def _reverse_messages(
     comm: Communicator, sends: dict[int, Any], received: dict[int, Any], tag: int
 ) -> Adjoint:
     """Return the adjoint of point-to-point messages; each pair of ranks counts its own."""
-    sent = {j: _label_call(comm, f"{tag} to {j}", f"tag {tag}") for j in sorted(sends, key=repr)}
-    got = {
-        j: _label_call(comm, f"{tag} from {j}", f"tag {tag}") for j in sorted(received, key=repr)
-    }
+    sent = {j: _label_call(comm, f"{tag} to {j}", "message") for j in sorted(sends, key=repr)}
+    got = {j: _label_call(comm, f"{tag} from {j}", "message") for j in sorted(received, key=repr)}
     counts = {j: len(list_floats(value)) for j, value in received.items()}
 
     def adjoint(gradients: list[torch.Tensor]) -> Any:
@@ -147,9 +147,7 @@ def _reverse_messages(
         answers = comm.exchange(replies, [*sent], _TAG)
         for j, label in sent.items():
             if label not in answers[j]:
-                raise ContractError(
-                    f"rank {j} has skipped the {label}, or rank {comm.rank} another"
-                )
+                raise ContractError(f"rank {comm.rank} expected the {label} from rank {j}")
         return [answers[j] for j in sent]
 
     return adjoint

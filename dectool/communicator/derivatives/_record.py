@@ -29,8 +29,14 @@ HINT = (
     "as 0 * y.sum()), and run that backward pass"
 )
 
+_OF_WEIGHTS = (
+    "An average with tensors as weights gathers the neighbors' values. So if one rank's weights "
+    "require grad, those of all must, and all ranks' matrices must have the same zeros"
+)
+
 _WEIGHTS = ("self_weight", "src_weights", "dst_weights", "peer_weight")
 _WEIGHTED = ("neighbor_allreduce", "mix", "pair_gossip")
+_UNWEIGHTED = ("neighbor_allgather", "neighbor_alltoall", "laplacian")
 _MESSAGES = ("sendrecv", "exchange")
 
 
@@ -68,12 +74,19 @@ def record(operation: Callable[..., Any], given: dict[str, Any]) -> Any:
         weights += list_tracked([given.get("topology")])
     obstacle = _find_obstacle(comm, name, x, given, has_weights=bool(weights))
     # Any matrix may be learned, so it must also be accepted as a constant.
-    has_matrix = name in _WEIGHTED and isinstance(given.get("topology"), torch.Tensor)
-    if (weights or has_matrix) and obstacle is None:
-        __deadlock_hint__ = "If one rank's weights require grad, those of all must"  # noqa: F841
+    has_matrix = comm._scope.is_open and isinstance(given.get("topology"), torch.Tensor)
+    if (weights or has_matrix) and name in _WEIGHTED and obstacle is None:
+        __deadlock_hint__ = _OF_WEIGHTS  # noqa: F841 (read by the deadlock report)
         return _weights.average(comm, name, x, given)
-    with torch.no_grad(), comm._scope.set(is_open=False):
-        result = operation(**given)
+    if has_matrix and name.endswith(_UNWEIGHTED):
+        given["topology"] = _weights.find_graph(given["topology"], comm.size)
+    try:
+        with torch.no_grad(), comm._scope.set(is_open=False):
+            result = operation(**given)
+    except ContractError as error:
+        if "backward pass" not in str(error):  # as the label of another rank's gradient says
+            raise
+        raise ContractError(f"{error}\n{HINT}") from None
     tracked = [*list_tracked(values), *weights]
     if obstacle is not None:
         like = None if weights or name.endswith((*_MESSAGES, "mix")) or is_payload(x) else x
@@ -108,7 +121,8 @@ def _find_obstacle(
     if comm._scope.is_open:
         return None
     return (
-        "which was not called inside `with comm.differentiable():`; call it there for its gradient"
+        "which was not called inside `with comm.differentiable():`; call it there for its "
+        "gradient, and with activation checkpointing run the backward pass there too"
     )
 
 

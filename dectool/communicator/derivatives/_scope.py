@@ -5,13 +5,15 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, final
+from typing import Any, TypeVar, cast, final
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from dectool.communicator.compressed._coded import is_payload
 from dectool.errors import UnsupportedOperation
+
+_T = TypeVar("_T")
 
 _COMPRESSED: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 """The value that each payload was made of, if that requires grad."""
@@ -72,7 +74,7 @@ class Scope:
             )
 
 
-def record(operation: Callable[..., Any], arguments: dict[str, Any]) -> Any:
+def record(operation: Callable[..., _T], arguments: dict[str, Any]) -> _T:
     """Return the result of a method of ``Communicator``, connected to autograd's graph.
 
     Args:
@@ -81,4 +83,4 @@ def record(operation: Callable[..., Any], arguments: dict[str, Any]) -> Any:
     """
     from dectool.communicator.derivatives import _record
 
-    return _record.record(operation, dict(arguments))
+    return cast("_T", _record.record(operation, dict(arguments)))

@@ -43,16 +43,22 @@ def average(comm: Communicator, name: str, x: Any, given: dict[str, Any]) -> Any
     W = given["topology"]
     if any(weight is not None for weight in weights):
         return _average_by_dicts(comm, x, W, *weights)
-    if W.shape != (comm.size, comm.size):
-        raise ArgumentError(
-            f"topology has shape {tuple(W.shape)}; pass the mixing matrix of all {comm.size} ranks"
-        )
-    graph = _build_graph(comm.size, np.flatnonzero((W != 0).numpy(force=True)).tobytes())
+    W = W.to_dense()
+    graph = find_graph(W, comm.size)
     if name == "mix":
         with torch.no_grad():  # checks the shapes
             comm.mix(x, graph, given["own"])
         return _mix(comm, graph, W, x, given["own"])
     return _mix(comm, graph, W, comm.neighbor_allgather(x, graph), x)
+
+
+def find_graph(W: torch.Tensor, size: int) -> Topology:
+    """Return a topology with the edges of a matrix, whose sums need not be 1."""
+    if W.shape != (size, size):
+        raise ArgumentError(
+            f"topology has shape {tuple(W.shape)}; pass the mixing matrix of all {size} ranks"
+        )
+    return _build_graph(size, np.flatnonzero((W.to_dense() != 0).numpy(force=True)).tobytes())
 
 
 def _mix(comm: Communicator, graph: Topology, W: torch.Tensor, edges: Any, own: Any) -> Any:

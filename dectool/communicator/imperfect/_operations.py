@@ -75,7 +75,7 @@ class ImperfectOperations:
         self.honest: Any = comm._operations
         vars(self).update({name: getattr(self.honest, name) for name in _UNCHANGED})
         self.is_idle: Any = None
-        self._bare = unaltered(comm)._operations
+        self._bare: Any = unaltered(comm)._operations
         self._links = links
         self._lines = lines
         self._rank = None if self.lead else int(comm.rank)
@@ -359,7 +359,7 @@ class ImperfectOperations:
         reals = rows.view(rows.real.dtype)
         number = call.position * len(call.layout.dtypes) + index
         noise = self._links.draw_noise(self._k, number, call.plan.rings.edges, reals.shape[1])
-        return np.add(reals, noise, dtype=reals.dtype).view(rows.dtype)
+        return np.asarray(np.add(reals, noise, dtype=reals.dtype)).view(rows.dtype)
 
     def _fill(self, call: _Call, rows: _Value, is_unread: Array) -> _Value:
         """Return edge rows with a substitute wherever they have been read before."""

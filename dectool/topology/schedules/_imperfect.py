@@ -137,7 +137,7 @@ def _tabulate(name: str, given: Any, graph: Topology) -> Array:
     """Return a table (steps, edges), or (1, 1) for a number."""
     n = graph.size
     receivers, senders = graph._edge_ends
-    if sparse.issparse(given) and given.shape == (n, n):
+    if hasattr(given, "todok") and given.shape == (n, n):
         given = {key: value for key, value in given.todok().items() if key[0] != key[1]}
     if not isinstance(given, Mapping):
         table = _read_array(name, given, (n, n))
@@ -201,7 +201,7 @@ def _advise_if_split(links: Links, name: str) -> None:
         return
     from scipy.sparse.csgraph import connected_components  # slow to import
 
-    left = sparse.csr_array((delivers, (receivers, senders)), shape=links.graph.W.shape)
+    left = sparse.csr_array((1.0 * delivers, (receivers, senders)), shape=links.graph.W.shape)
     left.eliminate_zeros()
     if (parts := connected_components(left, directed=False)[0]) > 1:
         warn(Advice(f"{name} has {parts} parts between which no message ever arrives"))

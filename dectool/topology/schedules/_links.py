@@ -67,7 +67,7 @@ class Links:
     def draw_active(self, steps: Ints, ranks: Ints) -> Array:
         """Return whether ranks take some steps, (steps, ranks)."""
         uniform = to_uniform(self._draw(_RANK, ranks, steps))
-        return np.less(uniform, _look_up(self.active, steps, ranks))
+        return np.asarray(uniform < _look_up(self.active, steps, ranks))
 
     def draw_delays(self, steps: Ints, edges: Ints) -> tuple[Ints, Array]:
         """Return the delay of each message, and whether it arrives; both (steps, edges)."""
@@ -90,7 +90,7 @@ class Links:
         steps = np.array([[step]])
         keys = splitmix(self._draw(_NOISE, edges, steps).T, message)
         normal = ndtri(to_uniform(splitmix(keys, np.arange(width, dtype=np.uint64))))
-        return np.multiply(normal, _look_up(self.noise, steps, edges).T)
+        return np.asarray(normal * _look_up(self.noise, steps, edges).T)
 
     def _draw(self, purpose: int, items: Ints, steps: Ints) -> Array:
         keys = splitmix(splitmix(self.seed or 0, purpose), items.astype(np.uint64))
@@ -98,7 +98,7 @@ class Links:
 
 
 def _look_up(table: Array, steps: Ints, items: Ints) -> Array:
-    return table[steps % len(table), items if table.shape[1] > 1 else 0]
+    return np.asarray(table[steps % len(table), items if table.shape[1] > 1 else 0])
 
 
 @final

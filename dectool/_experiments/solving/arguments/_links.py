@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Any
 
 from dectool._utils._text import listing
 from dectool.algorithms import Algorithm, TorchAlgorithm
 from dectool.errors import UnsupportedOperation
 
-if TYPE_CHECKING:
-    from dectool._experiments.solving._options import Options
 
-
-def check_links(algorithm: Algorithm, options: Options, backend: str) -> None:
+def check_links(algorithm: Algorithm, options: Any, backend: str) -> None:
     """Raise if a run on ``topology.imperfect`` has a second clock or a second model of failures."""
     timed = options.pick("duration", "network", "compute")
     refused = {

@@ -107,7 +107,7 @@ def _list_rows(value: Any, size: int) -> Any:
 
 
 def _are_alike(new: Array, old: Array) -> bool:
-    return new.shape == old.shape and new.dtype == old.dtype
+    return (new.shape, new.dtype) == (old.shape, old.dtype)
 
 
 def _where(is_idle: Array, new: Array, old: Array) -> Array:
