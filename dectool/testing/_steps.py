@@ -26,7 +26,8 @@ def _in_form(comm: Any, name: str, rng: np.random.Generator, *args: Any, **given
 
 
 def _neighbor_allreduce(comm: Any, x: Any, rng: np.random.Generator) -> tuple[Any, Any]:
-    return _in_form(comm, "neighbor_allreduce", rng, x), None
+    with comm.differentiable():  # which changes no value, time or count
+        return _in_form(comm, "neighbor_allreduce", rng, x), None
 
 
 def _told_topology(comm: Any, x: Any, rng: np.random.Generator) -> tuple[Any, Any]:

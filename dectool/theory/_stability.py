@@ -29,6 +29,7 @@ from dectool.theory._split import EIGENVALUE_SECONDS, LONG, common_eigenvectors
 from dectool.theory.random_graphs._analysis import RandomGraphs
 from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
+from dectool.topology.schedules._links import find_links
 from dectool.topology._estimate import Estimate
 
 _FIRST = 1e-3
@@ -126,7 +127,9 @@ def _search_period(
     if target is None and not _is_affine(changed(algorithm, lr=unit), problem, graphs, x0):
         return _search_large(compute, algorithm, problem, x0, graphs, unit)
     # Each trial step size needs the eigenvalues of every decoupled part.
-    if not _is_quick(problem.size * parts[0].dim, len(parts)) and not (
+    links = find_links(graphs)
+    rows = problem.size + (0 if links is None else int(links.longest.sum()) + links.longest.size)
+    if not _is_quick(rows * parts[0].dim, len(parts)) and not (
         len(parts) == 1 and _has_small_blocks(slow, parts[0], x0, graphs)
     ):
         return _search_large(compute, algorithm, problem, x0, graphs, unit)

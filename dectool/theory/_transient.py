@@ -39,7 +39,7 @@ from dectool.theory.random_graphs._analysis import (
     check_kronecker,
 )
 from dectool.theory.random_graphs._distribution import predict_on
-from dectool.topology import Schedule, Topology
+from dectool.topology import Schedule, Topology, as_schedule
 from dectool.topology._estimate import EstimatedCount
 from dectool.topology.schedules._sample import Sample
 
@@ -195,6 +195,7 @@ def transient_time(
         return not found[0] <= factor * found[1]
 
     def on_period(schedule: Schedule) -> float:
+        as_schedule(topology).at(0)  # an imperfect network raises: it has no centralized baseline
         return _find_horizon(partial(fails, schedule), most)
 
     def on_random(graphs: RandomGraphs) -> float:

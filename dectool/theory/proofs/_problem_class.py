@@ -71,6 +71,7 @@ def define_class(
         graphs = float(check_real("rho", rho, least=0, below=1))
     else:
         graphs = as_schedule(topology)
+        graphs.at(0)  # an imperfect network has no matrices, and says so
     if problem is None:
         if mu is None or L is None:
             raise ArgumentError(
