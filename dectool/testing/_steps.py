@@ -26,8 +26,7 @@ def _in_form(comm: Any, name: str, rng: np.random.Generator, *args: Any, **given
 
 
 def _neighbor_allreduce(comm: Any, x: Any, rng: np.random.Generator) -> tuple[Any, Any]:
-    with comm.differentiable():  # which changes no value, time or count
-        return _in_form(comm, "neighbor_allreduce", rng, x), None
+    return _in_form(comm, "neighbor_allreduce", rng, x), None
 
 
 def _told_topology(comm: Any, x: Any, rng: np.random.Generator) -> tuple[Any, Any]:

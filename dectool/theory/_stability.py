@@ -29,8 +29,8 @@ from dectool.theory._split import EIGENVALUE_SECONDS, LONG, common_eigenvectors
 from dectool.theory.random_graphs._analysis import RandomGraphs
 from dectool.theory.random_graphs._distribution import predict_on
 from dectool.topology import Schedule, Topology
-from dectool.topology.schedules._links import find_links
 from dectool.topology._estimate import Estimate
+from dectool.topology.schedules._links import find_links
 
 _FIRST = 1e-3
 _SMALLEST = 1e-9

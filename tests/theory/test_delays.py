@@ -29,8 +29,9 @@ class Descent(Algorithm):
         return State(x=x)
 
     def step(self, comm, s, grad):
-        lr = self.lr if self.is_by_rank and comm.backend else self.lr
-        return State(x=comm.neighbor_allreduce(s.x) - lr * grad(s.x))
+        if self.is_by_rank:
+            assert comm.backend == "sim"  # reading it rules out batched values
+        return State(x=comm.neighbor_allreduce(s.x) - self.lr * grad(s.x))
 
 
 def compute_rate(graph, h, lr, delays, active=None):
@@ -103,7 +104,9 @@ def test_the_limit_depends_on_the_first_messages():
 @pytest.mark.slow
 def test_a_nonlinear_run_confirms_its_linearization():
     rng = np.random.default_rng(3)
-    problem = problems.LogisticRegression(rng.normal(size=(40, 2)), rng.choice([-1, 1], 40), n=N, l2=0.1)
+    problem = problems.LogisticRegression(
+        rng.normal(size=(40, 2)), rng.choice([-1, 1], 40), n=N, l2=0.1
+    )
     network = topology.imperfect(RING, receive="newest", delay=2)
     method = algorithms.DGD(0.5)
     history = dectool.solve(method, problem, topology=network, steps=300, record_every=1)
