@@ -11,15 +11,43 @@ from typing import Any, final
 import numpy as np
 
 from dectool._utils._checks import check_scalar
+from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 from dectool.sim.compute import Constant, Exponential, LogNormal, Pareto, ShiftedExponential
 
 Parameter = float | np.ndarray[Any, np.dtype[np.float64]]
 Transfer = Callable[[Any, Any, Any, Any], tuple[Any, Any]]
-_Streams = Callable[[int], np.random.Generator]
-"""Returns the generator of a sender's latencies."""
 
 _RANDOM = (Exponential, ShiftedExponential, LogNormal, Pareto)
+
+
+@final
+class _Latencies:
+    """The random latencies of one run, given a function that returns a sender's generator."""
+
+    def __init__(self, get_stream: Callable[[int], np.random.Generator]) -> None:
+        self.get_stream = get_stream
+        self._arrivals: dict[tuple[int, int], float] = {}
+        self._drawn = self._waited = 0.0
+
+    def draw_arrival(self, law: Any, source: int, dest: int, released: float) -> float:
+        """Return when a message arrives, which is not before an earlier one of its link [s]."""
+        latency: float = law.draw(self.get_stream(int(source)), 1).item()
+        arrival = max(released + latency, self._arrivals.get((source, dest), 0.0))
+        self._arrivals[source, dest] = arrival
+        self._drawn += latency
+        self._waited += arrival - (released + latency)
+        return arrival
+
+    def advise_if_queued(self) -> None:
+        """Advise if the mean delay of the messages exceeds 1.5 times their mean latency."""
+        if self._waited > self._drawn / 2:
+            advise(
+                f"the mean delay of this run's messages was {1 + self._waited / self._drawn:.1f} "
+                "times their mean latency, because under a random latency each message waits for "
+                "the earlier ones on its link; for independent delays, use topology.imperfect, "
+                "and see the guide 'Delays and packet loss'"
+            )
 
 
 @final
@@ -97,7 +125,7 @@ class NetworkModel(abc.ABC):
     def _is_random(self) -> bool:
         return False
 
-    def _seed_transfer(self, get_stream: _Streams) -> Transfer:
+    def _seed_transfer(self, latencies: _Latencies) -> Transfer:
         """Return :meth:`transfer` for the single messages of one run."""
         return self.transfer
 
@@ -229,7 +257,8 @@ class AlphaBeta(NetworkModel):
             j] applies to messages from rank i to rank j. It may also be a :class:`Constant`,
             :class:`Exponential`, :class:`ShiftedExponential`, :class:`LogNormal` or
             :class:`Pareto`, which the backend "sim" draws for each message from the run's seed. A
-            message never overtakes an earlier one between the same ranks.
+            message never overtakes an earlier one between the same ranks; a run gives advice if
+            that makes the mean delay exceed 1.5 times the mean latency.
         bandwidth: B in bytes per second, positive (``inf`` allowed); a scalar or an (n, n) array.
         port: "serial" (default): messages from one rank share its network interface and are sent
             sequentially; "parallel": each has the full bandwidth.
@@ -302,14 +331,10 @@ class AlphaBeta(NetworkModel):
                 "supports; use that, or pass the mean latency as a number"
             )
 
-    def _seed_transfer(self, get_stream: _Streams) -> Transfer:
-        arrivals: dict[tuple[int, int], float] = {}
-
+    def _seed_transfer(self, latencies: _Latencies) -> Transfer:
         def transfer(source: int, dest: int, nbytes: float, start: float) -> tuple[float, float]:
             released = start + nbytes / _between(self.bandwidth, source, dest)
-            latency = self.latency.draw(get_stream(int(source)), 1).item()
-            arrivals[source, dest] = max(released + latency, arrivals.get((source, dest), 0.0))
-            return released, arrivals[source, dest]
+            return released, latencies.draw_arrival(self.latency, source, dest, released)
 
         return transfer if self._is_random else self.transfer
 
@@ -427,8 +452,8 @@ class _Scaled(NetworkModel):
     def _is_random(self) -> bool:
         return self._network._is_random
 
-    def _seed_transfer(self, get_stream: _Streams) -> Transfer:
-        transfer = self._network._seed_transfer(get_stream)
+    def _seed_transfer(self, latencies: _Latencies) -> Transfer:
+        transfer = self._network._seed_transfer(latencies)
         return lambda source, dest, size, start: transfer(source, dest, size * self._factor, start)
 
     def intake(self, nbytes: float) -> tuple[float, float]:

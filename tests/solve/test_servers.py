@@ -188,7 +188,8 @@ def test_random_latency_keeps_the_order_of_writes_and_selects_sim():
         return seen
 
     network = sim.AlphaBeta(sim.Exponential(0.3))
-    seen = dectool.run(program, topology=topology.ring(2), network=network).values[0]
+    with pytest.warns(errors.AdviceWarning, match="mean latency"):
+        seen = dectool.run(program, topology=topology.ring(2), network=network).values[0]
     assert seen == sorted(seen)
     assert len({*seen}) > 10
     assert dectool.solve(Second(), PROBLEM, steps=1, network=network).about["backend"] == "sim"
