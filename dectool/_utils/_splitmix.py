@@ -13,7 +13,7 @@ _MASK = (1 << 64) - 1
 
 def splitmix(key: Any, position: Any) -> Any:
     """Return 64 random bits, which also serve as a key; for ints or arrays of uint64."""
-    z = (key + (position + 1) * 0x9E3779B97F4A7C15) & _MASK
+    z = (key + ((position + 1) * 0x9E3779B97F4A7C15 & _MASK)) & _MASK
     z = ((z ^ (z >> 30)) * 0xBF58476D1CE4E5B9) & _MASK
     z = ((z ^ (z >> 27)) * 0x94D049BB133111EB) & _MASK
     return z ^ (z >> 31)

@@ -55,7 +55,7 @@ class Rings:
         self._lengths = links.longest[edges] + 1
         self._starts = self._lengths.cumsum() - self._lengths
         self.size = int(self._lengths.sum())
-        self.longest = int(self._lengths.max(initial=0))
+        self.longest = int(self._lengths.max(initial=1))
         self._links = links
         self.places = InBlocks(self._list_places, len(edges))
 

@@ -141,14 +141,12 @@ class ImperfectOperations:
     def _meet_neighbors(self, *, exchanges: bool) -> None:
         """Raise unless the neighbors also exchange now, or also end the step.
 
-        Idle ranks make the counters in the ranks' states differ, and with them their branches.
+        Otherwise a rank would wait forever, or take the message of another step.
         """
         if self.lead:
             return
         if self.clock.bytes_sent != self._bytes:
             self._refuse("communicates through a group or a window")
-        if not self._links.has_idle:
-            return
         ops, graph = self._bare, self._links.graph
         (answers,) = ops.complete(ops.start_gather(*pack(np.array([exchanges])), ops.plan(graph)))
         count = graph.out_degree(ops.rank)
@@ -156,8 +154,8 @@ class ImperfectOperations:
         self._note_sent()
         if (answers != exchanges).any():
             self._refuse(
-                "has an exchange on only some ranks, as after a branch on a counter in the state "
-                "(branch on grad.step instead)"
+                "has an exchange on only some ranks, as after a branch on the rank's data or on a "
+                "counter in its state (branch on grad.step instead)"
             )
 
     def save(self, k: int) -> Saved:
@@ -261,7 +259,7 @@ class ImperfectOperations:
 
     def start_coded_gather(self, coded: Coded, plan: _Plan, name: str, own: Any = None) -> Started:
         """Return what is received on each edge, decompressed."""
-        call = self._enter(plan, coded.layout, own or coded.decompress_buffers())
+        call = self._enter(plan, coded.layout, copy_buffers(own or coded.decompress_buffers()))
         started = self.honest.start_coded_gather(coded, plan.honest, name, own)
         return self._gather_later(call, started)
 

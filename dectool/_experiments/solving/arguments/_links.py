@@ -1,4 +1,4 @@
-"""The options of ``solve`` that an imperfect network excludes."""
+"""The arguments of ``solve`` that an imperfect network excludes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from typing import Any
 
 from dectool._utils._text import listing
 from dectool.algorithms import Algorithm, TorchAlgorithm
-from dectool.errors import UnsupportedOperation
+from dectool.errors import ArgumentError, UnsupportedOperation
+from dectool.history import History
 
 
 def check_links(algorithm: Algorithm, options: Any, backend: str) -> None:
@@ -26,4 +27,13 @@ def check_links(algorithm: Algorithm, options: Any, backend: str) -> None:
         raise UnsupportedOperation(
             "topology.imperfect counts in steps that all ranks take together on the CPU, so it "
             f"does not support {listing(names)}; omit that, or pass the plain graph"
+        )
+
+
+def check_same_links(resume: History | None, name: str) -> None:
+    """Raise if messages in transit would go on in another network, even with ``check=False``."""
+    if resume is not None and resume._inboxes and resume.about["topology"] != name:
+        raise ArgumentError(
+            f"resume has messages in transit on {resume.about['topology']}, which cannot go on "
+            f"with {name}; pass the same network, or start a new run with x0=history.x"
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 from itertools import combinations
 from typing import Any, final
 
@@ -27,24 +28,27 @@ class IdleRows:
     def __init__(self, *, is_batched: bool, may_write: bool) -> None:
         self._is_batched = is_batched
         self._may_write = may_write
-        self._has_overlapped = False
-        self._arrays: list[tuple[Array, Array]] = []  # those of the state, each with its copy
+        self._shared: set[str] = set()  # the fields that have shared memory
+        self._arrays: list[tuple[str, Array, Array]] = []  # the state's, each with field and copy
 
     def keep(self, state: Any) -> Any:
         """Return a state that the next step does not change."""
+        if not self._may_write:
+            return state
         self._arrays = []
-        return map_leaves(self._copy, state) if self._may_write else state
+        return _like(state, [map_leaves(partial(self._copy, name), state[name]) for name in state])
 
-    def _copy(self, leaf: Any) -> Any:
+    def _copy(self, name: str, leaf: Any) -> Any:
         if type(leaf) is Batched:
             rows = leaf._rows
-            is_whole = type(rows) in (np.ndarray, Ragged)
-            return Batched(self._copy(rows) if is_whole else [*map(self._copy, rows)])
+            if type(rows) in (np.ndarray, Ragged):
+                return Batched(self._copy(name, rows))
+            return Batched([self._copy(name, row) for row in rows])
         if type(leaf) is Ragged:
-            return Ragged(self._copy(leaf.flat), leaf.lengths)
+            return Ragged(self._copy(name, leaf.flat), leaf.lengths)
         if type(leaf) is np.ndarray and not leaf.dtype.hasobject:
-            self._arrays.append((leaf, copy.copy(leaf)))
-            return self._arrays[-1][1]
+            self._arrays.append((name, leaf, copy.copy(leaf)))
+            return self._arrays[-1][2]
         if isinstance(leaf, _SCALARS) or is_singleton(leaf):
             return leaf
         raise NotVectorized(f"keeps a {type(leaf).__name__} in its state while ranks are idle", "")
@@ -56,16 +60,19 @@ class IdleRows:
         return self._select(is_idle, new, old) if is_idle.any() else new
 
     def _check_overlaps(self, new: Any) -> None:
-        """Decline a write in place once fields have shared memory, since a selection parts them."""
-        if not self._has_overlapped:
+        """Decline a write to a field that has shared memory, since a selection parts arrays."""
+        before = [(name, own) for name, own, _ in self._arrays]
+        self._shared |= {name for pair in _list_overlaps(before) for name in pair}
+        for name, own, kept in self._arrays:
+            if name in self._shared and own.tobytes() != kept.tobytes():
+                what = f"changes s.{name} in place, which has been one array with another"
+                raise NotVectorized(what, "give each field its own copy")
+        arrays = [(name, own) for name, own in before if name in self._shared]
+        for name in new:
             leaves: list[Any] = []
-            map_leaves(leaves.append, new)
-            rows = (leaf._rows if type(leaf) is Batched else leaf for leaf in leaves)
-            after = [each.flat if type(each) is Ragged else each for each in rows]
-            self._has_overlapped = _overlap(after) or _overlap([own for own, _ in self._arrays])
-        if self._has_overlapped and any(a.tobytes() != b.tobytes() for a, b in self._arrays):
-            what = "changes its state in place, where two fields have been one array"
-            raise NotVectorized(what, "give each field its own copy")
+            map_leaves(leaves.append, new[name])
+            arrays += [(name, _get_rows(leaf)) for leaf in leaves]
+        self._shared |= {name for pair in _list_overlaps(arrays) for name in pair}
 
     def _select(self, is_idle: Array, new: Any, old: Any) -> Any:
         if type(new) is type(old) is np.ndarray and not self._is_batched:
@@ -114,11 +121,17 @@ def _where(is_idle: Array, new: Array, old: Array) -> Array:
     return np.where(is_idle.reshape(-1, *[1] * (new.ndim - 1)), old, new)
 
 
-def _overlap(values: list[Any]) -> bool:
-    """Return whether the first rows of any two arrays may share memory."""
-    by_owner: dict[int, list[Array]] = {}
-    for array in values:
+def _get_rows(leaf: Any) -> Any:
+    rows = leaf._rows if type(leaf) is Batched else leaf
+    return rows.flat if type(rows) is Ragged else rows
+
+
+def _list_overlaps(named: list[tuple[str, Any]]) -> list[tuple[str, str]]:
+    """Return the names of each two arrays whose first rows may share memory."""
+    by_owner: dict[int, list[tuple[str, Array]]] = {}
+    for name, array in named:
         if type(array) is np.ndarray and array.ndim:
-            by_owner.setdefault(id(array if array.base is None else array.base), []).append(array)
+            owner = array if array.base is None else array.base
+            by_owner.setdefault(id(owner), []).append((name, array[:1]))
     pairs = (pair for arrays in by_owner.values() for pair in combinations(arrays, 2))
-    return any(np.may_share_memory(a[:1], b[:1]) for a, b in pairs)
+    return [(one, other) for (one, a), (other, b) in pairs if np.may_share_memory(a, b)]

@@ -14,9 +14,9 @@ import numpy as np
 from dectool._batched._stops import NotVectorized
 from dectool._experiments.solving.execution._idle_rows import IdleRows
 from dectool._utils._origin import is_builtin, is_vectorized
-from dectool.algorithms._states import snapshot
+from dectool.algorithms import GTSAGA
+from dectool.algorithms._states import map_leaves, snapshot
 from dectool.communicator.imperfect._operations import ImperfectOperations
-from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
     from dectool._experiments.solving.arguments._start import RankStart
@@ -64,19 +64,14 @@ class ImperfectSteps:
         self._due = min(last, _RULES_DUE)
         self._latest: Any = None, None
         self._is_vectorized = is_vectorized(algorithm)
+        self._is_regular = is_builtin(type(algorithm))  # a step makes all its exchanges or none
         self._rows = None
         if links.has_idle and comm._operations.lead:
-            may_write = not is_builtin(type(algorithm))
+            may_write = not is_builtin(type(algorithm)) or isinstance(algorithm, GTSAGA)
             self._rows = IdleRows(is_batched=not self._is_vectorized, may_write=may_write)
 
     def resume(self, start: RankStart, history: History) -> None:
         """Continue with the messages that were in transit at the end of a history."""
-        name = self._comm.schedule.name
-        if start.inboxes and history.about["topology"] != name:  # even with check=False
-            raise ArgumentError(
-                f"resume has messages in transit on {history.about['topology']}, which cannot go "
-                f"on with {name}; pass the same network, or start a new run with x0=history.x"
-            )
         # A number that differs between single ranks has become an array, which the step misreads.
         has_numbers = any(
             np.shape(value) == (self._comm.size,)
@@ -97,12 +92,12 @@ class ImperfectSteps:
         perfect = comm._operations, comm._latest
         comm._operations, comm._latest = ops, self._latest  # type: ignore[assignment]
         try:
-            after = step(snapshot(state) if ops.is_idle is True else state)
+            after = step(_copy(state) if ops.is_idle is True else state)
         finally:
             self._latest = comm._latest
             comm._operations, comm._latest = perfect
         ops.end()
-        if k + 1 == self._due:
+        if k + 1 == self._due or self._is_regular:
             ops.check_rules()
         if ops.is_idle is True:
             self._counts.evaluations = evaluations
@@ -113,3 +108,9 @@ class ImperfectSteps:
         if self.on_idle is not None:
             self.on_idle(ops.is_idle)
         return self._rows.select(ops.is_idle, after, before)
+
+
+def _copy(state: Any) -> Any:
+    """Return a copy in which the same fields are one array, so that a step computes the same."""
+    copies: dict[int, Any] = {}
+    return map_leaves(lambda leaf: copies.setdefault(id(leaf), snapshot(leaf)), state)
