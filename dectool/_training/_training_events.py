@@ -8,6 +8,7 @@ since compiled code may call ``backward`` and ``step``. This module imports PyTo
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from types import ModuleType
@@ -175,7 +176,5 @@ def _notify_before_step(optimizer: Optimizer, args: Any, kwargs: Any) -> StepArg
 def _notify_after_step(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
     if _is_intercepted(optimizer, _intercept_after):
         return
-    for subscriber in _after_step:
-        subscriber(optimizer)
-    for subscriber in _last_after_step:
+    for subscriber in itertools.chain(_after_step, _last_after_step):
         subscriber(optimizer)

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import torch
 
 from dectool._training._torch_compat import optimizer_hooks, report_unscaling
+from dectool._utils._scopes import set_attribute
 from dectool.algorithms import Algorithm, State
 from dectool.communicator import Communicator, _ambient, _stop
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
@@ -399,13 +400,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         Run all backward passes of a step but the last inside this block. That saves communication
         with ``sync="backward"``. With ``sync="step"``, ``AllReduce(bucket_bytes=...)`` requires it.
         """
-        passes = self._replica.passes
-        before = passes.in_no_sync
-        passes.in_no_sync = True
-        try:
+        with set_attribute(self._replica.passes, "in_no_sync", True):
             yield
-        finally:
-            passes.in_no_sync = before
 
     @contextmanager
     def join(self) -> Iterator[None]:
@@ -496,9 +492,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
         if self._provisional is self._inner.state:
             self._inner.state.clear()  # Adam has counted the step that only created its state
         self._provisional = None
-        replica = self._replica
         # No backward pass was seen, and the program has set no gradient by hand.
-        if not replica.passes.any and all(p.grad is None for p in parameters_of(self._inner)):
+        if not self._replica.passes.any and all(p.grad is None for p in parameters_of(self._inner)):
             self._warn_of_no_gradients()
         # GradScaler sets these two attributes for the duration of the call.
         overflow = vars(self).get("found_inf", False)

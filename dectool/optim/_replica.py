@@ -214,26 +214,23 @@ class Replica:
     @vector.setter
     def vector(self, x: Any) -> None:
         # Copy values into the model: buckets with or without its padding, or one array.
-        # changed() tells autograd of a write to the weights; the setter of ``x`` calls it itself.
-        # First, buckets without padding, which write() spreads over the padded buffers.
-        if isinstance(x, Buckets) and [*map(len, x.flats)] == [*map(_flat.numel, self.x)]:
-            for bucket, flat in zip(self.x, x.flats, strict=True):
-                _flat.write(bucket, flat)
-            self.changed()
-        elif isinstance(x, Buckets):
-            self.x = x
-        else:
+        sizes = [_flat.numel(bucket) for bucket in self.x]
+        if not isinstance(x, Buckets):
             if is_device_array(x):
                 values = x.read()
             else:
                 values = torch.from_numpy(np.require(x, requirements=["C", "W"]))
-            sizes = [_flat.numel(bucket) for bucket in self.x]
             # Broadcast a scalar, or shape (d,) or (1, d), to d values; then cut one part for each
             # flat buffer.
-            parts = values.expand(1, sum(sizes))[0].split_with_sizes(sizes)
-            for bucket, part in zip(self.x, parts, strict=True):
-                _flat.write(bucket, part)
-            self.changed()
+            parts: Sequence[Any] = values.expand(1, sum(sizes))[0].split_with_sizes(sizes)
+        elif [*map(len, x.flats)] == sizes:
+            parts = x.flats
+        else:  # they have the padding
+            self.x = x
+            return
+        for bucket, part in zip(self.x, parts, strict=True):
+            _flat.write(bucket, part)
+        self.changed()
 
     def refresh(self) -> bool:
         """Rebuild ``x`` if parameters were added, frozen or unfrozen; return whether any were.

@@ -329,16 +329,14 @@ class Record:
         skipped = max(0, len(self._rows) - length) if self._is_late else 0
         rows = self._rows[skipped : skipped + length]
         stamps = self._stamps[:length]
-        if has_initial:
-            stamps.insert(0, (0.0, 0.0))
-        if has_final:
-            stamps.append(spent)
         # An evaluation before the first step, or after the last whole record, gets its own.
         if has_initial:
+            stamps.insert(0, (0.0, 0.0))
             length += 1
             if not self._is_late:
                 rows = [self._row(0, [0.0, 0.0], self._initial), *rows]
         if has_final:
+            stamps.append(spent)
             length += 1
             rows = [*rows, self._row(self._step, self._total(spent).tolist(), self._pending())]
         columns = [*_COSTS, *names]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, final
 
 import torch
@@ -211,10 +212,8 @@ class CachedForward:
             return self._replay_example(example, shapes, sources)
         output = self._compute(*inputs, **keywords)
         if sum(map(len, self._examples.values())) < _MAX_OUTPUTS:
-            try:
+            with suppress(TypeError, RuntimeError, copy.Error):  # it holds a lock or a generator
                 self._examples[key] = [*examples, self._record_example(output, sizes)]
-            except (TypeError, RuntimeError, copy.Error):  # it holds a lock or a generator, say
-                return output
         return output
 
     def _replay_example(

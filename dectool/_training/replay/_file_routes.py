@@ -18,7 +18,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from types import ModuleType
 from typing import IO, Any, final
 
@@ -26,24 +26,25 @@ from dectool._training._script_patches import FILES
 from dectool._training.replay._dry_files import DryFiles, Phase, _is_own_call
 from dectool._training.replay._earlier_versions import is_version, versions
 from dectool._training.replay._overlay import PathArg, ScandirIterator
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import when_imported
 
 _PATHS = (str, bytes, os.PathLike)
 _Call = Callable[..., object]
 
 active: DryFiles | None = None
-_thread = threading.local()
 
 
-@contextmanager
-def _real_files() -> Iterator[None]:
+class _Thread(threading.local):
+    is_inside = False
+
+
+_thread = _Thread()
+
+
+def _real_files() -> AbstractContextManager[None]:
     """Let the replaced functions act as the originals in this thread."""
-    before = getattr(_thread, "is_inside", False)
-    _thread.is_inside = True
-    try:
-        yield
-    finally:
-        _thread.is_inside = before
+    return set_attribute(_thread, "is_inside", True)
 
 
 def _look_up(module: str, name: str) -> object:
@@ -75,7 +76,7 @@ class _RoutedFunction:
 
     def __call__(self, /, *args: object, **named: object) -> object:
         files = active
-        if files is None or getattr(_thread, "is_inside", False):
+        if files is None or _thread.is_inside:
             return self._function(*args, **named)
         if files.view is None and self._route in _READS:
             return self._function(*args, **named)
@@ -457,7 +458,7 @@ def _route_native(place: str, module: ModuleType) -> None:
 
     @FILES.replace(kind, name)
     def routed(owner: object, *args: object, **named: object) -> object:
-        if getattr(_thread, "is_inside", False) or not (args and isinstance(args[0], _PATHS)):
+        if _thread.is_inside or not (args and isinstance(args[0], _PATHS)):
             return write(owner, *args, **named)
         with open(args[0], "w"):  # this open is routed, so the file is then found where it belongs
             return write(owner, os.fsdecode(locate(args[0])), *args[1:], **named)

@@ -16,6 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 from torch.utils.data import DataLoader, IterableDataset, Sampler, default_collate, get_worker_info
 
 from dectool._utils._checks import check_int
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import Communicator, _shelter
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._data import _rng
@@ -253,12 +254,9 @@ class Loader(DataLoader[Any]):
     def __iter__(self) -> Any:
         """Start the next epoch, or resume the one that was loaded."""
         order = self._order
-        user_init = self.worker_init_fn
         # It is set when a recovery moves the position during an iteration; see _move_to.
         self._moved = False
-        # PyTorch may call the sampler's __iter__ twice below; both calls read this fixed start.
-        order.starting = order.advance()
-        epoch, first_batch = order.starting
+        epoch, first_batch = order.advance()
         position = {"epoch": epoch, "batch": first_batch}
         self._position = position
         # PyTorch draws the seeds of its workers from this loader's generator.
@@ -270,14 +268,15 @@ class Loader(DataLoader[Any]):
             # rank's own.
             stream.seeds[0] = order.common_seed(epoch)
             stream.seeds[1] = seed
-        # The user's worker_init_fn is wrapped only while PyTorch starts the workers.
         handles_sigterm = callable(signal.getsignal(signal.SIGTERM))
-        self.worker_init_fn = partial(_init_worker, user_init, handles_sigterm)
-        try:
+        init = partial(_init_worker, self.worker_init_fn, handles_sigterm)
+        with (
+            # PyTorch may call the sampler's __iter__ twice; both calls read this fixed start.
+            set_attribute(order, "starting", (epoch, first_batch)),
+            # The user's worker_init_fn is wrapped only while PyTorch starts the workers.
+            set_attribute(self, "worker_init_fn", init),
+        ):
             batches = super().__iter__()
-        finally:
-            order.starting = None
-            self.worker_init_fn = user_init
         if stream is not None and first_batch:
             # A stream cannot seek, so read and drop the batches that were consumed.
             with _rng.preserve():

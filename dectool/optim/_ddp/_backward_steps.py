@@ -39,6 +39,10 @@ class BackwardSteps:
     def __init__(self) -> None:
         """Track ``step()`` calls inside a backward pass, which are postponed to its end."""
         self.has_occurred = False  # whether any step was ever postponed
+        self.forget()
+
+    def forget(self) -> None:
+        """Drop the steps, as after a pass that has raised an exception."""
         # The optimizers with a postponed step, and their group options at the first call.
         self._options: dict[torch.optim.Optimizer, _Options] = {}
         # The parameters that each has stepped in this pass, to refuse a second step.
@@ -137,12 +141,3 @@ class BackwardSteps:
                 group.update(changed)
         for parameter, gradient in left_by_script.items():
             parameter.grad = gradient
-
-    def forget(self) -> None:
-        """Drop the steps, as after a pass that has raised an exception."""
-        self._options = {}
-        self._stepped = {}
-        self._gradients = {}
-        self._left_by_script = {}
-        self._hidden = {}
-        self._call = None

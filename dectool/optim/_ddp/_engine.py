@@ -26,7 +26,7 @@ from dectool.optim._engine._module_optimizer import ModuleOptimizer
 from dectool.optim._engine._step import StrategyStepper
 from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._params._passes import AFTER_END
-from dectool.optim._strategy import Strategy, averages_gradients
+from dectool.optim._strategy import Strategy
 
 
 @final
@@ -76,7 +76,6 @@ class DDPEngine:
         self._forwards = forwards
         self._backward_steps = backward_steps
         self._after_pass = after_pass
-        self._averages = averages_gradients(strategy)  # whether the strategy communicates gradients
         buffers = "first" if shares_buffers else "own"  # rank 0's, or each rank keeps its own
         optimizer: torch.optim.Optimizer = self.local
         if workers is not None:
@@ -104,7 +103,7 @@ class DDPEngine:
     @property
     def replaces_update(self) -> bool:
         """Whether ranks apply a common update that is not the optimizer's, as with DeMo."""
-        return self.stepper.replicas is not None and not self._averages
+        return self.stepper.replicas is not None and not self.stepper.averages
 
     def retire(self) -> None:
         """Detach this engine for good: complete its pending average, and remove its hooks.

@@ -7,6 +7,7 @@ depend on when a rank collects its garbage.
 
 from __future__ import annotations
 
+import itertools
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Sequence
@@ -97,7 +98,7 @@ class WrappedModule:
         backward_steps: The steps that optimizers have taken inside the running backward pass.
     """
 
-    _count = 0
+    _numbers = itertools.count()
 
     def __init__(
         self,
@@ -129,8 +130,7 @@ class WrappedModule:
         self.updates = UpdateWatch(strategy)  # notices updates without an optimizer
         self.forward_passes = ForwardPasses(is_synchronized)
         self.cached_forward = CachedForward(module)  # replaces passes while a rank catches up
-        self._known_optimizers: weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]
-        self._known_optimizers = weakref.WeakKeyDictionary()
+        self._known_optimizers = weakref.WeakKeyDictionary[torch.optim.Optimizer, OptimizerHandle]()
         self._optimized: set[torch.Tensor] = set()  # parameters that have ever had an optimizer
         self._forward_count = 0  # forward passes that recorded gradients
         self._forwards_at_step = 0  # that count at the last optimizer step
@@ -162,8 +162,7 @@ class WrappedModule:
         # DDP's initial broadcast, of parameters and buffers.
         self._adopt_new_tensors(buffers=True)
         # Let the global optimizer hooks find this module; the key only keeps the order.
-        WrappedModule._count += 1
-        wrapped_modules[WrappedModule._count] = self
+        wrapped_modules[next(self._numbers)] = self
         for notify in on_wrapped:
             notify(self)
 

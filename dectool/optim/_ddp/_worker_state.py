@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from dectool._training._script_patches import WORKER_STATE
+from dectool._training._script_patches import PLANNERS, WORKER_STATE
 from dectool._training._torch_compat import is_planner_of_everything
 from dectool.communicator import when_imported
 from dectool.errors import AdviceWarning
@@ -271,4 +271,4 @@ def install(workers: WorkerGroups, *, may_differ: bool) -> None:
             ):
                 _dcp.pending_records.append(_dcp.read_entry(tensor.numpy().tobytes()))
 
-    when_imported(_dcp.PLANNERS, patch)
+    when_imported(PLANNERS, patch)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from dectool._training._script_patches import PLANNERS
 from dectool._utils._patches import LOAD_PLANNER, SAVE_PLANNER
 from dectool._utils._scopes import set_attribute
 from dectool.communicator import _ambient, when_imported
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
     from torch.distributed.checkpoint.planner import SavePlan
     from torch.distributed.checkpoint.state_dict import StateDictOptions
 
-PLANNERS = "torch.distributed.checkpoint.default_planner"
 
 RECORD = f"{KEY}_worker"
 """The key, in a parameter group, of the record of a sharded model's rank (``_worker_state``)."""

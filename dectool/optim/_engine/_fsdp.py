@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from dectool._training import _torch_compat
 from dectool._training._tensors import map_tensors
+from dectool._utils._scopes import set_attribute
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.optim._engine._workers import WorkerGroups
 from dectool.optim._params._hooks import ModuleHook, bind_weakly
@@ -217,11 +218,9 @@ class ShardOptimizer(torch.optim.Optimizer):
             self._copies[parameter] = torch.nn.Parameter(local(parameter).detach().clone())
             if is_sharded(parameter):  # FSDP1 calls the hooks before it reduces the gradient
                 # PyTorch accepts a hook only while the parameter requires a gradient.
-                trained = parameter.requires_grad
-                parameter.requires_grad = True
-                hook = bind_weakly(self._on_gradient_accumulated)
-                self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(hook)
-                parameter.requires_grad = trained
+                with set_attribute(parameter, "requires_grad", True):
+                    hook = bind_weakly(self._on_gradient_accumulated)
+                    self._hooks[parameter] = parameter.register_post_accumulate_grad_hook(hook)
         self._copies[parameter].requires_grad = parameter.requires_grad
         return self._copies[parameter]
 
@@ -285,16 +284,14 @@ class ShardOptimizer(torch.optim.Optimizer):
         # FSDP1, which has no hooks here, gathers its parameters before a state_dict could catch up.
         skips_copies = local_step and self._after_step and bool(self._hooks)
         # Blocks can be nested. The flag makes read_shards() and write_shards() copy no values.
-        previous_skips_copies = self._skips_copies
-        self._skips_copies = skips_copies
         try:
-            self.read_shards()
-            yield
-            self.write_shards()
+            with set_attribute(self, "_skips_copies", skips_copies):
+                self.read_shards()
+                yield
+                self.write_shards()
             for copy in self._copies.values() if step else ():
                 copy.grad = None  # or the model's zero_grad() would free nothing
         finally:
-            self._skips_copies = previous_skips_copies
             self._after_step = step
 
     def step(self, closure: None = None) -> None:  # type: ignore[override]

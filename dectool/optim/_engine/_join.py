@@ -166,7 +166,6 @@ class Join:
         ``done`` and ``pending`` describe the training ranks: whether their gradients are averaged,
         and whether an average since the last step has left a state that awaits that step.
         """
-        r = self._r
         stepper = self._stepper
         self._note_idle_rank()
         # Drop this rank's last gradients, but keep an average that awaits the next step.
@@ -188,7 +187,7 @@ class Join:
         else:
             # The remaining events are votes on skipping a step after an overflow. An idle rank has
             # no gradients, and votes None.
-            voters = r.comm if event is JoinEvent.VOTE_OF_ALL else stepper.replicas
+            voters = self._r.comm if event is JoinEvent.VOTE_OF_ALL else stepper.replicas
             assert voters is not None
             stepper.loss_scale.vote(voters, None, averaged=done)
 

@@ -166,8 +166,8 @@ class Lifecycle:
         if self._loads is not None and r.deferred is not None and r.deferred.pending:
             # The weights are not final until the next forward pass has averaged them.
             r.deferred.done = self._loads.record_step
-        elif self._loads is not None:
-            self._loads.record_step()
+        else:
+            self.accept_weights()
 
     def accept_weights(self) -> None:
         """Record the current weights as the result of a step, so that they are no load."""

@@ -125,8 +125,7 @@ class Overlap:
 
     def before_gradient_average(self) -> None:
         """Start the messages in a simulation, before the time of the backward pass elapses."""
-        r = self._r
-        if self._has_early_messages and r.comm._clock.virtual and self._request is None:
+        if self._has_early_messages and self._r.comm._clock.virtual and self._request is None:
             self._request = self._send()
             # With these, the step drops the request if the parameters have changed meanwhile.
             self._sent_checksums = self._checksums(self._request)
@@ -146,8 +145,7 @@ class Overlap:
         r = self._r
         graph = self._graph
         request = self._request
-        self._graph = None
-        self._request = None
+        self.forget()
         if self._may_send_early is False:
             # Only a simulation has a request here. It is dropped if the parameters have changed.
             return request if self._sent_checksums == self._checksums(request) else None

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, MutableMapping
-from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
 
@@ -25,7 +24,6 @@ from dectool._utils._patches import (
     SAVED_STATE,
     SCHEDULER_REGISTRY,
 )
-from dectool._utils._scopes import set_variable
 from dectool.optim._engine import _dcp
 from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._wrapping import find_innermost
@@ -67,11 +65,6 @@ def watch(
 
 omits_strategies: ContextVar[bool] = ContextVar("omits_strategies", default=False)
 """Whether ``state_dict`` returns only the optimizer's own state."""
-
-
-def without_strategies() -> AbstractContextManager[None]:
-    """Make an optimizer's ``state_dict`` omit the strategy's state within the block."""
-    return set_variable(omits_strategies, True)
 
 
 def copy_options(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -43,13 +43,7 @@ def get_registry(comm: Communicator) -> ObjectRegistry:
 
 
 def register(comm: Communicator, objects: Mapping[str, object]) -> None:
-    """Do :meth:`DistributedOptimizer.register`."""
-    _check_registered(objects)
-    get_registry(comm).add(objects)
-
-
-def _check_registered(objects: Mapping[str, object]) -> None:
-    """Raise an ``ArgumentTypeError`` unless all objects can be restored in place."""
+    """Do :meth:`DistributedOptimizer.register`, if all objects can be restored in place."""
     for name, value in objects.items():
         if isinstance(value, (dict, list, deque, set, torch.Tensor, np.ndarray)) or _is_record(
             value
@@ -62,6 +56,7 @@ def _check_registered(objects: Mapping[str, object]) -> None:
                 "place; keep numbers in a dict or a tensor and register that, or give the object "
                 "state_dict() and load_state_dict()"
             )
+    get_registry(comm).add(objects)
 
 
 def _is_record(value: Any) -> bool:
@@ -94,16 +89,12 @@ class ObjectRegistry:
         # For warnings: the names of copies that cannot be restored, and how to register an object,
         # which the wrapper sets.
         self.lost: list[str] = []
-        self.advice: str | None = None
+        self.advice = "pass it to the register method of dectool's optimizer or wrapper"
         # Loaded states of objects and generators that the program has not registered yet.
         self._unclaimed: dict[str, object] = {}
         self._unclaimed_generators: dict[str, object] = {}
         # Tells whether training has gone on since the load, which makes those states stale.
         self._has_stepped: Callable[[], bool] = lambda: True
-
-    def explain_registering(self) -> str:
-        """Return an instruction to register "it", in the terms of what the program uses."""
-        return self.advice or "pass it to the register method of dectool's optimizer or wrapper"
 
     def add(self, objects: Mapping[str, object]) -> None:
         """Register objects; dectool's loaders and optimizers are part of the state anyway.

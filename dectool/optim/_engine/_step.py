@@ -20,6 +20,7 @@ from typing import Any, final
 import torch
 
 from dectool._training._torch_compat import foreach, is_compiled
+from dectool._utils._scopes import set_attribute
 from dectool._utils._work import StepLaunches
 from dectool.communicator import Communicator, _ambient
 from dectool.communicator.arrays._devices import device_arrays
@@ -127,7 +128,7 @@ class StrategyStepper:
             self._trainable = StepperState(self)
             r.number = self._recovery.add(self._trainable)
             # A rank that rejoins or resumes needs its weights before the strategy starts from them.
-            self._recovery.restore_model(r.number)
+            self._recovery.joiner.restore_model(r.number)
         self.lifecycle = Lifecycle(
             r, strategy, model.module, follows_module=follows_module, check=check
         )
@@ -184,7 +185,7 @@ class StrategyStepper:
             self.r.parameters.take_back()
             self.r.lay_out(self.r.parameters.trainable())
             if self._recovery is not None:
-                self._recovery.restore_model(self.r.number)
+                self._recovery.joiner.restore_model(self.r.number)
             # Starting may change the weights, since an algorithm may average the models before it
             # asks for its first gradient. Those of a checkpoint are put back.
             loaded = self.r.x.copy() if resumes else None
@@ -411,16 +412,14 @@ class StrategyStepper:
             r.optimizer.zero_grad()  # other ranks step, and wait for this one's messages
         elif scale is not None:
             # The reciprocal is taken in float64, as GradScaler does.
-            self._unscale_own(scale.double().reciprocal().float())
+            inverse = scale.double().reciprocal().float()
+            # Only the gradients that this step uses; another optimizer unscales those it trains.
+            for optimizer in self.model.list_optimizers():
+                self.sync.scale(inverse, optimizer)
             # Unscaling is no edit by the program, so it must not cause an error.
             self.sync.accept_edits()
         self.step()
         return True
-
-    def _unscale_own(self, inverse: torch.Tensor) -> None:
-        """Unscale the gradients that the step uses; another optimizer unscales those it trains."""
-        for optimizer in self.model.list_optimizers():
-            self.sync.scale(inverse, optimizer)
 
     def step(self) -> None:
         """Take a step together with the other ranks; call :meth:`end_step` after it."""
@@ -521,7 +520,6 @@ class StrategyStepper:
     @contextmanager
     def _average_temporarily(self) -> Iterator[None]:
         """Set the model to the mean over ranks, and restore this rank's own after the block."""
-        overlap = self.lifecycle.overlap
         with torch.no_grad(), self.shards_synced():
             # The iterate is the strategy's estimate of the solution, which may differ from the
             # model.
@@ -530,13 +528,11 @@ class StrategyStepper:
             originals = [tensor.clone() for tensor in tensors]
             self.r.vector = allreduce_survivors(self.r.comm, iterate)
             self.model.share_buffers("mean")
-        # Passes inside the block must not send the mean as if it were this rank's model.
-        was_paused = overlap.paused
-        overlap.paused = True
         try:
-            yield
+            # Passes inside the block must not send the mean as if it were this rank's model.
+            with set_attribute(self.lifecycle.overlap, "paused", True):
+                yield
         finally:
-            overlap.paused = was_paused
             with torch.no_grad(), self.shards_synced():
                 for tensor, before in zip(tensors, originals, strict=True):
                     if tensor.shape != before.shape:  # a quantization observer has resized it
@@ -595,7 +591,7 @@ class StrategyStepper:
         self.sync.discard()
         if self._recovery is not None:
             # The position counts skipped steps too, and is saved only if it differs from the step.
-            self._recovery.set_position(self.r.number, saved.get("position", saved["step"]))
+            self._recovery.joiner.set_position(self.r.number, saved.get("position", saved["step"]))
             # The rank will get a newer state, from a peer or from the run's checkpoint.
             if self._recovery.awaits_state:
                 return

@@ -159,14 +159,13 @@ class GradientSync:
         discarded, with its pending state and any buckets that have started.
         """
         self.done = False
-        r = self._r
         if self._baselines:  # the new pass would hide an edit since the last one
             self._record_baseline(first)
             self.check_edits()
         buckets = self._r.pipeline.buckets
         # model.zero_grad() bypasses the optimizer, so dropped gradients show only here. An empty
         # pending state matters only inside join(), where idle ranks are told that there is one.
-        has_pending = self.pending is not None and (self.pending or r.passes.joining)
+        has_pending = self.pending is not None and (self.pending or self._r.passes.joining)
         if (has_pending or (buckets is not None and buckets.begun)) and self._was_cleared(first):
             self.discard()
 

@@ -106,21 +106,14 @@ class Parameters:
         """
         for parameter, view, address in self._views:
             if parameter.data_ptr() != address or parameter.dtype != view.dtype:
-                self._take_back(parameter, view)
-
-    def _take_back(self, parameter: torch.nn.Parameter, view: torch.Tensor) -> None:
-        """Copy a parameter's new data into its ``view`` of the flat buffer, and point it there.
-
-        That is impossible, and raises, if its dtype, device or shape has changed.
-        """
-        if attribute := _find_difference(parameter, view):
-            raise ArgumentError(
-                f"{self.name(parameter)} has {attribute} {getattr(parameter, attribute)}, but had "
-                f"{getattr(view, attribute)} when it was wrapped; cast and move the model before "
-                "creating the DistributedOptimizer"
-            )
-        view.copy_(parameter.data)
-        parameter.data = view
+                if attribute := _find_difference(parameter, view):
+                    raise ArgumentError(
+                        f"{self.name(parameter)} has {attribute} {getattr(parameter, attribute)}, "
+                        f"but had {getattr(view, attribute)} when it was wrapped; cast and move "
+                        "the model before creating the DistributedOptimizer"
+                    )
+                view.copy_(parameter.data)
+                parameter.data = view
 
     def lay_out(self, trained: list[torch.nn.Parameter]) -> None:
         """Move the given parameters into new flat buffers, of which their ``data`` become views."""

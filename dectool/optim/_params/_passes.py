@@ -13,6 +13,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Protocol
 
@@ -20,6 +21,7 @@ import torch
 
 from dectool._training import _torch_compat
 from dectool._training._training_events import BackwardPass, subscribe_to_backward
+from dectool._utils._scopes import set_attribute
 from dectool._utils._torch_compat import RUN_BACKWARD, graph_task_id
 from dectool.communicator import Communicator
 from dectool.errors import UnsupportedOperation
@@ -45,6 +47,7 @@ class BackwardEvents(Protocol):
         """Handle the end of a pass, before ``backward()`` returns; it may wait for other ranks."""
 
 
+@dataclass(eq=False, slots=True)
 class _Pass:
     """One call of ``backward()``.
 
@@ -54,12 +57,9 @@ class _Pass:
         is_opaque: Whether it may reach parameters outside of its graph; ``None`` until needed.
     """
 
-    __slots__ = ("is_opaque", "seconds", "share")
-
-    def __init__(self) -> None:
-        self.share = 0.0
-        self.seconds: float | None = None
-        self.is_opaque: bool | None = None
+    share: float = 0.0
+    seconds: float | None = None
+    is_opaque: bool | None = None
 
 
 class _PassTracker:
@@ -237,10 +237,8 @@ class BackwardPasses:
                 # So that claim() below makes this object the parameter's owner.
                 self._owned_elsewhere.add(id(p))
                 # PyTorch accepts a hook only while the parameter requires a gradient.
-                trained = p.requires_grad
-                p.requires_grad = True
-                self._handles[id(p)] = p.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
-                p.requires_grad = trained
+                with set_attribute(p, "requires_grad", True):
+                    self._handles[id(p)] = p.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
         self.claim()
 
     def claim(self) -> None:

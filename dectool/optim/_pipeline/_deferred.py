@@ -60,14 +60,13 @@ class DeferredAverage:
         # A compiled model calls this hook too, between its graphs.
         forward = torch.compiler.disable(bind_weakly(self._before_forward))  # type: ignore[no-untyped-call]
         # This hook completes the whole average before a state_dict is read or loaded.
-        access = ModuleHook(bind_weakly(self._before_access))
-        self._access = access
+        self._access = ModuleHook(bind_weakly(self._before_access))
         self._modules = {m for m in model.modules() if next(m.parameters(), None) is not None}
         for module in self._modules:
             # First, since pruning and spectral normalization read the weight in their own hook.
             module.register_forward_pre_hook(ModuleHook(forward), prepend=True)
-            module.register_state_dict_pre_hook(access)  # type: ignore[no-untyped-call]
-            _torch_compat.before_load_state_dict(module, access)
+            module.register_state_dict_pre_hook(self._access)  # type: ignore[no-untyped-call]
+            _torch_compat.before_load_state_dict(module, self._access)
         # Let finish_averages() find this object, and call it when a module is cast or moved.
         _existing.add(self)
         _torch_compat.report_conversions(finish_averages)
@@ -100,9 +99,8 @@ class DeferredAverage:
 
         Buckets are applied in order, so a count is enough. The result is stored in ``_needs``.
         """
-        trained = self._r.trained
         buckets_until = {
-            trained[part.parameter]: k + 1
+            self._r.trained[part.parameter]: k + 1
             for k, span in enumerate(exchange.spans)
             for part in span.parts
         }

@@ -118,9 +118,9 @@ class GradientBuckets:
     def get_persistent(self, comm: Communicator) -> PersistentBuckets:
         """Return the memory of a :class:`PersistentMean`."""
         if self._persistent is None:
-            r = self.r
-            spans = self.spans
-            self._persistent = PersistentBuckets(r, comm, spans, self.how, fused=self.fused)
+            self._persistent = PersistentBuckets(
+                self.r, comm, self.spans, self.how, fused=self.fused
+            )
         return self._persistent
 
     @property

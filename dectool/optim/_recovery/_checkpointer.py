@@ -170,10 +170,6 @@ class Checkpointer:
 
     # -- steps -----------------------------------------------------------------------------------
 
-    def begin_step(self) -> None:
-        """Take over stopping: from here on, the rank stops only at the end of a step."""
-        _stop.defer_to_checkpointer()
-
     def note_step_end(self, number: int) -> None:
         """Record the program's position and RNG states after a step of the stepper ``number``.
 

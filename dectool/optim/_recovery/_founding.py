@@ -150,14 +150,13 @@ class StartFinder:
         """
         # A site is the ranks that were started together and share a directory. The mode is "auto"
         # by default, "force" for a forced resume, and "never" for a restart.
-        group = self._group
         session = founding.session
         mode = founding.mode
         run, step = founding.announced or ("", 0)
         # Nothing is missing, or the announcement is of a run that the user has given up.
         if step <= held or session is None or run in session.replaces or mode == "never":
             return
-        absent = [rank for rank in range(self._size) if rank not in group.ranks]
+        absent = [rank for rank in range(self._size) if rank not in self._group.ranks]
         text = f"the run has saved step {step:,}, but no site that is present holds it"
         if held or mode == "force":
             self._warn("%s, so it continues from an earlier step", text)

@@ -318,7 +318,7 @@ class Joiner:
             warnings.warn(
                 f"rank {progress.rank} continues without the run's value of "
                 f"{', '.join(name.rpartition(':')[2] for name in lost)}; on every rank, "
-                f"{progress.registry.explain_registering()}",
+                f"{progress.registry.advice}",
                 RuntimeWarning,
                 stacklevel=1,
             )

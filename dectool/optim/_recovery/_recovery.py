@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, cast, final
 
-from dectool.communicator import Communicator, _ambient
+from dectool._utils._scopes import set_attribute
+from dectool.communicator import Communicator, _ambient, _stop
 from dectool.communicator.operations._site import find_loop
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.optim._engine._checks import check_tolerance
@@ -41,9 +42,11 @@ def get_recovery(
         check_tolerance(strategy, ops, is_simulated=comm._clock.virtual)
     # ``loop`` is where the backend keeps the rank's recovery, which also drives comm.steps.
     if training.loop is None:
-        by_node = strategy.tolerance.by_node
         training.loop = Recovery(
-            comm, workers, by_node=by_node, replicas_differ=not strategy.only_averages_gradients
+            comm,
+            workers,
+            by_node=strategy.tolerance.by_node,
+            replicas_differ=not strategy.only_averages_gradients,
         )
     return cast(Recovery, training.loop)
 
@@ -88,7 +91,7 @@ class Recovery:
             units = workers if ops.survives else None
             by_node = by_node and ops.survives
             self._donor = Donor(ops, progress, self._checkpointer, units, by_node=by_node)
-        self._joiner = Joiner(comm, progress, self._checkpointer)
+        self.joiner = Joiner(comm, progress, self._checkpointer)
         # Whether a rank can enter a running program: a real process, or by a simulated fault.
         self._can_restart = ops.site is not None or not ops.hazards.isdisjoint(RETURNS)
         self._is_in_loop = False  # whether the program is inside comm.steps
@@ -100,17 +103,17 @@ class Recovery:
     @property
     def is_dry(self) -> bool:
         """Whether this step does nothing, as one does before the program has reached the run's."""
-        return self._joiner.is_dry or self._skips_step
+        return self.joiner.is_dry or self._skips_step
 
     @property
     def can_skip_computing(self) -> bool:
         """Whether a real process has so many dry steps left that it need not load or compute."""
-        return self._ops.site is not None and self._joiner.is_far_behind
+        return self._ops.site is not None and self.joiner.is_far_behind
 
     @property
     def awaits_state(self) -> bool:
         """Whether a newer state will replace whatever the program loads."""
-        return self._joiner.awaits_state
+        return self.joiner.awaits_state
 
     def add(self, stepper: Trainable) -> int:
         """Follow a new stepper; return its number, which is the same on all ranks."""
@@ -118,19 +121,11 @@ class Recovery:
             earlier.release()  # it may be one that the program has replaced
         return self.progress.add(stepper)
 
-    def restore_model(self, number: int) -> None:
-        """Do :meth:`Joiner.restore_model`."""
-        self._joiner.restore_model(number)
-
-    def set_position(self, number: int, position: int) -> None:
-        """Do :meth:`Joiner.set_position`."""
-        self._joiner.set_position(number, position)
-
     def resume_from_newest_state(self) -> None:
         """Do :meth:`Joiner.resume_from_newest_state`; call it before a step communicates."""
         if self._checkpointer is not None:
             self._checkpointer.unwind_if_stopped()
-        self._joiner.resume_from_newest_state()
+        self.joiner.resume_from_newest_state()
 
     # -- a step ----------------------------------------------------------------------------------
 
@@ -147,7 +142,7 @@ class Recovery:
             return
         stepper = self.progress.steppers[number]
         self.resume_from_newest_state()
-        self._checkpointer.begin_step()
+        _stop.defer_to_checkpointer()  # from here on, the rank stops only at the end of a step
         if self._ops.survives and not self.is_dry:
             self._skips_step = stepper.should_skip_step()
         # What was kept for a late save of the previous step is outdated now.
@@ -182,10 +177,10 @@ class Recovery:
         if self._donor is not None:
             self._ops.advance(1)  # neighbor operations are numbered by step
         # A rank that still replays its loop has no state to save or to hand over.
-        if self._joiner.is_dry:
+        if self.joiner.is_dry:
             if checkpointer is not None:
                 checkpointer.stop_dry_rank_if_requested()
-            self._joiner.end_dry_step(number)
+            self.joiner.end_dry_step(number)
             return
         if self._can_restart:
             self._publish_position()
@@ -221,7 +216,7 @@ class Recovery:
             # The state is not the run's within a step, or while the rank only replays its loop.
             self._checkpointer.close(
                 finished=finished,
-                can_save=not (self._is_in_step or self._joiner.is_dry),
+                can_save=not (self._is_in_step or self.joiner.is_dry),
                 is_cut_short=self._has_left_loop_early,
             )
 
@@ -242,7 +237,7 @@ class Recovery:
         loop = self._framework_loops
         self.progress.describe_framework = lambda: (loop, describe())
         self.resume_from_newest_state()
-        return self._joiner.skip_to_framework(loop)
+        return self.joiner.skip_to_framework(loop)
 
     def steps(self, stop: int, start: int) -> Iterator[int]:
         """Yield the steps of a loop; a rank that rejoins skips to the iteration of its peer."""
@@ -251,21 +246,18 @@ class Recovery:
             yield from range(start, stop)
             return
         iterations = self.progress.iterations
-        self._is_in_loop = True
         # This stays set if the program breaks out of the loop or raises.
         self._has_left_loop_early = True
-        try:
+        with set_attribute(self, "_is_in_loop", True):
             self.resume_from_newest_state()
             iterations.begin_loop()
             # Only here, before the first iteration, may the loop jump to an earlier step.
-            step = self._joiner.skip_to_peer(start, may_return=True)
+            step = self.joiner.skip_to_peer(start, may_return=True)
             while step < stop:
                 if self._checkpointer is not None:
                     self._checkpointer.unwind_if_stopped()
                 # Note where this iteration starts, so that a restarted rank can skip to it.
                 iterations.mark(step, self.progress.positions)
                 yield step
-                step = self._joiner.skip_to_peer(step + 1, may_return=False)
+                step = self.joiner.skip_to_peer(step + 1, may_return=False)
             self._has_left_loop_early = False
-        finally:
-            self._is_in_loop = False

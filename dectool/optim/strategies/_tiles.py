@@ -68,13 +68,12 @@ class Tiles:
 
     def flat_indices(self, indices: Tensor, k: int) -> Tensor:
         """Convert the indices of :meth:`topk` to indices in the flattened tensor."""
-        height = self.height
         tiles_per_row = self._across
         width = self.width
         # The axes are the row of tiles, the tile in that row, and its k entries.
         indices = indices.view(-1, tiles_per_row, k)
         tile_rows = torch.arange(len(indices), device=indices.device)
-        row = height * tile_rows[:, None, None] + indices // width
+        row = self.height * tile_rows[:, None, None] + indices // width
         col = width * torch.arange(tiles_per_row, device=indices.device)[:, None] + indices % width
         return (row * (tiles_per_row * width) + col).flatten()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, final
 
@@ -14,7 +13,6 @@ from dectool import topology
 from dectool._utils._checks import check_int, check_real
 from dectool._utils._fields import OPTIONAL, format_call
 from dectool._utils._scopes import set_attribute
-from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import brief_work
 from dectool.compression import Compressor
 from dectool.errors import ArgumentError
@@ -208,7 +206,8 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         model, momentum, reports, tally = (
             windows[f"{self.name} {name}"] for name in ("model", "momentum", "reports", "tally")
         )
-        with brief_work(), _raising_on_loss(r.comm), tally.lock([0]):
+        # Raise for a lost message, since half a report would corrupt the global model.
+        with brief_work(), set_attribute(r.comm, "missing", "error"), tally.lock([0]):
             s = add_update(r, s, reports, d)
             # The tally holds the reports' total weight, their number, and the model's version.
             tally.add(np.array([weight, 1.0, 0.0]), [0])
@@ -242,8 +241,3 @@ class DecoupledDiLoCo(Strategy[_DecoupledState]):
         # The next round starts at the model.
         by_pieces(torch.Tensor.copy_, s.start, r.x)
         return s.replace(steps=0, version=int(version))
-
-
-def _raising_on_loss(comm: Communicator) -> AbstractContextManager[None]:
-    """Raise for a lost message, since half a report would corrupt the global model."""
-    return set_attribute(comm, "missing", "error")

@@ -87,14 +87,12 @@ class PerNode(Strategy):
     @property
     def kinds(self) -> Kinds:  # type: ignore[override]
         """The kinds of state of the strategy between nodes."""
-        kinds: Kinds = self.between.kinds
-        return kinds
+        return cast("Kinds", self.between.kinds)
 
     @property
     def round_length(self) -> int | None:
         """That of the strategy between nodes."""
-        length: int | None = self.between.round_length
-        return length
+        return cast("int | None", self.between.round_length)
 
     def replica_group(self, r: Replica) -> Communicator:
         """The ranks of this node, or all ranks if the nodes are replicas too."""

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from dectool import compression
 from dectool._utils._checks import check_flag, check_int, check_real
-from dectool._utils._fields import OPTIONAL, list_fields
+from dectool._utils._fields import OPTIONAL, format_call
 from dectool.errors import ArgumentError
 from dectool.optim._params import _flat
 from dectool.optim._params._pieces import pieces
@@ -121,10 +121,7 @@ class SparseLoCo(Periodic[_SparseState]):
             )
         check_flag(f"{self.name}: offload", self.offload)
 
-    def __repr__(self) -> str:
-        """Return the constructor call, without a delay of 0."""
-        names = [option.name for option in list_fields(self) if option.repr]
-        return f"{self.name}({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
+    __repr__ = format_call
 
     @property
     def traits(self) -> Traits:

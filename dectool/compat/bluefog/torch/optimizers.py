@@ -81,14 +81,6 @@ class _Cadence:
         if model.training and torch.is_grad_enabled():
             self._count(model)
 
-    def start(self) -> State:
-        """Return the first state: the passes since the last communication, if they matter."""
-        return State(passes=0) if self.every > 1 else State()
-
-    def restore(self, r: optim.Replica, saved: dict[str, Any]) -> State:
-        """Return a saved state; one without the count had one pass in each step."""
-        return State(passes=saved.get("passes", r.k % self.every)) if self.every > 1 else State()
-
     def advance(self, s: State) -> tuple[bool, State]:
         """Return whether this step communicates, and the next state."""
         if self.every == 1:
@@ -107,19 +99,27 @@ def _weights(r: optim.Replica) -> list[Any]:
 
 
 @dataclass(frozen=True)
-class _Combine(optim.Strategy):
-    """ATC or AWC, with the communication type and the weights of each step."""
+class _Paced(optim.Strategy):
+    """A strategy whose state counts the passes since the last communication, if they matter."""
 
-    static: optim.Strategy
     cadence: _Cadence = field(repr=False)
 
     kinds: ClassVar[Any] = {"passes": "counter"}
 
     def init(self, r: optim.Replica) -> State:
-        return self.cadence.start()
+        return State(passes=0) if self.cadence.every > 1 else State()
 
     def restored(self, r: optim.Replica, saved: dict[str, Any]) -> State:
-        return self.cadence.restore(r, saved)
+        every = self.cadence.every
+        # A state without the count had one pass in each step.
+        return State(passes=saved.get("passes", r.k % every)) if every > 1 else State()
+
+
+@dataclass(frozen=True)
+class _Combine(_Paced):
+    """ATC or AWC, with the communication type and the weights of each step."""
+
+    static: optim.Strategy
 
     def _start(self, r: optim.Replica) -> Waitable:
         o: Any = r.optimizer
@@ -159,21 +159,12 @@ class _Combine(optim.Strategy):
 
 
 @dataclass(frozen=True)
-class _OneSided(optim.Strategy):
+class _OneSided(_Paced):
     """Averages through windows, which open in the first step, and then descends."""
 
     mode: Literal["put", "get", "push-sum"]
-    cadence: _Cadence = field(repr=False)
     prefix: str = field(repr=False)
     names: list[str] = field(repr=False, default_factory=list)
-
-    kinds: ClassVar[Any] = {"passes": "counter"}
-
-    def init(self, r: optim.Replica) -> State:
-        return self.cadence.start()
-
-    def restored(self, r: optim.Replica, saved: dict[str, Any]) -> State:
-        return self.cadence.restore(r, saved)
 
     def free(self) -> None:
         while self.names:
@@ -310,7 +301,7 @@ def DistributedAdaptThenCombineOptimizer(
     num_steps_per_communication: int = 1,
 ) -> optim.DistributedOptimizer:
     """Take the optimizer's step, and then average the parameters."""
-    strategy = _Combine(optim.ATC(), _Cadence(model, num_steps_per_communication, backward=True))
+    strategy = _Combine(_Cadence(model, num_steps_per_communication, backward=True), optim.ATC())
     return _wrap(optimizer, model, strategy, communication_type=communication_type)
 
 
@@ -321,7 +312,7 @@ def DistributedAdaptWithCombineOptimizer(
     num_steps_per_communication: int = 1,
 ) -> optim.DistributedOptimizer:
     """Average the parameters while the gradients are computed, and then take the step."""
-    strategy = _Combine(optim.AWC(), _Cadence(model, num_steps_per_communication, backward=False))
+    strategy = _Combine(_Cadence(model, num_steps_per_communication, backward=False), optim.AWC())
     return _wrap(optimizer, model, strategy, communication_type=communication_type)
 
 
@@ -342,7 +333,7 @@ def _one_sided(
     window_prefix: str | None = None,
 ) -> optim.DistributedOptimizer:
     cadence = _Cadence(model, num_steps_per_communication, backward=False)
-    strategy = _OneSided(mode, cadence, window_prefix or "parameters")
+    strategy = _OneSided(cadence, mode, window_prefix or "parameters")
     attributes = {"unregister_window": strategy.free, "force_barrier": mode == "push-sum"}
     if mode == "push-sum":
         peers = _current().graph.destinations

@@ -148,5 +148,5 @@ def check_not_alone(comm: Communicator, operation: str, line: str) -> None:
     if not is_framework_call and read_marker() is None:
         from dectool.optim._engine._registry import get_registry
 
-        advice = get_registry(rank.comm).explain_registering()
+        advice = get_registry(rank.comm).advice
         warn_of_missing_values(rank.comm.rank, operation, line, advice)
