@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Self, final
 
 from dectool._utils._fields import OPTIONAL
+from dectool._utils._grouping import group_by
 from dectool._utils._text import digits, format_table
 
 _MOST_LINKS = 24
@@ -171,9 +172,7 @@ class FaultReport:
         return "\n".join(lines)
 
     def _lost_by_reason(self) -> list[tuple[str, int, int, int]]:
-        links: dict[str, list[LostMessages]] = {}
-        for link in self.lost:
-            links.setdefault(link.reason, []).append(link)
+        links = group_by(self.lost, lambda link: link.reason)
         return [
             (reason, len(some), sum(x.messages for x in some), sum(x.bytes for x in some))
             for reason, some in sorted(links.items())

@@ -17,6 +17,7 @@ from dectool._device_arrays._dtypes import PYTHON_NUMBERS, TORCH_DTYPES
 from dectool._device_arrays._generator import DeviceGenerator
 from dectool._device_arrays._mirrors import copy_to_device
 from dectool._device_arrays._placement import current_device, map_arrays
+from dectool._utils._scopes import set_variable
 from dectool._utils._warnings import Advice
 
 _T = TypeVar("_T")
@@ -65,16 +66,14 @@ class ArrayDevice:
     @contextmanager
     def as_current(self) -> Iterator[None]:
         """Run steps on this device, and free its cached data afterwards."""
-        token = current_device.set(self)
         try:
-            with self.selected():
+            with set_variable(current_device, self), self.selected():
                 yield
         except Exception as error:
             if "DeviceArray" in str(error):
                 error.add_note("pass np.asarray(x) to code that needs a real NumPy array")
             raise
         finally:
-            current_device.reset(token)
             self.clear_cache()
 
     def selected(self) -> AbstractContextManager[Any]:

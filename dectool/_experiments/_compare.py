@@ -255,7 +255,9 @@ def compare(
 
 def _is_training(problem: Any, steps: float | None) -> bool:
     if isinstance(problem, Problem) or not callable(problem):
-        return (isinstance(problem, (str, os.PathLike)) and steps is None) or _is_file(problem)
+        return isinstance(problem, (str, os.PathLike)) and (
+            steps is None or os.fspath(problem).endswith(".py")
+        )
     parameters = list(read_signature(problem).parameters.values())
     if parameters and parameters[0].name in ("n", "seed"):  # training gets a communicator first
         return False
@@ -264,7 +266,3 @@ def _is_training(problem: Any, steps: float | None) -> bool:
     # A function of a seed may have further arguments with defaults.
     spread = any(one.kind is one.VAR_POSITIONAL for one in parameters)
     return steps is None and (spread or len(parameters) > 1)
-
-
-def _is_file(problem: Any) -> bool:
-    return isinstance(problem, (str, os.PathLike)) and os.fspath(problem).endswith(".py")

@@ -24,8 +24,7 @@ def write_csv(rows: Sequence[Mapping[str, Any]], path: Path) -> None:
     with path.open("w", newline="", encoding="utf-8") as file:
         table = csv.writer(file)
         table.writerow(map(cell, rows[0]))
-        for row in rows:
-            table.writerow(map(cell, row.values()))
+        table.writerows(map(cell, row.values()) for row in rows)
 
 
 def cell(value: Any) -> Any:

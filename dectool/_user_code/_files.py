@@ -361,7 +361,7 @@ def _search(search: str) -> tuple[str, int]:
 
 @functools.lru_cache(2 * MOST_FILES)
 def _recall_names(search: str, stamp: str) -> tuple[str, int]:
-    del stamp  # it is only a part of the cache's key
+    """Return what a search finds; the stamp is only a part of the cache's key."""
     return hash_names(search)
 
 
@@ -388,7 +388,7 @@ def _hash(path: str, status: os.stat_result) -> str:
 
 @functools.lru_cache(2 * MOST_FILES)
 def _recall_hash(path: str, stamp: str) -> str:
-    del stamp  # it is only a part of the cache's key
+    """Return the hash of a file; the stamp is only a part of the cache's key."""
     return _read_hash(path)
 
 

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dectool._device_arrays._placement import rows_on, zeros_on
+from dectool._utils._types import Floats
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import ProblemCall
@@ -24,7 +25,6 @@ from dectool.problems._overrides import grads_of, hessians_of
 if TYPE_CHECKING:
     from dectool.problems._problem import Problem
 
-Floats = NDArray[np.float64]
 
 _LARGEST = 4096
 _STEPS = 100

@@ -638,7 +638,6 @@ class Problem(CacheOwner, ABC):
 
     def _get_gradient_parts(self, rank: int) -> dict[str, Any]:
         """Return the user's objects from which a rank's gradient is computed, by name."""
-        del rank
         return {"self": self}
 
     def _get_layer_shapes(self) -> dict[str, tuple[int, ...]]:
@@ -701,7 +700,6 @@ class Problem(CacheOwner, ABC):
         The function takes the points, and with a ``size`` their samples (k, size). It is ``None``
         if the problem has no such form.
         """
-        del rows, size
         return None
 
     def _estimates(self, X: FloatArray, rows: Rows, draw: Draw) -> FloatArray:

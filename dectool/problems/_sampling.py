@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 
+from dectool._utils._scopes import set_variable
 from dectool.communicator import entry_for_each
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
@@ -99,11 +100,8 @@ def _restricted(
     """Call an override while ``super().grad`` and ``super().value`` see only the minibatch."""
     found = []
     for j, rank in enumerate(problem.ranks[rows].tolist()):
-        token = _RESTRICTED.set((problem, chosen[j : j + 1]))
-        try:
+        with set_variable(_RESTRICTED, (problem, chosen[j : j + 1])):
             found.append(local(problem, X[j : j + 1], slice(rank, rank + 1)))
-        finally:
-            _RESTRICTED.reset(token)
     return np.concatenate(found)
 
 

@@ -112,9 +112,8 @@ def _read_by_line(
     named: list[list[str]] = [[] for _ in texts]
     known: dict[str, str] = {}
     with source.text() as stream:
-        for _ in range(shape.skip):
-            next(stream, None)
-        found = records(stream, shape.delimiter, source.name, shape.skip)
+        lines = itertools.islice(stream, shape.skip, None)
+        found = records(lines, shape.delimiter, source.name, shape.skip)
         while block := list(itertools.islice(found, _BLOCK)):
             for line, cells in block:
                 _check_width(source, shape, line, cells)
@@ -135,9 +134,7 @@ def _read_by_line(
 
 def _check_width(source: Source, shape: Shape, line: int, cells: list[str]) -> None:
     count = len(cells)
-    if count > shape.width and not any(cell.strip() for cell in cells[shape.width :]):
-        return
-    if count != shape.width:
+    if count < shape.width or (count > shape.width and "".join(cells[shape.width :]).strip()):
         raise DataError(
             f"{source.name}, line {line}: {count} values, where the first line has {shape.width}; "
             "every line must have as many values as the first"

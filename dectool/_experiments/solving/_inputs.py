@@ -19,6 +19,7 @@ from dectool._user_code._files import MOST_FILES, ReadFiles, is_data_file
 from dectool._user_code._imported import find_function_inputs
 from dectool._user_code._searches import SEPARATOR
 from dectool._user_code._walk import find_reachable, list_names
+from dectool._utils._scopes import set_variable
 from dectool.errors import ArgumentError
 from dectool.problems import Network, Problem
 from dectool.problems.objectives._on_demand import get_loader
@@ -98,12 +99,13 @@ current_sources: ContextVar[Sources | None] = ContextVar("current_sources", defa
 def collect_sources(sources: Sources) -> Iterator[None]:
     """Add what the solves of the block have read; it is complete after the block."""
     files = ReadFiles(only_users=True)
-    token = current_sources.set(sources)
     try:
-        with files.watch() if sources.is_stored else nullcontext():
+        with (
+            set_variable(current_sources, sources),
+            files.watch() if sources.is_stored else nullcontext(),
+        ):
             yield
     finally:
-        current_sources.reset(token)
         for name in sorted(sources.inputs.named):
             files.add(name)
         for path in sources.checkpoints:

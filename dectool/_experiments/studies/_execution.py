@@ -20,11 +20,12 @@ from dectool._experiments.studies._earlier_runs import EarlierRuns
 from dectool._experiments.studies._in_job import TaskStudy
 from dectool._experiments.studies._progress import StudyProgress
 from dectool._experiments.studies._storage import Reader, find_place, lock_directory
-from dectool._experiments.studies._trial import Group, Outcome, Stored, Trial
+from dectool._experiments.studies._trial import Outcome, Stored, Trial
 from dectool._experiments.studies._versions import TOO_OLD
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._runtime._pool import TIMEOUT
 from dectool._utils._cores import simulation_cores
+from dectool._utils._grouping import group_by
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._worker_messages import Job
 from dectool.backends._jobs._workers import Results, WorkerPool
@@ -187,9 +188,7 @@ class Execution:
         is_first_pass: bool,
     ) -> Results:
         """Yield results that are stored already; each worker gets a share of every group."""
-        groups: dict[Group | None, list[int]] = {}
-        for index, (trial, _) in enumerate(due):
-            groups.setdefault(trial.group, []).append(index)
+        groups = group_by(range(len(due)), lambda index: due[index][0].group)
         count = self.count_workers(len(due))
         shares = [
             {index: due[index] for index in share.tolist()}

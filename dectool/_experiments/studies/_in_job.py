@@ -187,7 +187,7 @@ class TaskStudy:
                 stored[number] = outcome
         pairs = zip(trials, self._places, strict=True)
         directories = [name_run(trial.run, place).directory for trial, place in pairs]
-        first = _find_first_missing(stored)
+        first = next((k for k, found in enumerate(stored) if not isinstance(found, Mapping)), None)
         is_claimed = first is not None and self._claim(first) is None
         self._tried.clear()
         return _Plan(directories, stored, first if is_claimed else None)
@@ -276,7 +276,3 @@ class TaskStudy:
             assert not isinstance(result, Exception)
             self._store(number, result)
         return result
-
-
-def _find_first_missing(stored: Sequence[Stored]) -> int | None:
-    return next((k for k, found in enumerate(stored) if not isinstance(found, Mapping)), None)

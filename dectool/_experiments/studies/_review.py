@@ -10,6 +10,7 @@ import numpy as np
 
 from dectool._experiments.solving.records._divergence import describe_rise
 from dectool._experiments.studies._trial import Outcome
+from dectool._utils._grouping import group_by
 from dectool._utils._warnings import Advice
 from dectool.comparison import Run
 from dectool.comparison._run import get_cell
@@ -37,12 +38,7 @@ def collect_evidence(run: Run, outcome: Outcome) -> Evidence:
 
 def review_runs(runs: Sequence[Evidence]) -> Iterator[str]:
     """Yield the advice for the runs of a study, which may repeat itself."""
-    settings: dict[tuple[str, ...], list[Evidence]] = {}
-    rises: dict[tuple[str, ...], list[str | None]] = {}
-    for evidence in runs:
-        settings.setdefault(evidence.run.key, []).append(evidence)
-        if evidence.run.status != "diverged":
-            rises.setdefault(get_cell(evidence.run), []).append(evidence.rise)
+    settings = group_by(runs, lambda evidence: evidence.run.key)
     for seeds in filter(_share_schedule, settings.values()):
         yield Advice(
             f"all seeds give the same run, because they share the random schedule "
@@ -50,9 +46,11 @@ def review_runs(runs: Sequence[Evidence]) -> Iterator[str]:
             "global generator such as np.random in your own schedule, so that it follows the "
             "run's seed"
         )
-    for first, *others in rises.values():
-        if first and all(others):  # a sweep may well include some step sizes that are too large
-            yield first
+    bounded = [evidence for evidence in runs if evidence.run.status != "diverged"]
+    for first, *others in group_by(bounded, lambda evidence: get_cell(evidence.run)).values():
+        # A sweep may well include some step sizes that are too large.
+        if first.rise and all(other.rise for other in others):
+            yield first.rise
 
 
 def _share_schedule(seeds: Sequence[Evidence]) -> bool:

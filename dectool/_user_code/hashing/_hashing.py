@@ -12,7 +12,6 @@ import inspect
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from enum import Enum
 from pathlib import Path, PurePath
 from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
@@ -23,6 +22,7 @@ import numpy as np
 from dectool._user_code._code import is_user_module, names_in
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._inputs import is_users_module
+from dectool._user_code._walk import read_cells
 from dectool._user_code.hashing._pieces import Pieces
 from dectool._user_code.hashing._source_text import describe_source
 from dectool._utils._optional import is_tensor
@@ -215,12 +215,9 @@ def has_users_code(function: FunctionType) -> bool:
     return is_users_module(function.__globals__.get("__name__"))
 
 
-def list_closure(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    """Yield the name and value of each variable that a function has from enclosing ones."""
-    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    for name, cell in sorted(cells):
-        with suppress(ValueError):  # it is empty
-            yield name, cell.cell_contents
+def list_closure(function: FunctionType) -> list[tuple[str, Any]]:
+    """Return the name and value of each variable that a function has from enclosing ones."""
+    return sorted(read_cells(function).items())
 
 
 def _describe_class(kind: type) -> Iterator[Any]:

@@ -59,10 +59,8 @@ class Dataset:
             )
         labels = np.array(label_array(y, rows.shape[0], rows_of="X"))
         labels.flags.writeable = False
-        for field, value in (("X", rows), ("y", labels), ("name", name), ("reading", reading)):
-            object.__setattr__(self, field, value)
-        object.__setattr__(self, "classes", tuple(classes))
-        object.__setattr__(self, "features", tuple(features))
+        vars(self).update(X=rows, y=labels, name=name, reading=reading)
+        vars(self).update(classes=tuple(classes), features=tuple(features))
 
     def __repr__(self) -> str:
         m, d = self.X.shape

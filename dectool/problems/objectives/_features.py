@@ -13,14 +13,13 @@ from functools import cached_property
 from typing import Any, Self, final
 
 import numpy as np
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import DTypeLike
 from scipy import sparse
 
+from dectool._utils._types import Floats
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems._optimum import TOLERANCE
 from dectool.topology.spectra._lanczos import lanczos
-
-Floats = NDArray[np.float64]
 
 _SMALL = 128
 """Largest size at which a full eigendecomposition is no slower than Lanczos for one eigenvalue."""

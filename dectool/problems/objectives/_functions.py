@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from numbers import Number
 from types import MappingProxyType
@@ -20,7 +21,6 @@ from dectool._utils._optional import is_tensor
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array
 from dectool.problems._differentiable import Differentiable, to_tensor
-from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._overrides import checked_result
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems.data._dataset import Dataset
@@ -33,7 +33,7 @@ from dectool.problems.objectives._batched_loss import (
     Column,
 )
 from dectool.problems.objectives._data_problem import Partition
-from dectool.problems.objectives._on_demand import NO_SAMPLES, Loader, OnDemand
+from dectool.problems.objectives._on_demand import NO_SAMPLES, FunctionProblem, Loader, OnDemand
 
 
 def from_functions(
@@ -166,7 +166,7 @@ def _from_loaded(
 
 
 @final
-class FromFunctions(FiniteSum):
+class FromFunctions(FunctionProblem):
     """The result of :func:`from_functions`, which validates the arguments."""
 
     def __init__(
@@ -200,21 +200,9 @@ class FromFunctions(FiniteSum):
         """Return the first rank whose shard is not empty."""
         return next((i for i, shard in enumerate(self._shards) if not _has_no_rows(shard)), None)
 
-    def __repr__(self) -> str:
-        return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
-
     def __getstate__(self) -> dict[str, Any]:
         cached = ("_batched", "_columns")
         return {name: value for name, value in export_state(self).items() if name not in cached}
-
-    @property
-    def has_optimum(self) -> bool:
-        """Whether the optimum was given."""
-        return self._optimum is not None
-
-    @property
-    def _is_editable(self) -> bool:
-        return True
 
     @property
     def _caches_data(self) -> bool:
@@ -233,10 +221,6 @@ class FromFunctions(FiniteSum):
 
     def _convert_shards(self, dtype: np.dtype[Any]) -> list[Any]:
         return [_map(partial(to_tensor, dtype=dtype), shard) for shard in self._shards]
-
-    @property
-    def _has_own_code(self) -> bool:
-        return True
 
     @property
     def _takes_batches(self) -> bool:
@@ -268,10 +252,6 @@ class FromFunctions(FiniteSum):
     def _columns(self) -> list[Column]:
         return [*map(Column, zip(*map(_leaves, self._shards), strict=True))]
 
-    @property
-    def _has_curvature(self) -> bool:
-        return self._constants is not None
-
     def _get_gradient_parts(self, rank: int) -> dict[str, Any]:
         shard = self._shards[rank]
         if self._loss._grad is None:
@@ -282,13 +262,6 @@ class FromFunctions(FiniteSum):
         if not self._loss.takes_tensors and any(map(sparse.issparse, _leaves(self._shards[0]))):
             return f"the data of {self.name} is sparse; pass it as dense arrays, A.toarray()"
         return super()._explain_cpu_only()
-
-    def _curvature(self) -> Curvature:
-        assert self._constants is not None
-        return self._constants
-
-    def _solve(self) -> NDArray[np.float64]:
-        return super()._solve() if self._optimum is None else self._optimum.flatten()
 
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         return self._evaluate(self._loss.value, X, rows, None, ())
@@ -498,11 +471,9 @@ def _takes_items(loss: Callable[..., Any], shard: Any) -> bool:
         return False
     items = shard if isinstance(shard, tuple) else (shard,)
     for unpacks, arguments in ((False, (shard,)), (True, items)):
-        try:
+        with suppress(TypeError):
             signature.bind(None, *arguments)
-        except TypeError:
-            continue
-        return unpacks
+            return unpacks
     raise ArgumentTypeError(
         f"loss takes {signature}, but it is called as loss(x, shard), or with the {len(items)} "
         "items of a shard as separate arguments after x"

@@ -74,7 +74,7 @@ class LogisticRegression(Classifier):
 
     @staticmethod
     def _loss_of_scores(z: FloatArray, t: FloatArray) -> tuple[FloatArray, FloatArray]:
-        del t  # the rows include it
+        """Return the losses and their slopes; the scores already include the signs t."""
         # One exponential serves both, and is much faster than np.logaddexp.
         e = np.exp(-np.abs(z))
         return np.log1p(e) - np.minimum(z, 0.0), np.maximum(e, z < 0.0) / (-1.0 - e)

@@ -55,6 +55,11 @@ class _Modified(FiniteSum):
         return self._base.initial(rank)
 
     @property
+    def has_optimum(self) -> bool:
+        """Whether the optimum of the unmodified problem is known."""
+        return self._base.has_optimum
+
+    @property
     def _is_editable(self) -> bool:
         return self._base._is_editable
 
@@ -139,11 +144,6 @@ class Noisy(_Modified):
 
     def __repr__(self) -> str:
         return f"{self._base!r}.with_noise({self._given!r})"
-
-    @property
-    def has_optimum(self) -> bool:
-        """Whether the optimum of the problem without noise is known."""
-        return self._base.has_optimum
 
     def _estimates(self, X: FloatArray, rows: Rows, draw: Draw) -> FloatArray:
         purpose = f"noise {self._noises}"  # nested problems have independent noise

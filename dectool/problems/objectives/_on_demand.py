@@ -279,8 +279,42 @@ def get_loader(problem: Problem) -> Loader | None:
     return source._loader if isinstance(source, LoadsShards) else None
 
 
+class FunctionProblem(FiniteSum):
+    """A result of :func:`from_functions`: its optimum and constants are known if they are given."""
+
+    _optimum: NDArray[np.float64] | None
+    _constants: Curvature | None
+
+    def __repr__(self) -> str:
+        return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
+
+    @property
+    def has_optimum(self) -> bool:
+        """Whether the optimum was given."""
+        return self._optimum is not None
+
+    @property
+    def _is_editable(self) -> bool:
+        return True
+
+    @property
+    def _has_own_code(self) -> bool:
+        return True
+
+    @property
+    def _has_curvature(self) -> bool:
+        return self._constants is not None
+
+    def _curvature(self) -> Curvature:
+        assert self._constants is not None
+        return self._constants
+
+    def _solve(self) -> NDArray[np.float64]:
+        return super()._solve() if self._optimum is None else self._optimum.flatten()
+
+
 @final
-class OnDemand(LoadsShards):
+class OnDemand(FunctionProblem, LoadsShards):
     """The result of :func:`from_functions` for a function of the rank.
 
     It passes each call to an ordinary problem: that of one rank's shard, or that of all shards once
@@ -314,30 +348,10 @@ class OnDemand(LoadsShards):
         self._optimum = optimum
         self._constants = curvature
 
-    def __repr__(self) -> str:
-        return f"from_functions({self.name}, n={self.size}, shape={self.shape})"
-
-    @property
-    def has_optimum(self) -> bool:
-        """Whether the optimum was given."""
-        return self._optimum is not None
-
-    @property
-    def _is_editable(self) -> bool:
-        return True
-
     def _drop_caches(self) -> None:
         super()._drop_caches()
         for part in self._list_parts():
             part._drop_caches()
-
-    @property
-    def _has_own_code(self) -> bool:
-        return True
-
-    @property
-    def _has_curvature(self) -> bool:
-        return self._constants is not None
 
     @property
     def _has_samples(self) -> bool:
@@ -379,13 +393,6 @@ class OnDemand(LoadsShards):
 
     def _explain_cpu_only(self) -> str:
         return next(filter(None, (part._explain_cpu_only() for part in self._list_parts())), "")
-
-    def _curvature(self) -> Curvature:
-        assert self._constants is not None
-        return self._constants
-
-    def _solve(self) -> NDArray[np.float64]:
-        return super()._solve() if self._optimum is None else self._optimum.flatten()
 
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         part, within = self._select(rows)

@@ -50,11 +50,6 @@ class DeviceProblem(_Modified):
     def __repr__(self) -> str:
         return repr(self._base)
 
-    @property
-    def has_optimum(self) -> bool:
-        """Whether the optimum of the other problem is known."""
-        return self._base.has_optimum
-
     def _evaluate(self, method: Callable[..., Any], X: FloatArray, *arguments: Any) -> Any:
         if (device := current_device.get()) is not None:
             return method(device.upload(X), *arguments)

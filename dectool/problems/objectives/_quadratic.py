@@ -191,9 +191,7 @@ class Quadratic(Problem):
 
     def _mean_spectrum(self) -> NDArray[np.float64]:
         mean = np.asarray(self._mean.at(np.float64)[0][0], dtype=np.float64)
-        if self._diagonal:
-            return mean
-        return _eigenvalues(mean)
+        return mean if self._diagonal else _eigenvalues(mean)
 
     def _check_bounded(self) -> None:
         lowest = float(self._mean_spectrum().min())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -278,13 +278,12 @@ def translate_errors(copies: Copies, batch: Any) -> Iterator[None]:
         ) from error
 
 
-@contextmanager
-def _borrow(original: torch.nn.Module | None, copies: Copies, x: FloatArray) -> Iterator[None]:
+def _borrow(
+    original: torch.nn.Module | None, copies: Copies, x: FloatArray
+) -> AbstractContextManager[None]:
     if original is None:
-        yield
-        return
-    with borrow_model(original, copies.template, copies.split_point(x)):
-        yield
+        return nullcontext()
+    return borrow_model(original, copies.template, copies.split_point(x))
 
 
 def _is_close(found: FloatArray, expected: FloatArray) -> bool:

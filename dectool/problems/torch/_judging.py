@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
+
+from dectool._utils._scopes import set_variable
 
 judged_model: ContextVar[Any] = ContextVar("judged_model", default=None)
 """The ``JudgedModel`` of a ``TorchAlgorithm``, or ``None`` for the original model."""
 
 
-@contextmanager
-def use_model(model: Any) -> Iterator[None]:
+def use_model(model: Any) -> AbstractContextManager[None]:
     """Set `judged_model` for a block."""
-    token = judged_model.set(model)
-    try:
-        yield
-    finally:
-        judged_model.reset(token)
+    return set_variable(judged_model, model)

@@ -198,7 +198,6 @@ class Loop:
         self, like: Any, ranks: IndexArray, rank: int, places: IndexArray, seed: int
     ) -> Any:
         """Return the batch at some positions in a shard; the pass moves it to its device."""
-        del like, ranks
         shard = self.open_shard(rank)
         return shard.source.read(shard.indices[places], seed)
 

@@ -39,7 +39,6 @@ _CALIBRATION_BATCHES = (32, 8, 3)
 
 def keep_statistics(size: int) -> Iterable[Pass]:
     """Stand for the `Typical` of a model whose running statistics stay as they are."""
-    del size
     return ()
 
 

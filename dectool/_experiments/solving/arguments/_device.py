@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, final
 
 from dectool._experiments.solving.arguments._offload import check_offload
 from dectool._utils._optional import require
+from dectool._utils._scopes import set_variable
 from dectool.communicator.arrays._devices import install, shares_device
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -77,11 +78,10 @@ class SolveDevice:
 
         with self.open().selected():
             previous = install(Arrays(TorchGpu()))
-            token = shares_device.set(True)
             try:
-                yield
+                with set_variable(shares_device, True):
+                    yield
             finally:
-                shares_device.reset(token)
                 install(previous)
 
     def close(self) -> None:

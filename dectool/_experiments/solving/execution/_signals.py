@@ -68,7 +68,7 @@ class SaveOnSignal:
         self._answers: dict[int, int] = {}
         self._permit: int | None = None
         self._target: int | None = None
-        self._stops = False
+        self.ends_run = False  # whether the run ends after the save that is due
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -114,16 +114,11 @@ class SaveOnSignal:
                 self._follow(step, is_signaled)
         return step == self._target
 
-    @property
-    def ends_run(self) -> bool:
-        """Whether the run ends after the save that is due."""
-        return self._stops
-
     def end_save(self) -> None:
         """End the run or let it continue, now that the checkpoint is written."""
         if self._raised is not None:
             raise self._raised
-        if self._stops:
+        if self.ends_run:
             raise _stop.begin_unwinding()
         self._reset()
 
@@ -136,7 +131,7 @@ class SaveOnSignal:
             self._post(_PERMIT, step + 1)
         else:
             self._target = max([step, *self._answers.values()])
-            self._stops |= self._must_stop()
+            self.ends_run |= self._must_stop()
             self._post(_SAVE, self._target)
 
     def _follow(self, step: int, is_signaled: bool) -> None:
@@ -157,7 +152,7 @@ class SaveOnSignal:
 
     def _post(self, kind: int, step: int) -> None:
         """Send a message from rank 0 to all others, or from another rank to rank 0."""
-        stops = self._stops if kind == _SAVE else self._must_stop()
+        stops = self.ends_run if kind == _SAVE else self._must_stop()
         for peer in self._receipts:
             message = Message((np.array([kind, step, stops], np.int64),), None)
             self._ops.post_uncounted(message, peer, self._channel)
@@ -169,7 +164,7 @@ class SaveOnSignal:
                 (message,) = self._ops.wait([self._receipts[peer]])
                 self._receipts[peer] = self._ops.expect(peer, self._channel)
                 kind, step, stops = message.buffers[0].tolist()
-                self._stops |= bool(stops) and kind in (_ANSWER, _SAVE)
+                self.ends_run |= bool(stops) and kind in (_ANSWER, _SAVE)
                 if kind == _WISH:
                     self._has_wished = True
                 elif kind == _PERMIT:

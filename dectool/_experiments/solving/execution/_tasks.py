@@ -6,13 +6,12 @@ import re
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar, final
 
-import numpy as np
-
 from dectool._experiments.solving._probes import differ, probe_graphs, probe_shards, project
 from dectool._experiments.solving.arguments._checkpoint import is_missing, read_resume
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._utils._tasks import may_be_task
 from dectool._utils._text import listing
+from dectool._utils._types import Array
 from dectool.communicator import Settings
 from dectool.errors import ArgumentError
 from dectool.problems.objectives._absent import NoProblem
@@ -22,7 +21,6 @@ if TYPE_CHECKING:
     from dectool.problems import Problem
 
 _T = TypeVar("_T")
-_Array = np.ndarray[Any, Any]
 
 _CAUSES = {
     "topology": "a random graph or random weights may lack a seed",
@@ -93,7 +91,7 @@ class Tasks:
         raise ArgumentError(f"{found}; keep the checkpoint on a file system that all ranks share")
 
     def list_differences(
-        self, settings: Mapping[str, Any], program: Program, start: _Array, problem: Problem
+        self, settings: Mapping[str, Any], program: Program, start: Array, problem: Problem
     ) -> list[str]:
         """Return a message for each part of the run that a task has built unlike rank 0.
 
