@@ -218,9 +218,7 @@ def _notebook_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
 
 
 def _left(seconds: float, done: int, remaining: int) -> str:
-    if not done:
-        return ""
-    return f"{_format_time(seconds / done * remaining)} left"
+    return f"{_format_time(seconds / done * remaining)} left" if done else ""
 
 
 def _format_time(seconds: float) -> str:

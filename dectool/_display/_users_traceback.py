@@ -46,9 +46,7 @@ class UsersTraceback:
     def __exit__(
         self, kind: object, error: BaseException | None, place: TracebackType | None
     ) -> None:
-        if not isinstance(error, Exception | KeyboardInterrupt):
-            return
-        if _wants_all_frames():
+        if not isinstance(error, Exception | KeyboardInterrupt) or _wants_all_frames():
             return
         origin = find_origin(error)
         text = "".join(traceback.format_exception(error))

@@ -84,9 +84,5 @@ def _format_link(link: CheckedLink, own_ports: int) -> list[str]:
         f"{len(link.ports) - len(link.closed)} of {len(link.ports)} open",
         "-" if back is None else f"{own_ports - len(back)} of {own_ports} open",
         "-" if link.round_trip is None else duration(link.round_trip),
-        *map(_format_rate, (link.sent, link.received)),
+        *("-" if rate is None else format_rate(rate) for rate in (link.sent, link.received)),
     ]
-
-
-def _format_rate(rate: float | None) -> str:
-    return "-" if rate is None else format_rate(rate)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import math
 from collections.abc import Callable
+from statistics import mean
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -106,14 +107,14 @@ def measure(graph: Topology | Schedule, numbers: int, accuracy: float = 1e-6) ->
         topology=graph.name,
         weights=weights_of(graph),
         ranks=graph.size,
-        edges=_mean([count if directed else count // 2 for count in used]),
+        edges=mean(count if directed else count // 2 for count in used),
         degree=max(member.max_degree for member in members),
         rho=rho,
         slem=_find_slem(first) if alone else math.nan,
         gap=1.0 - rho,
         lambda_min=_round_to_zero(first.lambda_min) if alone and first.is_symmetric else math.nan,
-        bytes_per_rank=_mean(most) * numbers * ITEM,
-        bytes_per_round=_mean(used) * numbers * ITEM,
+        bytes_per_rank=mean(most) * numbers * ITEM,
+        bytes_per_round=mean(used) * numbers * ITEM,
         rounds=rounds,
         sampled=0 if schedule.period else len(members),
         factor=factor,
@@ -238,11 +239,6 @@ def _estimate_from_sample(
             left = left if left > accuracy else float(np.linalg.norm(product, 2))
         stretches += 1
     return accuracy ** (stretches / k), k / stretches
-
-
-def _mean(values: list[int]) -> float:
-    total, many = sum(values), len(values)
-    return total // many if total % many == 0 else total / many
 
 
 def _round_to_zero(value: float) -> float:

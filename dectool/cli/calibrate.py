@@ -121,12 +121,14 @@ def _format_rate(value: float) -> str:
 
 
 def _show(about: dict[str, Any]) -> None:
-    from rich.table import Table
+    from rich.table import Column, Table
 
-    out, table = console(), Table()
-    for title in ("operation", "latency", "size / time", "held-out error"):
-        table.add_column(title, justify="left" if title == "operation" else "right")
-    table.add_column("source", overflow="fold")
+    out = console()
+    table = Table(
+        "operation",
+        *(Column(title, justify="right") for title in ("latency", "size / time", "held-out error")),
+        Column("source", overflow="fold"),
+    )
     for fit in about["fits"]:
         error = "-" if fit["error"] is None else f"{fit['error']:.1%}"
         latency = f"{fit['latency'] * 1e6:,.1f} us"

@@ -264,9 +264,13 @@ def compare(
             "progress": True,
         }
         if ".py:" not in file:
-            common |= {"args": arguments or (), "module": module, "cuda_is_cpu": cuda_is_cpu}
-            common["ranks_per_worker"] = ranks_per_worker
-            common["worker_topology"] = parse_worker_topology(worker_topology)
+            common |= {
+                "args": arguments or (),
+                "module": module,
+                "cuda_is_cpu": cuda_is_cpu,
+                "ranks_per_worker": ranks_per_worker,
+                "worker_topology": parse_worker_topology(worker_topology),
+            }
         elif arguments or module or cuda_is_cpu or ranks_per_worker or worker_topology:
             raise ArgumentError(
                 f"{file} is a function, but ARGS, -m, --cuda-is-cpu, --ranks-per-worker and "
@@ -438,11 +442,16 @@ def _show_partial(comparison: Comparison | None, request: StudyRequest, director
 def _show(comparison: Comparison, directory: Path, *, as_json: bool) -> None:
     ranking = comparison.ranking()
     if as_json:
-        rows: dict[str, Any] = {"ranking": ranking.to_records()}
-        rows["runs"] = [run.row() for run in comparison]
-        rows |= {"decision": ranking.decision, "verdict": ranking.verdict}
-        rows |= {"target": ranking.target, "margin": ranking.margin, "notes": ranking.notes}
-        print_json(comparison.about | rows)
+        results = {
+            "ranking": ranking.to_records(),
+            "runs": [run.row() for run in comparison],
+            "decision": ranking.decision,
+            "verdict": ranking.verdict,
+            "target": ranking.target,
+            "margin": ranking.margin,
+            "notes": ranking.notes,
+        }
+        print_json({**comparison.about, **results})
     else:
         typer.echo(ranking._summarize())
     for note in comparison.about.get("assumptions", ()):

@@ -44,8 +44,8 @@ def data(
     about = _summarize_dataset(found)
     if as_json:
         print_json(about)
-        return
-    _show(found, about)
+    else:
+        _show(found, about)
 
 
 def _summarize_dataset(found: problems.Dataset) -> dict[str, Any]:
@@ -55,7 +55,11 @@ def _summarize_dataset(found: problems.Dataset) -> dict[str, Any]:
     few = bool(found.classes) or classes.size <= _SHOWN
     names = found.classes or tuple(map(str, classes.tolist()))
     described = min(width, _DESCRIBED)
-    least, mean, most = _ranges(found.X[:, :described])
+    X: Any = found.X[:, :described]
+    least, mean, most = (
+        np.asarray(side.todense() if hasattr(side, "todense") else side).ravel()
+        for side in (X.min(axis=0), X.mean(axis=0), X.max(axis=0))
+    )
     features = [
         {
             "name": found.features[j] if found.features else f"x{j + 1}",
@@ -76,17 +80,8 @@ def _summarize_dataset(found: problems.Dataset) -> dict[str, Any]:
     }
 
 
-def _ranges(X: Any) -> tuple[Any, Any, Any]:
-    """Return the minimum, mean and maximum of each column, dense or sparse."""
-    sides = (X.min(axis=0), X.mean(axis=0), X.max(axis=0))
-    least, mean, most = (
-        np.asarray(side.todense() if hasattr(side, "todense") else side).ravel() for side in sides
-    )
-    return least, mean, most
-
-
 def _show(found: problems.Dataset, about: dict[str, Any]) -> None:
-    from rich.table import Table
+    from rich.table import Column, Table
     from rich.text import Text
 
     out = console()
@@ -97,8 +92,7 @@ def _show(found: problems.Dataset, about: dict[str, Any]) -> None:
         if reading.compression:
             parts.append(reading.compression)
         if reading.format == "table":
-            parts.append(f"delimiter {reading.delimiter}")
-            parts.append(f"decimal mark {reading.decimal}")
+            parts += [f"delimiter {reading.delimiter}", f"decimal mark {reading.decimal}"]
             parts.append(f"header in line {reading.header}" if reading.header else "no header")
         if reading.dropped:
             parts.append(f"lines dropped: {reading.dropped}")
@@ -116,9 +110,7 @@ def _show(found: problems.Dataset, about: dict[str, Any]) -> None:
     else:
         low, high = about["labels"]
         out.print(Text(f"labels from {format_number(low)} to {format_number(high)}"))
-    table = Table()
-    for title in ("feature", "min", "mean", "max"):
-        table.add_column(title, justify="left" if title == "feature" else "right")
+    table = Table("feature", *(Column(title, justify="right") for title in ("min", "mean", "max")))
     for feature in about["features"][:_SHOWN]:
         table.add_row(
             Text(feature["name"]),

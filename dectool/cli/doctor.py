@@ -131,30 +131,32 @@ def doctor(
     if gpu:
         if cluster or any(v is not None for v in (n, hosts, launcher, join, backend, sites, wait)):
             raise ArgumentError("--gpu checks one GPU of this machine; omit all options but --json")
-        if not check_gpu(as_json):
-            raise typer.Exit(FAILED)
-        return
-    if join is not None:
+        works = check_gpu(as_json)
+    elif join is not None:
         if cluster or n or hosts or launcher:
             raise ArgumentError(
                 "--join checks the links between sites; omit --cluster, -n, --hosts and --launcher"
             )
         sites = _SITES if sites is None else check_int("--sites", sites, 2)
         wait = _WAIT if wait is None else check_timeout("--wait", wait)
-        if not check_site(backend, join, sites, wait, as_json):
-            raise typer.Exit(FAILED)
-        return
-    if (backend, sites, wait) != (None, None, None):
+        works = check_site(backend, join, sites, wait, as_json)
+    elif (backend, sites, wait) != (None, None, None):
         raise ArgumentError("--backend, --sites and --wait describe a site to check; add --join")
-    if cluster:
+    elif cluster:
         require_posix("--cluster")
         from dectool.cli._cluster_check import check_cluster
 
-        if not check_cluster(n, hosts, launcher, as_json):
-            raise typer.Exit(FAILED)
-        return
-    if n or hosts or launcher:
+        works = check_cluster(n, hosts, launcher, as_json)
+    elif n or hosts or launcher:
         raise ArgumentError("-n, --hosts and --launcher describe a job to check; add --cluster")
+    else:
+        works = _check_installation(as_json)
+    if not works:
+        raise typer.Exit(FAILED)
+
+
+def _check_installation(as_json: bool) -> bool:
+    """Check the packages and the backends, print the results, and return whether the core works."""
     unsupported = _REAL if IS_WINDOWS else ()
     packages = [package for package in PACKAGES if package.extra not in unsupported]
     with ThreadPoolExecutor(4) as pool:
@@ -162,14 +164,13 @@ def doctor(
     present = [name for name in names() if name in _CORE or _is_installed(name)]
     backends = backend_faults([name for name in present if name not in unsupported])
     backends |= dict.fromkeys(unsupported, NEEDS_POSIX)
-    broken = any(wrong and package.extra is None for package, wrong in faults.items())
-    broken = broken or any(backends[name] for name in _CORE)
+    lacks_package = any(wrong and package.extra is None for package, wrong in faults.items())
+    works = not (lacks_package or any(backends[name] for name in _CORE))
     if as_json:
-        print_json(_summarize_checks(faults, backends, not broken))
+        print_json(_summarize_checks(faults, backends, works))
     else:
-        _show(faults, backends, not broken)
-    if broken:
-        raise typer.Exit(FAILED)
+        _show(faults, backends, works)
+    return works
 
 
 _Faults = dict[Package, str | None]
@@ -208,9 +209,7 @@ def _show(faults: _Faults, backends: dict[str, str | None], works: bool) -> None
     out = console()
     out.print(f"dectool {dectool.__version__}, Python {platform.python_version()}, ", end="")
     out.print(f"{platform.system()} {platform.machine()}, {sys.executable}", soft_wrap=True)
-    table = Table(title="Packages", title_justify="left")
-    for heading in ("package", "version", "for", "state"):
-        table.add_column(heading)
+    table = Table("package", "version", "for", "state", title="Packages", title_justify="left")
     for package, wrong in faults.items():
         state = wrong or "works"
         table.add_row(package.name, version(package.name) or "-", package.purpose, state)

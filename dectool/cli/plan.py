@@ -259,10 +259,8 @@ def plan(
     else:
         typer.echo(result.details() if details else repr(result))
     for option, (path, figure) in figures.items():
-        if option == "--plot-scaling":
-            result.plot_scaling(ax=figure.add_subplot())
-        else:
-            result.plot_winners(ax=figure.add_subplot())
+        draw = result.plot_scaling if option == "--plot-scaling" else result.plot_winners
+        draw(ax=figure.add_subplot())
         save_figure(figure, path)
 
 

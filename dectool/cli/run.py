@@ -178,8 +178,13 @@ def run(
     is_script = function == "program" and bool(module or compat or _source.is_script(tree))
     uses_dectool = bool(strategy) or not is_script or _source.imports(tree, "dectool")
     settings["missing"] = missing or ("self" if backend == "elastic" and uses_dectool else "error")
-    script = Options(str(file), args, module, strategy or None, cuda_is_cpu, compat)
-    script = script._replace(
+    script = Options(
+        str(file),
+        args,
+        module,
+        strategy or None,
+        cuda_is_cpu,
+        compat,
         curve=curve is not None,
         ranks_per_worker=ranks_per_worker,
         worker_topology=parse_worker_topology(worker_topology),
@@ -294,12 +299,15 @@ def _bind_argv(program: Callable[..., Any], argv: tuple[str, ...], backend: Any)
 def _show(result: dectool.Result, title: str) -> None:
     import numpy as np
     from rich.markup import escape
-    from rich.table import Table
+    from rich.table import Column, Table
 
-    table = Table(title=escape(title), title_justify="left")
-    table.add_column("rank", justify="right")
-    table.add_column("value")
-    table.add_column("seconds", justify="right")
+    table = Table(
+        Column("rank", justify="right"),
+        "value",
+        Column("seconds", justify="right"),
+        title=escape(title),
+        title_justify="left",
+    )
     with np.printoptions(threshold=8, edgeitems=3, precision=6):
         for rank in range(min(len(result.values), _SHOWN)):
             seconds = format_number(float(result.times[rank]))

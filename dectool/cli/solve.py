@@ -348,11 +348,12 @@ def _build_algorithm(
 
 
 def _show(history: dectool.History, title: str, problem: str) -> None:
-    from rich.table import Table
+    from rich.table import Column, Table
 
     last = history.last
     rank = int(last["worst_rank"])
     rows = {
+        "problem": problem,
         "status": history.status,
         "step": format_number(history.step),
         "time": f"{format_number(last['time'])} s",
@@ -366,10 +367,7 @@ def _show(history: dectool.History, title: str, problem: str) -> None:
         "worst rank": f"{rank}, at {format_number(last['worst_distance'])} from x*",
         "rate per step": format_number(history.rate()),
     }
-    table = Table(title=title, title_justify="left", show_header=False)
-    table.add_column(style="bold")
-    table.add_column()
-    table.add_row("problem", problem)
+    table = Table(Column(style="bold"), "", title=title, title_justify="left", show_header=False)
     for name, text in rows.items():
         table.add_row(name, text)
     console().print(table)

@@ -36,15 +36,14 @@ _MOST_REASONS = 6
 
 def html(comparison: Comparison) -> str:
     """Return the ranking of training runs, or a row per combination of algorithms; and curves."""
+    title = repr(comparison).strip("<>")
     if comparison._is_training:
-        title = repr(comparison).strip("<>")
         picture = picture_of(lambda ax: comparison.plot(ax=ax), title)
         notes = comparison.about.get("assumptions", ())
         return panel(
             title, f"<div>{comparison.ranking()._html()}</div>", notes=notes, picture=picture
         )
     if comparison._is_study:
-        title = repr(comparison).strip("<>")
         grid = comparison._tabulate()
         tables = "".join(one.to_html() for one in [grid, *grid.tabulate_accuracies()])
         return panel(title, tables, notes=grid.list_notes())
@@ -69,7 +68,6 @@ def html(comparison: Comparison) -> str:
     table = table_of(
         names, len(groups), lambda i: [columns[name][i] for name in names], whole=_MOST_ROWS
     )
-    title = repr(comparison).strip("<>")
     notes = []
     seeds = len({run.seed for run in comparison.runs})
     costs = [head for name, head in _SHOWN.items() if name in REACHED and head in (*names, *same)]

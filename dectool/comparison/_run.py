@@ -355,9 +355,7 @@ def from_json(value: Any) -> Any:
 
 def list_failures(runs: Sequence[Run]) -> Iterator[str]:
     """Yield a note for the diverged runs, and one for each error."""
-    labels: dict[tuple[str, str], list[str]] = {}
-    for run in runs:
-        if run.error or run.status == "diverged":
-            labels.setdefault((run.status, run.error), []).append(f"({label(run)})")
-    for (status, error), names in labels.items():
+    failed = (run for run in runs if run.error or run.status == "diverged")
+    for (status, error), group in group_by(failed, lambda run: (run.status, run.error)).items():
+        names = [f"({label(run)})" for run in group]
         yield f"{status.capitalize()}: {listing(names, most=4)}{f': {error}' if error else '.'}"

@@ -12,11 +12,12 @@ import numpy as np
 
 from dectool._utils._checks import check_index
 from dectool._utils._text import describe_gap
+from dectool._utils._types import Floats
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.plotting._axes import as_label, new_axes, new_figure
 from dectool.plotting._data import ScheduleData, TopologyData
 from dectool.plotting._looks import COLORS, INK
-from dectool.plotting._places import Floats, arrange, complete_positions
+from dectool.plotting._places import arrange, complete_positions
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -59,7 +59,7 @@ def draw_legend(axes: Axes, parts: Sequence[LegendSection]) -> None:
         _create_legend(axes, _arrange_columns(parts, 99), _SIZES[0]).set_loc("best")
         return
     if figure.get_layout_engine() is None:
-        _find_root_figure(figure).set_layout_engine("constrained")
+        figure.figure.set_layout_engine("constrained")  # a subfigure's is its root
     around = _Margins.of(axes)
     wide, high = around.free * 72.0, _SHARE * figure.bbox.height / figure.dpi * 72.0
     widths, heights = _measure_labels(axes, parts)
@@ -117,12 +117,6 @@ def _cell_width(axes: Axes) -> float:
         return float(axes.bbox.width / figure.dpi)
     share = len(place.colspan) / place.get_gridspec().ncols
     return float(share * figure.bbox.width / figure.dpi)
-
-
-def _find_root_figure(figure: Any) -> Any:
-    while figure.figure is not figure and figure.figure is not None:
-        figure = figure.figure
-    return figure
 
 
 _Column = list[tuple[Any, str]]

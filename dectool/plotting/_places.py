@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
-from dectool._utils._types import Bools, Ints
-
-Floats = np.ndarray[Any, np.dtype[np.float64]]
+from dectool._utils._types import Bools, Floats, Ints
 
 _CUBE = 6
 """Largest dimension of a hypercube whose projection is readable."""
@@ -119,9 +117,8 @@ def _lay_out_tree(size: int, first: Ints, second: Ints) -> Floats | None:
     angles: dict[int, list[float]] = {node: [] for node in order}
     for number, leaf in enumerate(leaves):
         angles[leaf].append(math.pi / 2 - 2 * math.pi * number / len(leaves))
-    at, depths = np.zeros((size, 2)), {root: 0}
-    for node in order[1:]:
-        depths[node] = depths[parents[node]] + 1
+    at = np.zeros((size, 2))
+    depths = nx.single_source_shortest_path_length(graph, root)
     for node in reversed(order[1:]):
         angle = sum(angles[node]) / len(angles[node])
         angles[parents[node]].append(angle)

@@ -11,7 +11,6 @@ import pytest
 
 import dectool
 from dectool import sim, topology
-from dectool._experiments.studies._execution import Execution
 from dectool._experiments.studies._storage import Reader
 from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.comparison.verdict._bandwidths import FACTORS
@@ -22,7 +21,6 @@ from dectool.sim.retiming._replay import replay
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
 from dectool._experiments.training._function import TrainingFunction  # noqa: E402
-from dectool._experiments.training._training import Study  # noqa: E402
 from dectool.optim._params import _spans  # noqa: E402
 from dectool.optim._traits import ASYNCHRONY  # noqa: E402
 from dectool.testing.strategies import builtin_cases  # noqa: E402
@@ -194,9 +192,9 @@ def test_a_study_over_several_networks_trains_once(trainings, tmp_path):
     assert trainings == networks[:1]
     assert {run.directory for run in comparison} == {later.directory}
 
-    trainer = Study(TrainingFunction(descends), [], [0], Execution())
     stored = Reader().load(tmp_path / later.directory)
-    records = trainer.retime(stored, {"network": networks[0], "compute": sim.Constant(2.0)})
+    settings = {"network": networks[0], "compute": sim.Constant(2.0)}
+    records = TrainingFunction.retime(stored, settings)["records"]
     np.testing.assert_allclose(records["time"], [12, 24])
 
 

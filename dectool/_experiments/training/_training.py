@@ -218,17 +218,6 @@ class Study:
         metric = self.find_timed_metric and self.find_timed_metric(outcome)
         return f"the metric {metric} is printed where the clock has a say" if metric else ""
 
-    def retime(self, outcome: Outcome, settings: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the records of a stored run on the "network" and "compute" of some settings.
-
-        Bytes are not scaled, and a doubt about the run is not checked.
-
-        Raises:
-            NeedsNewRun: The run cannot be timed again with these settings.
-        """
-        records: Mapping[str, Any] = self.read(self.trainer.retime(outcome, settings))["records"]
-        return records
-
     def collect_bandwidths(
         self, finished: Sequence[tuple[Run, Outcome]], places: Sequence[RunEnvironment]
     ) -> Bandwidths:

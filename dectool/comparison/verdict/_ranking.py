@@ -249,10 +249,8 @@ class Ranking:
 
     def _group(self, other_lengths: Sequence[Run]) -> list[list[Run]]:
         """Return the runs of each setting and length that has several seeds."""
-        groups: dict[tuple[Any, ...], list[Run]] = {}
-        for run in other_lengths:
-            if run.algorithm != self.baseline:
-                groups.setdefault((run.key, run.length), []).append(run)
+        runs = (run for run in other_lengths if run.algorithm != self.baseline)
+        groups = _run.group_by(runs, lambda run: (run.key, run.length))
         return [group for group in groups.values() if len(group) > 1]
 
     def _derive_margins(self, groups: Sequence[Sequence[Run]]) -> dict[tuple[str, ...], Margin]:

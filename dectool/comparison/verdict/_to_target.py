@@ -57,14 +57,11 @@ class TargetJudge(Judge):
         ours, theirs = (s.time / max(1, _run.count_steps(s.runs)) for s in (standing, self._base))
         return ours * WORTH < theirs
 
-    def _split(self, standing: Standing) -> tuple[float, float]:
-        """Return the factors on the baseline's steps to the target, and on its steps per second."""
-        steps = standing.steps_to_target / self._base.steps_to_target
-        return steps, standing.speedup * steps
-
     def _judge_faster(self, standing: Standing) -> Verdict:
         name = describe(standing)
-        steps, pace = self._split(standing)
+        # The speedup is the product of two ratios: fewer steps, and faster ones.
+        steps = standing.steps_to_target / self._base.steps_to_target
+        pace = standing.speedup * steps
         ratios = [self._base.time_to_target / time for time in standing.times if time > 0.0]
         spread = f" ({min(ratios):.3g} to {max(ratios):.3g} over {len(standing.times)} seeds)"
         work = "as many steps" if f"{steps:.2g}" == "1" else f"{steps:.2g} times the steps"

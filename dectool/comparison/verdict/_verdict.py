@@ -188,8 +188,7 @@ class Judge:
 
     def _get_round_length(self, standing: Standing) -> int:
         """Return the steps per round of an outer momentum; 0 without one."""
-        name = ", ".join([standing.strategy, *standing.runs[0].key[4:]])
-        return int(self._about.get("rounds", {}).get(name, 0))
+        return int(self._about.get("rounds", {}).get(_scales.name_setting(standing.runs[0]), 0))
 
     def _count_rounds(self, standing: Standing) -> float:
         length = self._get_round_length(standing)

@@ -112,7 +112,8 @@ class CurveRecorder:
                 self._marks.pop()
             else:
                 self._stepped.clear()
-                self._note_output()
+                if self._file is not None:
+                    self._offsets.append(_measure_output(self._file))
             self._stepped |= set() if optimizer is None else {id(optimizer)}
             self._losses.append(loss)
             # Reading a loss waits for the GPU, so they are converted in batches.
@@ -135,11 +136,6 @@ class CurveRecorder:
             strategy_marks = [timing.marks[-1] for timing in self._timings if timing.steps]
             columns = zip(self._marks[-1], *strategy_marks, strict=True)
             self._marks[-1] = Spent(*(functools.reduce(maximum, column) for column in columns))
-
-    def _note_output(self) -> None:
-        """Record how much the script has printed so far."""
-        if self._file is not None:
-            self._offsets.append(_measure_output(self._file))
 
     @contextmanager
     def capturing(self, path: Path) -> Iterator[None]:

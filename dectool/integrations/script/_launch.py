@@ -236,8 +236,15 @@ def checked_options(
         raise ArgumentTypeError(f"args={args!r} must be a list, such as ['--lr', '0.1']")
     if not module and not Path(script).is_file():
         raise ArgumentError(f"script={str(script)!r} is not a file; for a module, pass module=True")
-    options = Options(str(script), tuple(map(str, args)), module, None, cuda_is_cpu, compat)
-    return options._replace(ranks_per_worker=ranks_per_worker, worker_topology=worker_topology)
+    return Options(
+        str(script),
+        tuple(map(str, args)),
+        module,
+        cuda_is_cpu=cuda_is_cpu,
+        compat=compat,
+        ranks_per_worker=ranks_per_worker,
+        worker_topology=worker_topology,
+    )
 
 
 def launch(

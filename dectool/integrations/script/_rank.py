@@ -147,7 +147,7 @@ def _patch_torch(options: Options, own_group: bool) -> None:
     from dectool.integrations import _resuming
     from dectool.integrations.script import _spawn, _stopping, _training, distributed, gpu
     from dectool.integrations.script.clock import _loaders
-    from dectool.integrations.script.findings import _writers
+    from dectool.integrations.script.findings import _replicas, _step_counts, _writers
 
     _patched = True
     if not own_group:
@@ -174,9 +174,9 @@ def _patch_torch(options: Options, own_group: bool) -> None:
 
         # A real rank that can restart replays steps to catch up, and need not load their batches.
         _dry_batches.install(_state.rank.comm, is_in_source)
-    for module in (_training, _writers, _spawn, _resuming):
+    # The last two check any strategy, also one that the script creates itself.
+    for module in (_training, _writers, _spawn, _resuming, _replicas, _step_counts):
         module.install()
-    _install_checks()
     if options.curve:
         from dectool.integrations.script import _curve
 
@@ -185,14 +185,6 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         from dectool.integrations.script import updates
 
         updates.install()
-
-
-def _install_checks() -> None:
-    """Check the steps and replicas of any strategy, also of one that the script creates itself."""
-    from dectool.integrations.script.findings import _replicas, _step_counts
-
-    _replicas.install()
-    _step_counts.install()
 
 
 def _find_root(options: Options) -> str:
@@ -430,8 +422,14 @@ def _observe(rank: RankContext) -> Observed:
     sites.sort(key=lambda site: -site.seconds)
     comm = rank.comm
     waited = sum(map(float, rank.waited.values()), 0.0)
-    report = RankReport(comm.now(), comm.bytes_sent, dict(calls), waited, call_sites=tuple(sites))
-    report = report._replace(kept_lines=tuple(rank.kept_lines))
+    report = RankReport(
+        comm.now(),
+        comm.bytes_sent,
+        dict(calls),
+        waited,
+        call_sites=tuple(sites),
+        kept_lines=tuple(rank.kept_lines),
+    )
     # The script has never imported PyTorch, so there is no training to report.
     if not _patched:
         if rank.options.strategy is not None:
@@ -444,20 +442,24 @@ def _observe(rank: RankContext) -> Observed:
     _training.check_strategy(rank, "ended without")
     # Weights are checksummed at the next backward pass, and none follows the last step.
     _saving.note_replica(rank)
+    # Likewise, the steps since the last backward pass have yet to be compared.
+    _step_counts.counter.compare(rank)
     # Whether the strategy makes all ranks wait in every step anyway; true without one.
     waits = True
     if rank.optimizers:
         from dectool.optim._strategy import averages_gradients
 
         waits = all(averages_gradients(optimizer._strategy) for optimizer in rank.optimizers)
-    observed = Observed(_training.with_steps(report, rank), _saving.replicas, waits)
-    observed = observed._replace(doubts=(*rank.doubts, *_loss_scale.advice))
-    observed = observed._replace(sync_batch_norm=_training.has_sync_batch_norm(rank))
-    # Under FSDP, the rank within the worker tells which shard this one holds.
-    observed = observed._replace(shard=rank.workers.own.rank if rank.workers else None)
-    # Likewise, the steps since the last backward pass have yet to be compared.
-    _step_counts.counter.compare(rank)
-    observed = observed._replace(steps=_step_counts.counter.findings)
+    observed = Observed(
+        _training.with_steps(report, rank),
+        _saving.replicas,
+        waits,
+        doubts=(*rank.doubts, *_loss_scale.advice),
+        sync_batch_norm=_training.has_sync_batch_norm(rank),
+        # Under FSDP, the rank within the worker tells which shard this one holds.
+        shard=rank.workers.own.rank if rank.workers else None,
+        steps=_step_counts.counter.findings,
+    )
     # PyTorch's DDP or the script's own reduction has stood in for the strategy.
     if rank.plain_ddp is not None:
         from dectool.integrations.script._plain_ddp import measure_consensus

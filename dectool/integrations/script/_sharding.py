@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from dectool._training import _torch_compat
 from dectool._training._script_patches import DEEPSPEED, FSDP, FSDP_DIVIDE_FACTOR
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import when_imported
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _replicate, _state
@@ -260,12 +261,8 @@ class _Sharding:
             if sharding_name in _WITHIN:
                 # The strategy replaces the replication of a hybrid mode, leaving its sharding.
                 arguments["sharding_strategy"] = fsdp.ShardingStrategy[_WITHIN[sharding_name]]
-            is_inner = self._is_wrapping  # by the auto_wrap_policy of another
-            self._is_wrapping = True
-            try:
+            with set_attribute(self, "_is_wrapping", True):
                 construct(arguments.pop("self"), **arguments)
-            finally:
-                self._is_wrapping = is_inner
             if sharding_name in _WITHIN:
                 self.hybrid_groups.add(wrapper.process_group)
             # `_undivided` maps each worker's group to the script's own, so its keys are the groups
@@ -273,7 +270,8 @@ class _Sharding:
             divided = wrapper.process_group in self._undivided and sharding_name != "NO_SHARD"
             _replicas.watch_sharded(wrapper, self.training.workers.peers)
             self.training.watch(wrapper, divided=divided)
-            if arguments.get("sync_module_states") and not is_inner:
+            # Another constructor is running if its auto_wrap_policy has called this one.
+            if arguments.get("sync_module_states") and not self._is_wrapping:
                 self.training.share(wrapper)  # FSDP has broadcast within each worker
 
 

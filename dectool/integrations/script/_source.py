@@ -95,7 +95,8 @@ def is_script(tree: ast.Module) -> bool:
     """
     if _joins_job(list(ast.walk(tree))):
         return "program" not in _find_bindings(tree)
-    if "*" in _find_bindings(tree) and not _imports_torch(tree):  # it may import its program
+    # With a star, it may import its program.
+    if "*" in _find_bindings(tree) and not any(imports(tree, name) for name in _TRAINING):
         return False
     functions = [node for node in tree.body if isinstance(node, ast.FunctionDef)]
     if "program" in _find_bindings(tree) or any(
@@ -163,10 +164,6 @@ def _imports(tree: ast.AST) -> set[str]:
 def imports(tree: ast.Module, package: str) -> bool:
     """Return whether a module imports from a package."""
     return any(name.partition(".")[0] == package for name in _imports(tree))
-
-
-def _imports_torch(tree: ast.Module) -> bool:
-    return any(name.partition(".")[0] in _TRAINING for name in _imports(tree))
 
 
 def library(tree: ast.Module, requested: str | None) -> str | None:

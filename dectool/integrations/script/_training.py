@@ -84,8 +84,7 @@ def replace_ddp() -> None:
 
     parallel: Any = torch.nn.parallel
     signature = inspect.signature(parallel.DistributedDataParallel.__init__)
-    Replacement.__name__ = "DistributedDataParallel"
-    Replacement.__qualname__ = "DistributedDataParallel"
+    Replacement.__name__ = Replacement.__qualname__ = "DistributedDataParallel"
     Replacement.__module__ = parallel.distributed.__name__  # where pickle looks it up
     for module in (parallel, parallel.distributed):
         DDP_CLASS.set(module, "DistributedDataParallel", Replacement)

@@ -240,5 +240,4 @@ class _Bench:
 
     def _tell(self, what: str) -> None:
         if self._progress:
-            sys.stderr.write(f"measuring {what}\n")
-            sys.stderr.flush()
+            print(f"measuring {what}", file=sys.stderr, flush=True)

@@ -229,8 +229,7 @@ class _Checker:
         # A worker is the group of ranks that shards one replica; without FSDP, it is one rank.
         result.workers = run.records[0].workers or result.ranks
         result.script_bytes = sum(site.bytes for rank in report.ranks for site in rank.call_sites)
-        is_short = result.steps < needed
-        if is_short:
+        if result.steps < needed:
             result.doubts.append(
                 f"the script has ended after {result.steps} steps, and two rounds need {needed}; "
                 "let it train longer, or check shorter rounds"

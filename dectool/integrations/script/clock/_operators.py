@@ -17,6 +17,7 @@ from dectool._training import _torch_compat
 from dectool._training._script_patches import COMPILED_CODE, LOADER_OPERATORS
 from dectool._training._training_events import StepArguments, subscribe_to_steps
 from dectool._training.cost._meter import Meter
+from dectool._utils._scopes import set_attribute
 from dectool._utils._work import Operator, StepLaunches
 from dectool.communicator import Communicator
 from dectool.integrations.script.clock import _readings
@@ -165,12 +166,8 @@ class _OperatorTimer:
         """Return a closure whose passes are not timed as an update; Lightning trains in one."""
 
         def run(*args: object, **named: object) -> object:
-            depth = self._depth
-            self._depth = 0
-            try:
+            with set_attribute(self, "_depth", 0):
                 return closure(*args, **named)
-            finally:
-                self._depth = depth
 
         return run
 
@@ -216,9 +213,5 @@ def _exclude_loaders(meter: Meter) -> None:
 
     @LOADER_OPERATORS.replace(kind, "__next__")
     def on_host(iterator: object) -> object:
-        before = meter.paused
-        meter.paused = True
-        try:
+        with set_attribute(meter, "paused", True):
             return fetch(iterator)
-        finally:
-            meter.paused = before

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, final
 
@@ -82,16 +82,13 @@ def count_time(site: tuple[str, str]) -> Iterator[None]:
         rank.waited[site] = rank.waited.get(site, 0.0) + now() - start
 
 
-@contextmanager
-def apply_timeout(group: dist.ProcessGroup) -> Iterator[None]:
+def apply_timeout(group: dist.ProcessGroup) -> AbstractContextManager[None]:
     """Let the waits of a block have the ``timeout=`` of a group that was given one."""
     # The waits of dectool read their time limit from this state of the running script.
     script = _ambient.script
     if script is None or group not in timeouts:
-        yield
-        return
-    with set_attribute(script, "timeout", timeouts[group]):
-        yield
+        return nullcontext()
+    return set_attribute(script, "timeout", timeouts[group])
 
 
 def finish_collectives(chosen: Callable[[ScriptWork], bool] = lambda work: True) -> None:

@@ -249,9 +249,8 @@ class StepCounter:
         # `stepping` has the ids of the optimizers that the strategy itself is stepping.
         if rank is None or info is None or not info.is_innermost or id(optimizer) in stepping:
             return
-        if info.may_nest and _torch_compat.is_nested_step(optimizer):
-            return
-        if _torch_compat.is_initializing_state():
+        is_nested = info.may_nest and _torch_compat.is_nested_step(optimizer)
+        if is_nested or _torch_compat.is_initializing_state():
             return
         # The key includes the number of strategy instances so far. One that is created later could
         # not have seen this step, which was a local one before the model was wrapped.

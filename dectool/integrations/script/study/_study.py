@@ -247,9 +247,8 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     seeds = use_study_seeds([settings["seed"]])
     with record_runtime_warnings() as texts, logging_run(has_processes=True) as log, seeds:
         everyone = launch(options, n, backend, settings, last=True)._observed
-    ranks = [observed for observed in everyone if observed]
     warned = [" ".join(text.split()) for text in texts]
-    if not (ranks := [observed for observed in ranks if observed.log is not None]):
+    if not (ranks := [observed for observed in everyone if observed and observed.log is not None]):
         raise ContractError("the script took no optimizer step after a backward pass")
     written = {path for observed in ranks for path in observed.written}
     printed = "".join(ranks[0].output.values())  # the warnings of a rank are in its output
