@@ -188,6 +188,7 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.operations
 	$(BIN)/python -m benchmarks.own_methods
 	$(BIN)/python -m benchmarks.own_loops
+	$(BIN)/python -m benchmarks.imperfect
 	$(BIN)/python -m benchmarks.unrolled
 	$(BIN)/python -m benchmarks.tiny_problem
 	$(BIN)/python -m benchmarks.derivatives_hvp

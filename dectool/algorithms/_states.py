@@ -52,6 +52,8 @@ def describe_widening(name: str, start: Any, x: Any) -> str:
 
 def _parts(value: Any) -> tuple[list[Any], list[Any]] | None:
     """Return the keys and items of a container, or ``None`` for any other value."""
+    if type(value) is State:  # the methods of Mapping are slow
+        value = value._values
     if isinstance(value, (dict, State)):
         return list(value), list(value.values())
     if type(value) in (list, deque) or isinstance(value, tuple):
