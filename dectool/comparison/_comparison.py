@@ -20,6 +20,7 @@ from dectool._io._csv import write_csv
 from dectool._io._paths import expand_home
 from dectool._utils import _columns
 from dectool._utils._columns import KEYS
+from dectool._utils._grouping import group_by
 from dectool._utils._optional import require
 from dectool._utils._origin import get_version
 from dectool._utils._text import listing, nearest
@@ -437,7 +438,7 @@ class Comparison:
 
     def groups(self) -> dict[tuple[str, ...], list[Run]]:
         """Return the runs grouped by combination; runs in a group differ only in the seed."""
-        return _run.group_by(self.runs, lambda run: run.key)
+        return group_by(self.runs, lambda run: run.key)
 
     def to_pandas(self) -> pd.DataFrame:
         """Return one row per run: names, seed, status, cost to meet the tolerance, last metrics.

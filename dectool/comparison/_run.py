@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
@@ -15,6 +15,7 @@ import numpy as np
 
 from dectool._utils._columns import ALIASES, KEYS, KNOWN, read_error, select_numbers
 from dectool._utils._fields import OPTIONAL
+from dectool._utils._grouping import group_by
 from dectool._utils._text import listing
 from dectool.errors import DataError
 from dectool.metrics import COLUMNS
@@ -168,14 +169,6 @@ def get_values(run: Run) -> dict[str, Any]:
 def get_cell(run: Run) -> tuple[str, ...]:
     """Return what the runs of a method share whose settings compete with each other."""
     return run.key[: len(KEYS) + len(run.across)]
-
-
-def group_by(runs: Iterable[Run], key: Callable[[Run], Any]) -> dict[Any, list[Run]]:
-    """Return the runs with each key, in order of appearance."""
-    groups: dict[Any, list[Run]] = {}
-    for run in runs:
-        groups.setdefault(key(run), []).append(run)
-    return groups
 
 
 def label(run: Run) -> str:

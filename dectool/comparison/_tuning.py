@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._utils._columns import ALIASES, COSTS, KNOWN, read_error, select_numbers
+from dectool._utils._grouping import group_by
 from dectool._utils._text import listing, nearest
 from dectool._utils._warnings import advise
 from dectool.comparison import _run
@@ -120,12 +121,12 @@ class Tuning:
             *(x.dtype for x in map(_run.peek_x, runs) if x is not None),
         ]
         self._resolution = 1e-4 if "float32" in map(str, dtypes) else 1e-10
-        columns = _run.group_by(runs, lambda run: tuple(run.across.items()))
+        columns = group_by(runs, lambda run: tuple(run.across.items()))
         self._targets = {
             across: self._find_target([run for run in column if run.records], target, cost)
             for across, column in columns.items()
         }
-        self._cells = _run.group_by(runs, _run.get_cell)
+        self._cells = group_by(runs, _run.get_cell)
         self.best = [self.choose(cell) for cell in self._cells.values()]
 
     def get_target(self, run: Run) -> Target:
@@ -198,7 +199,7 @@ class Tuning:
 
     def choose(self, cell: Sequence[Run]) -> list[Run]:
         """Return the best setting among some runs of one method in one column."""
-        groups = list(_run.group_by(cell, lambda run: run.key).values())
+        groups = list(group_by(cell, lambda run: run.key).values())
         if len(groups) == 1:
             return groups[0]
         target = self.get_target(cell[0])

@@ -16,6 +16,7 @@ import numpy as np
 
 from dectool._display._html import display
 from dectool._utils._columns import KEYS
+from dectool._utils._grouping import group_by
 from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest
 from dectool.comparison import _run
@@ -250,7 +251,7 @@ class Ranking:
     def _group(self, other_lengths: Sequence[Run]) -> list[list[Run]]:
         """Return the runs of each setting and length that has several seeds."""
         runs = (run for run in other_lengths if run.algorithm != self.baseline)
-        groups = _run.group_by(runs, lambda run: (run.key, run.length))
+        groups = group_by(runs, lambda run: (run.key, run.length))
         return [group for group in groups.values() if len(group) > 1]
 
     def _derive_margins(self, groups: Sequence[Sequence[Run]]) -> dict[tuple[str, ...], Margin]:
