@@ -77,3 +77,8 @@ def check_problem(problem: object) -> None:
             f"problem is a {type(problem).__name__}; expected a problem from dectool.problems"
         )
     check_caches(problem)
+
+
+def replace_fields(algorithm: Algorithm, /, **values: Any) -> Algorithm:
+    """Return a copy with other hyperparameters, which the base class does not declare."""
+    return dataclasses.replace(algorithm, **values)

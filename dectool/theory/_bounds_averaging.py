@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from dectool.algorithms import ChebyshevGossip, PushSum, ShiftRegisterGossip
 from dectool.history import History
 from dectool.theory._arguments import Floats
 from dectool.theory._bound import Assumption, Bound
@@ -40,7 +39,6 @@ def gossip_bounds(f: Facts) -> Iterator[Bound]:
 def chebyshev_bounds(f: Facts) -> Iterator[Bound]:
     """Yield 1 / T_k(1/rho), for the interval of eigenvalues that the algorithm assumes."""
     interval = getattr(f.algorithm, "interval", "symmetric")
-    assert isinstance(f.algorithm, ChebyshevGossip)
     if interval == "symmetric":
         low, high = -f.rho, f.rho
     elif interval == "tight":
@@ -75,7 +73,6 @@ def chebyshev_bounds(f: Facts) -> Iterator[Bound]:
 
 def shift_register_bounds(f: Facts) -> Iterator[Bound]:
     r"""Yield q^k (1 + k sqrt(1 - rho^2)): q is a double root at λ = ±ρ, and no root is larger."""
-    assert isinstance(f.algorithm, ShiftRegisterGossip)
     q, slope = _chebyshev_rate(f.rho), math.sqrt(max(0.0, 1.0 - f.rho**2))
 
     def envelope(history: History) -> Floats:
@@ -96,7 +93,6 @@ def shift_register_bounds(f: Facts) -> Iterator[Bound]:
 
 def push_sum_bounds(f: Facts) -> Iterator[Bound]:
     """Yield the rate that holds for every strongly connected graph of n ranks."""
-    assert isinstance(f.algorithm, PushSum)
     n, graph = f.problem.size, f.topology
     share = float(n) ** -n
 

@@ -9,7 +9,6 @@ import numpy as np
 
 from dectool.algorithms import (
     Algorithm,
-    ATCGradientTracking,
     DIGing,
     SemiATCGradientTracking,
 )
@@ -42,10 +41,11 @@ def _three_errors(f: Facts) -> Iterator[Bound]:
     where σ is ρ of W, λ the contraction of gradient descent on f, and s is σ if y is averaged after
     its update and 1 if before; t is the same for x.
     """
-    late: dict[type[Algorithm], tuple[float, float]]
-    late = {DIGing: (1.0, 1.0), SemiATCGradientTracking: (1.0, f.rho)}
+    late: dict[type[Algorithm], tuple[float, float]] = {
+        DIGing: (1.0, 1.0),
+        SemiATCGradientTracking: (1.0, f.rho),
+    }
     s, t = late.get(type(f.algorithm), (f.rho, f.rho))
-    assert isinstance(f.algorithm, (DIGing, SemiATCGradientTracking, ATCGradientTracking))
     L, mu = f.problem.L_max, f.problem.mu
     limit = min(_largest_lr(s, t, f.rho, L, mu), 2.0 / (mu + f.problem.L))
     G = _system(s, t, f)

@@ -8,7 +8,6 @@ each message size, after fixing the all-reduce algorithm that "auto" would choos
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -26,7 +25,7 @@ from dectool.communicator.operations._rounds import choose_allreduce
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.history import History
 from dectool.problems import Averaging, Problem, Quadratic
-from dectool.theory._arguments import check_algorithm, check_problem
+from dectool.theory._arguments import check_algorithm, check_problem, replace_fields
 from dectool.theory._linearize import noise_of
 from dectool.theory._predict import Prediction, predict
 from dectool.theory._round_time import ITEM, check_network, rounds_to_time
@@ -266,9 +265,7 @@ def _resolve_allreduce(algorithm: Algorithm, nbytes: int, size: int) -> Algorith
     """Return the algorithm with the all-reduce that "auto" would choose for ``nbytes``."""
     if getattr(algorithm, "algorithm", None) != "auto":
         return algorithm
-    changed: Any = dataclasses.replace
-    found: Algorithm = changed(algorithm, algorithm=choose_allreduce(nbytes, size))
-    return found
+    return replace_fields(algorithm, algorithm=choose_allreduce(nbytes, size))
 
 
 def _explain_failure(prediction: Prediction, eps: float) -> str:
@@ -297,14 +294,12 @@ def _distances(prediction: Prediction, X: Any) -> Any:
 def _count_steps(prediction: Prediction, eps: float) -> int:
     """Return the first predicted step within eps, extrapolating by the rate after _MARCH steps."""
     target = eps * float(_distances(prediction, prediction.x0[None])[0])
-    reached = 0
     for steps in _blocks():
         apart = _distances(prediction, prediction.iterates(steps))
         hits = np.flatnonzero(apart <= target)
         if len(hits):
             return steps[int(hits[0])]
-        reached, left = steps[-1], float(apart[-1])
-    return reached + math.ceil(math.log(target / left) / math.log(prediction.rate))
+    return steps[-1] + math.ceil(math.log(target / apart[-1]) / math.log(prediction.rate))
 
 
 def _blocks() -> Iterator[list[int]]:

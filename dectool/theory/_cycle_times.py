@@ -120,12 +120,12 @@ def _solve(
     ranks = np.arange(n)
     tails, heads, weights, spans = [], [], [], []
     # Node k * n + i is rank i at step k of the period.
-    for k, (receivers, senders) in enumerate(steps):
+    for k, edges in enumerate(steps):
         now, after = k * n, (k + 1) % len(steps) * n
-        tails += [ranks + now, senders + now]
-        heads += [ranks + after, receivers + after]
-        weights += [c, d[senders, receivers] + c[receivers]]
-        spans += [np.ones(n), np.full(len(senders), 1.0 + ahead)]
+        tails += [ranks + now, edges.senders + now]
+        heads += [ranks + after, edges.receivers + after]
+        weights += [c, d[edges.senders, edges.receivers] + c[edges.receivers]]
+        spans += [np.ones(n), np.full(len(edges.senders), 1.0 + ahead)]
     arcs = _Arcs(*(np.concatenate(part) for part in (tails, heads, weights, spans)))
     mean, circuit = _howard(arcs)
     return mean, tuple(int(node) % n for node in circuit)

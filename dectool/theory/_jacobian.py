@@ -14,6 +14,7 @@ from dectool.theory._arguments import Floats
 from dectool.theory._operator import Matrix, Operator, check_matrix_fits
 from dectool.theory._period_map import PeriodMap
 from dectool.theory._split import BasisChange
+from dectool.topology.spectra._certainty import EPS
 
 _SPACINGS = 10.0 ** np.arange(-10, -1)
 """Spacings of the differences, relative to the size of the state."""
@@ -21,7 +22,6 @@ _SPACINGS = 10.0 ** np.arange(-10, -1)
 _WIDEST = 1e-6
 """Largest spacing of a product, which no test of the whole matrix keeps from crossing a kink."""
 
-_EPSILON = float(np.finfo(np.float64).eps)
 _DIRECTIONS = 4
 
 
@@ -124,7 +124,7 @@ class Neighborhood:
             slope = self._slope(direction, spacing * self._scale)
             error = float(np.linalg.norm(slope - before) / max(1.0, np.abs(slope).max()))
             # Two quotients can be equal by chance, despite their rounding error.
-            error = max(error, 10.0 * _EPSILON / spacing)
+            error = max(error, 10.0 * EPS / spacing)
             if error < least:
                 least = error
                 spacings.append((float(spacing * self._scale), error))

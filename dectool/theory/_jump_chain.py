@@ -15,10 +15,12 @@ from dectool._utils._checks import check_count
 from dectool.errors import ArgumentError, TopologyError
 from dectool.theory._arguments import Floats, Ints, check_seconds
 from dectool.topology import Schedule, Topology, as_schedule
+from dectool.topology._edges import Edges
+from dectool.topology.spectra._circulant import is_circulant
 
 
-def wait_edges(topology: Topology | Schedule, staleness: int) -> list[tuple[Ints, Ints]]:
-    """Return the receivers, and the senders that they wait for, for each step of a period.
+def wait_edges(topology: Topology | Schedule, staleness: int) -> list[Edges]:
+    """Return the edges of each step of a period; a receiver waits for its senders.
 
     Raises:
         ArgumentError: The schedule has no period, or staleness is combined with a period above 1.
@@ -35,11 +37,8 @@ def wait_edges(topology: Topology | Schedule, staleness: int) -> list[tuple[Ints
             f"staleness={staleness} needs a static topology, got {schedule.name} of period "
             f"{schedule.period}: what its ranks wait for is not defined"
         )
-    steps = []
-    for k in range(schedule.period):
-        edges = schedule.at(k).edges
-        steps.append((edges.receivers, edges.senders))
-    receivers, senders = (np.concatenate(part) for part in zip(*steps, strict=True))
+    steps = [schedule.at(k).edges for k in range(schedule.period)]
+    receivers, senders = np.hstack([(step.receivers, step.senders) for step in steps])
     graph = sparse.csr_array((np.ones(len(senders)), (senders, receivers)), (schedule.size,) * 2)
     if csgraph.connected_components(graph, connection="strong")[0] > 1:
         raise TopologyError(
@@ -105,16 +104,9 @@ def exponential_cycle_time(
     ahead = check_count("staleness", staleness, 0)
     steps = wait_edges(topology, ahead)
     rates = 1.0 / check_seconds("mean", mean, n)
-    turns = n if np.ptp(rates) == 0.0 and all(_is_circulant(n, *step) for step in steps) else 1
+    turns = n if np.ptp(rates) == 0.0 and all(map(is_circulant, steps)) else 1
     most = check_count("max_states", max_states, 1)
     return _Chain(as_schedule(topology).name, n, steps, rates, ahead, turns, most).cycle_time()
-
-
-def _is_circulant(n: int, receivers: Ints, senders: Ints) -> bool:
-    """Return whether the edges are invariant under rotation, i to i + 1 modulo n."""
-    edges = np.sort(receivers * n + senders)
-    moved = np.sort((receivers + 1) % n * n + (senders + 1) % n)
-    return np.array_equal(edges, moved)
 
 
 @dataclass
@@ -128,7 +120,7 @@ class _Chain:
 
     name: str
     size: int
-    steps: list[tuple[Ints, Ints]]
+    steps: list[Edges]
     rates: Floats
     staleness: int
     turns: int
@@ -207,8 +199,8 @@ class _Chain:
         """Return a mask of the states in which a rank has all values that it waits for."""
         at = (phase + x[:, rank]) % len(self.steps)
         may = np.ones(len(x), bool)
-        for k, (receivers, senders) in enumerate(self.steps):
-            sources = senders[receivers == rank]
+        for k, edges in enumerate(self.steps):
+            sources = edges.senders[edges.receivers == rank]
             if len(sources):
                 ready = x[:, sources].min(axis=1) >= x[:, rank] - self.staleness
                 may &= ready | (at != k)

@@ -19,9 +19,9 @@ from dectool._display._progress import progress_bar, refresh_progress
 from dectool.theory._arguments import Floats
 from dectool.theory._operator import Operator
 from dectool.topology.spectra._arnoldi import POWERS, VECTORS, count_vectors
+from dectool.topology.spectra._certainty import EPS
 
 _ROUNDS = 16
-_EPSILON = float(np.finfo(np.float64).eps)
 
 _MARGIN = 8.0
 """Multiple of the rounding error of the motion at which GMRES stops."""
@@ -79,7 +79,7 @@ def _iterate(
     start = s
     motion = step(s) - s
     first = float(np.linalg.norm(motion))
-    least = _EPSILON * float(np.linalg.norm(s))  # the limit may be 0
+    least = EPS * float(np.linalg.norm(s))  # the limit may be 0
     powers = itertools.chain(POWERS[2::2], itertools.repeat(POWERS[-1]))
     power = next(powers)
     for _ in range(_ROUNDS):
@@ -107,7 +107,7 @@ def _measure_rounding(step: Callable[[Floats], Floats], s: Floats) -> float:
     """Return the motion that rounding error causes near a state."""
     h = 1e-13 * s * np.random.default_rng(0).normal(size=len(s))
     second_difference = step(s + h) - 2.0 * step(s) + step(s - h)
-    return float(max(np.linalg.norm(second_difference), 4.0 * _EPSILON * np.linalg.norm(s)))
+    return float(max(np.linalg.norm(second_difference), 4.0 * EPS * np.linalg.norm(s)))
 
 
 def _solve(M: Operator, motion: Floats, power: int, atol: float) -> tuple[Floats, bool]:

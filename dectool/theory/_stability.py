@@ -17,7 +17,7 @@ from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem, Quadratic
 from dectool.problems.objectives._absent import NoProblem
-from dectool.theory._arguments import check_algorithm
+from dectool.theory._arguments import check_algorithm, replace_fields
 from dectool.theory._iteration import ComputeSpectrum, Iteration, search_rates
 from dectool.theory._linearize import as_quadratic
 from dectool.theory._operator import Operator, matrix_fits
@@ -112,10 +112,9 @@ def _search_period(
     compute: ComputeSpectrum, algorithm: Algorithm, problem: Problem, x0: Any, graphs: Schedule
 ) -> float:
     """Return the edge of stability on a periodic schedule."""
-    changed: Any = dataclasses.replace
     target = _find_model(problem)
     unit = 1.0 if target is None else 1.0 / target.L_max
-    slow = changed(algorithm, lr=_FIRST * unit)
+    slow = replace_fields(algorithm, lr=_FIRST * unit)
     parts = [problem]
     # A user's step may couple the coordinates, or depend on their number or on that of samples.
     if target is not None and is_builtin(type(algorithm)):
@@ -124,7 +123,7 @@ def _search_period(
             parts = [*decoupled]
             x0 = None  # it has the shape of the whole problem, and no effect on an affine step
     # Near the edge, each trial of a nonlinear step is a long run.
-    if target is None and not _is_affine(changed(algorithm, lr=unit), problem, graphs, x0):
+    if target is None and not _is_affine(replace_fields(algorithm, lr=unit), problem, graphs, x0):
         return _search_large(compute, algorithm, problem, x0, graphs, unit)
     # Each trial step size needs the eigenvalues of every decoupled part.
     links = find_links(graphs)
@@ -136,7 +135,7 @@ def _search_period(
 
     def stable(lr: float) -> bool:
         for k, part in enumerate(parts):
-            if not _converges(compute, changed(algorithm, lr=lr), part, graphs, x0):
+            if not _converges(compute, replace_fields(algorithm, lr=lr), part, graphs, x0):
                 parts.insert(0, parts.pop(k))  # this part is likely to fail again; try it first
                 return False
         return True
@@ -185,13 +184,12 @@ def _search_large(
     The rate of a small step is close to 1, and costly to tell from it. So the scan looks only for
     clear growth, and stability is established near the edge.
     """
-    changed: Any = dataclasses.replace
 
     @cache
     def excess(lr: float, margin: float) -> float:
         """Return the rate minus 1, to 1% or to a margin."""
         try:
-            trial = changed(algorithm, lr=lr)
+            trial = replace_fields(algorithm, lr=lr)
             found, period = probe_algorithm(
                 trial, problem, graphs, x0, seconds=LONG / 20, tests_run=not margin
             )
@@ -244,13 +242,13 @@ def _refuse_unstable(algorithm: Algorithm, unit: float) -> NoReturn:
 
 def _search_random_graphs(algorithm: Algorithm, graphs: RandomGraphs) -> float:
     """Return the edge of mean-square stability, with few evaluations of the costly rate."""
-    changed: Any = dataclasses.replace
     unit = 1.0 / graphs.model.L_max
     sample = graphs.sample
 
     @cache
     def excess(lr: float) -> float:
-        return graphs.analyze(changed(algorithm, lr=lr)).compute_rate(sample.probabilities) - 1.0
+        analysis = graphs.analyze(replace_fields(algorithm, lr=lr))
+        return analysis.compute_rate(sample.probabilities) - 1.0
 
     small = _find_stable(algorithm, lambda lr: excess(lr) < 0.0, unit)
     large = next((lr for lr in scale_by(2.0, small, _LARGEST * unit) if excess(lr) >= 0.0), None)
@@ -262,7 +260,7 @@ def _search_random_graphs(algorithm: Algorithm, graphs: RandomGraphs) -> float:
         return edge if graphs.variance is None else Estimate(edge, 0.0)
     # An error of the rate moves the edge by that error over the slope of the rate. Both are taken
     # beyond the edge, where a slow stable mode does not hide the unstable one.
-    beyond: Any = graphs.analyze(changed(algorithm, lr=1.02 * edge)).estimate_rate()
+    beyond: Any = graphs.analyze(replace_fields(algorithm, lr=1.02 * edge)).estimate_rate()
     return Estimate(edge, 0.02 * edge * beyond.standard_error / abs(beyond - 1.0))
 
 

@@ -22,7 +22,7 @@ from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm, AllReduceGD
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats, check_algorithm, check_problem
+from dectool.theory._arguments import Floats, check_algorithm, check_problem, replace_fields
 from dectool.theory._fixed_point import solve_fixed_point
 from dectool.theory._linearize import as_quadratic
 from dectool.theory._noise import (
@@ -33,6 +33,7 @@ from dectool.theory._noise import (
     resolve_noise,
 )
 from dectool.theory._period_map import WARM
+from dectool.theory._search import find_edge
 from dectool.theory.random_graphs._analysis import (
     Analysis,
     RandomGraphs,
@@ -177,14 +178,13 @@ def transient_time(
         raise ArgumentTypeError(
             f"lr is {step!r}; expected a function of the horizon, such as lambda T: T ** -0.5"
         )
-    changed: Any = dataclasses.replace
     # A user's step may depend on the number of samples, which the quadratic does not have.
     probed = target if is_builtin(type(algorithm)) else problem
 
     def fails(graphs: Schedule, horizon: int) -> bool:
         alpha = float(step(horizon))
         found = []
-        for one in (changed(algorithm, lr=alpha), AllReduceGD(lr=alpha)):
+        for one in (replace_fields(algorithm, lr=alpha), AllReduceGD(lr=alpha)):
             try:
                 spread = build_noisy_map(one, probed, graphs, noise, start)
                 if not spread.found.is_global and probed is not problem:
@@ -216,7 +216,6 @@ def _search_random_graphs(
 ) -> float:
     """Return the transient time on random graphs, for the standard deviations ``noise``, (n d,)."""
     check_kronecker(noise.size)
-    changed: Any = dataclasses.replace
     sample = graphs.sample
     p = sample.probabilities
     # All-reduce ignores the graph, but must count the noise of the first steps in the same way.
@@ -226,7 +225,7 @@ def _search_random_graphs(
     def analyze(horizon: int) -> tuple[Analysis, float]:
         alpha = float(lr(horizon))
         baseline = central.analyze(AllReduceGD(lr=alpha), noise, x0)
-        analysis = graphs.analyze(changed(algorithm, lr=alpha), noise, x0)
+        analysis = graphs.analyze(replace_fields(algorithm, lr=alpha), noise, x0)
         if horizon == most:
             analysis.check_explicit(2 * most.bit_length())
         if not max(analysis.compute_rate(p), baseline.compute_rate(np.ones(1))) < 1.0:
@@ -262,18 +261,8 @@ def _find_horizon(fails: Callable[[int], bool], most: int) -> float:
     """Return the horizon from which a condition holds up to ``most``."""
     if fails(most):
         return math.inf
-    low = high = most
-    while low > 1:
-        low //= 2
-        if fails(low):
-            break
-        high = low
-    else:
-        return 1
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (middle, high) if fails(middle) else (low, middle)
-    return high
+    halves = (most >> k for k in range(1, most.bit_length()))
+    return find_edge(lambda horizon: not fails(int(horizon)), most, halves, 0) or 1
 
 
 def _default_lr(problem: Problem) -> Callable[[int], float]:

@@ -11,8 +11,9 @@ from dectool.problems import Problem
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology
-from dectool.theory.claims._linear import blocks, collect_evidence, compare_run
+from dectool.theory.claims._linear import blocks, collect_evidence, compare_run, predict_iterates
 from dectool.topology import Topology, ring
+from dectool.topology._edges import to_matrix
 
 
 def admm_is_its_block_matrix(
@@ -58,19 +59,15 @@ def admm_is_its_block_matrix(
     quadratic, c = resolve_quadratic(problem, graph.size), check_positive("penalty", penalty)
     steps = check_count("steps", steps, 1)
     _, H, b = blocks(quadratic, graph)
-    adjacency = np.zeros((graph.size, graph.size))
-    adjacency[graph.edges.receivers, graph.edges.senders] = 1.0
+    adjacency = to_matrix(graph.edges, 1.0, 0.0).toarray()
     D = np.kron(np.diag(adjacency.sum(axis=1)), np.eye(quadratic.dim))
     A, eye = np.kron(adjacency, np.eye(quadratic.dim)), np.eye(len(b))
     M, plus, minus = np.linalg.inv(H + 2 * c * D), D + A, D - A
     matrix = np.block([[c * M @ plus, -M], [c**2 * minus @ M @ plus, eye - c * minus @ M]])
     optimum = np.tile(quadratic.optimum, graph.size)
-    end = np.concatenate([optimum, b - H @ optimum])
-    s = np.concatenate([quadratic.initial(quadratic.ranks).ravel(), np.zeros(len(b))])
-    iterates = [s[: len(b)]]
-    for _ in range(steps):
-        s = end + matrix @ (s - end)
-        iterates.append(s[: len(b)])
+    x0 = quadratic.initial(quadratic.ranks).ravel()
+    s = np.concatenate([x0 - optimum, H @ optimum - b])
+    iterates = [x0, *predict_iterates(matrix, s, optimum, steps)]
     algorithm = DecentralizedADMM(penalty=c)
     found = compare_run(algorithm, quadratic, graph, np.array(iterates), matrix)
     return collect_evidence(

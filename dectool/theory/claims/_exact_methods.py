@@ -27,6 +27,7 @@ from dectool.theory.claims._linear import (
     radius,
 )
 from dectool.topology import Topology, from_matrix, ring
+from dectool.topology._edges import to_matrix
 
 NAMES = ("EXTRA", "ExactDiffusion", "NIDS", "D2")
 
@@ -141,8 +142,7 @@ def linearized_admm_is_its_block_matrix(
     quadratic, steps = resolve_quadratic(problem, graph.size), check_count("steps", steps, 1)
     alpha, c = check_positive("lr", lr), check_positive("penalty", penalty)
     q, size = blocks(quadratic, graph), graph.size * quadratic.dim
-    adjacency = np.zeros((graph.size, graph.size))
-    adjacency[graph.edges.receivers, graph.edges.senders] = 1.0
+    adjacency = to_matrix(graph.edges, 1.0, 0.0).toarray()
     degrees = np.repeat(adjacency.sum(axis=1), quadratic.dim)
     laplacian = np.diag(degrees) - np.kron(adjacency, np.eye(quadratic.dim))
     M, eye = np.diag(1.0 / (2.0 * c * degrees + 1.0 / alpha)), np.eye(size)

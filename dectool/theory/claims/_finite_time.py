@@ -21,6 +21,7 @@ from dectool.topology import (
     periodic,
     ring,
 )
+from dectool.topology._edges import to_matrix
 
 _EXACT = 1e-12
 _SAME = 1e-9
@@ -51,9 +52,7 @@ def laplacian_steps_average_exactly(topology: Topology | None = None) -> Evidenc
     """
     graph = resolve_topology(topology, ring(16))
     schedule = laplacian_sequence(graph)
-    edges = graph.edges
-    L = np.diag(edges.in_degrees.astype(np.float64))
-    L[edges.receivers, edges.senders] -= 1.0
+    L = to_matrix(graph.edges, -1.0, graph.in_degrees).toarray()
     values = np.linalg.eigvalsh(L)
     rounds = int((np.diff(values) > _SAME * max(1.0, float(values[-1]))).sum())
     return _check_exact(schedule, rounds, range(schedule.period or 1))
@@ -197,9 +196,7 @@ def de_bruijn_averages_exactly(degree: int = 2, digits: int = 4) -> Evidence:
 def _check_exact(schedule: Schedule, rounds: int, starts: range) -> Evidence:
     """Check that gossip from each starting step averages exactly in ``rounds``, and no sooner."""
     found = [_count_rounds(_shift(schedule, start), rounds + 2) for start in starts]
-    apart = [abs(number - rounds) for number, _ in found]
-    worst = int(np.argmax(apart))
-    number, errors = found[worst]
+    number, errors = max(found, key=lambda run: abs(run[0] - rounds))
     name = schedule.name
     where = f"from each of {len(starts)} starts (worst)" if len(starts) > 1 else "from step 0"
     return Evidence(

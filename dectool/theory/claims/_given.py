@@ -68,7 +68,7 @@ def resolve_problem(problem: Problem | None, size: int | None = None) -> Problem
     """
     if problem is None:
         if size is None or size == len(CURVATURES):
-            return eight_scalars()
+            return Quadratic(h=np.array(CURVATURES)[:, None], b=np.arange(8.0)[:, None])
         return Quadratic.random(size, 2, kappa=4.0)
     if not isinstance(problem, Problem):
         raise ArgumentTypeError(f"problem is {problem!r}; expected a problem from dectool.problems")
@@ -89,8 +89,3 @@ def resolve_quadratic(problem: Problem | None, size: int | None = None) -> Quadr
     found = resolve_problem(problem, size)
     assert isinstance(found, Quadratic)
     return found
-
-
-def eight_scalars() -> Quadratic:
-    """Return eight scalar quadratics with curvatures 1 to 4 and linear terms 0 to 7."""
-    return Quadratic(h=np.array(CURVATURES)[:, None], b=np.arange(8.0)[:, None])

@@ -12,6 +12,7 @@ from dectool.errors import TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Curve, Evidence, check_worst
+from dectool.theory._linearize import local_gradients
 from dectool.theory.claims._given import resolve_problem, resolve_quadratic, resolve_topology
 from dectool.theory.claims._linear import (
     BlockForm,
@@ -237,7 +238,7 @@ def tracked_gradients_sum_to_the_gradients(
     for name in names:
         run = states(algorithms.get(name, lr=alpha), functions, push, steps)
         tracked = np.array([s["y"].sum(axis=0) for s in run])
-        gradients = np.array([_sum_of_gradients(functions, s["x"]) for s in run])
+        gradients = np.array([local_gradients(functions, s["x"]).sum(axis=0) for s in run])
         scale = float(np.abs([s["y"] for s in run]).max()) * graph.size or 1.0
         apart = np.abs(tracked - gradients).max(axis=1)
         quantity = (
@@ -261,13 +262,6 @@ def tracked_gradients_sum_to_the_gradients(
         tuple(curves),
         y="norm of the sum",
     )
-
-
-def _sum_of_gradients(problem: Problem, x: Floats) -> Floats:
-    points = x.reshape(problem.size, *problem.shape)
-    g = np.asarray(problem.grad(points, problem.ranks)).reshape(problem.size, -1)
-    total: Floats = g.sum(axis=0)
-    return total
 
 
 def _compare(

@@ -13,6 +13,7 @@ from dectool.errors import TopologyError
 from dectool.problems import Problem
 from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
+from dectool.theory._linearize import local_gradients
 from dectool.theory.claims._given import resolve_problem, resolve_topology
 from dectool.theory.claims._trajectories import iterates
 from dectool.topology import Topology, complete, exponential, path, ring
@@ -67,8 +68,7 @@ def uncompressed_methods_are_their_originals(
 
     functions = resolve_problem(problem, graph.size)
     start = _random_points(functions)
-    points = start.reshape(functions.size, *functions.shape)
-    g = np.asarray(functions.grad(points, functions.ranks)).reshape(start.shape)
+    g = local_gradients(functions, start)
     return _compare_pairs(
         f"without compression LEAD, CEDAS, BEER, CHOCO-SGD and DCD on {graph.name} are NIDS, "
         "exact diffusion, DIGing, ATC and DGD (Liu et al. 2021, Huang & Pu 2023, Zhao et al. 2022, "
@@ -234,8 +234,7 @@ def relayed_gradients_arrive_late(
     x, sent = measured[0], []
     expected = [x]
     for k in range(steps):
-        points = x.reshape(n, *functions.shape)
-        sent.append(x - alpha * np.asarray(functions.grad(points, functions.ranks)).reshape(n, -1))
+        sent.append(x - alpha * local_gradients(functions, x))
         x = np.array(
             [
                 sum(sent[k - late][j] if late <= k else sent[k][i] for j, late in enumerate(row))

@@ -173,10 +173,9 @@ def _transient(modes: _Modes, values: Floats, terms: Floats) -> int:
     """Return the horizon beyond which the mean squared error is at most twice all-reduce SGD's."""
     n = len(values)
     # Evaluate modes with equal eigenvalues and linear terms only once.
-    keys, first, counts = np.unique(
+    _, first, counts = np.unique(
         np.stack([values.round(12), terms]), axis=1, return_index=True, return_counts=True
     )
-    del keys
     distinct, driven = values[first], terms[first]
 
     def fails(horizon: int) -> bool:

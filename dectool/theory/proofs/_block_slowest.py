@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from functools import reduce
 from itertools import product
 from typing import Any, NamedTuple, final
 
@@ -84,10 +85,8 @@ class _Rates:
         maps = [self._close_loop(t, levels, turn) for t in range(len(self._period))]
         if any(len(after) > 1 or inputs for after, inputs in maps):
             return float(_find_growth(maps) ** (0.5 / len(maps)))
-        matrix = maps[0].after[0]
         with np.errstate(all="ignore"):
-            for after, _ in maps[1:]:
-                matrix = after[0] @ matrix
+            matrix = reduce(lambda before, step: step @ before, (after[0] for after, _ in maps))
         return float(_find_radius(matrix) ** (1 / len(maps)))
 
     def _close_loop(self, t: int, levels: Any, turn: float) -> _Map:

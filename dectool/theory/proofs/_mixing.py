@@ -15,6 +15,7 @@ from dectool.errors import TopologyError
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._symbols import Refusal
 from dectool.topology import Schedule, Topology, as_schedule
+from dectool.topology.spectra._spectrum import gershgorin
 
 _ROUNDING = 1e-14
 _BAND_RATIO = 2.0
@@ -124,9 +125,7 @@ def _bound_below(graph: Topology) -> float:
     """Return the smallest eigenvalue, or Gershgorin's bound where it takes minutes to find."""
     if graph.size <= 20_000 or graph.rho < 1.0 - 1e-6:
         return graph.lambda_min
-    W: Any = graph.W
-    radii = np.ravel(abs(W).sum(axis=1)) - np.abs(W.diagonal())
-    return max(-graph.rho, float((W.diagonal() - radii).min()))
+    return max(-graph.rho, gershgorin(graph.W))
 
 
 def list_random_graphs(schedule: Schedule) -> list[tuple[float, Floats]]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from functools import partial
 from itertools import islice
 from typing import Any, Literal, final
 
@@ -209,7 +208,7 @@ class _Search:
         first = self._system.first_step
 
         def average_at(k: int) -> Average:
-            return partial(_multiply, matrices[k % len(matrices)])
+            return lambda mixing, sent: matrices[k % len(matrices)][mixing] @ sent
 
         # The columns are the starting points and the minimizers.
         x0, b = np.split(np.eye(2 * len(h)), 2)
@@ -242,10 +241,6 @@ class _Search:
         spectrum = linear._compute_spectrum(1e-9)
         # An uncertain rate is no lower bound, and a proof does not depend on it.
         return spectrum.rate if spectrum.is_certain else 0.0
-
-
-def _multiply(matrices: dict[Mixing, Floats], mixing: Mixing, sent: Floats) -> Floats:
-    return matrices[mixing] @ sent
 
 
 def _find_excited(matrix: Floats, motions: Floats) -> Floats:

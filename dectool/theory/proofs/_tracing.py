@@ -11,6 +11,7 @@ import itertools
 import traceback
 import warnings
 from collections.abc import Collection, Hashable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from numbers import Number
 from typing import Any, final
@@ -20,6 +21,7 @@ import numpy as np
 from dectool._experiments.solving._solve import solve
 from dectool._user_code._code import is_user_module
 from dectool._user_code._generators import OwnGenerators
+from dectool._utils._scopes import set_variable
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _like, _parts
 from dectool.communicator._generators import global_states, set_global_states
@@ -109,13 +111,8 @@ def _trace_deterministic(algorithm: Algorithm, mixing: Mixing, features: Feature
     before = global_states()
     own_before = own.read()
     refusals: list[Refusal] = []
-    token = REFUSALS.set(refusals)
-    try:
+    with set_variable(REFUSALS, refusals), suppress(Refusal):
         system = _Trace(algorithm, mixing, features).find_period()
-    except Refusal:
-        pass
-    finally:
-        REFUSALS.reset(token)
     if global_states() != before or own.read() != own_before:
         set_global_states(before)
         raise Refusal("random", "the step draws random numbers, and not from comm.rng")

@@ -209,8 +209,8 @@ class Moments:
         S[column, row] = S[row, column]
         return np.asarray(B @ S @ B.T)
 
-    def _build_form(self, steps: int, optimum: Floats) -> Floats:
-        """Return the P for which ⟨P, S⟩ is the error after these steps."""
+    def _measure(self, S: Floats, steps: int, optimum: Floats) -> float:
+        """Return the error after these steps, which is linear in their second moment S."""
         run = self._run
         j = steps - 1 if steps <= run.start else run.start + (steps - 1 - run.start) % self._length
         layout = run.steps[j].after
@@ -218,8 +218,5 @@ class Moments:
         n = len(x) // len(optimum)
         distance = np.eye(layout.size + 1)[x]
         distance[:, -1] = run.centers[j][x] - np.tile(optimum, n)
-        return np.asarray(distance.T @ distance / n)
-
-    def _measure(self, S: Floats, steps: int, optimum: Floats) -> float:
-        error = float(np.vdot(self._build_form(steps, optimum), S))
+        error = float(np.vdot(distance.T @ distance / n, S))
         return max(error, 0.0) if math.isfinite(error) else math.inf
