@@ -445,7 +445,6 @@ class Algorithm(abc.ABC):
             step: Number of completed steps.
             parameters: The hyperparameters of the run, as :meth:`parameters` returns them.
         """
-        del step, parameters
         return state
 
     def parameters(self) -> dict[str, Any]:

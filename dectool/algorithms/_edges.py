@@ -22,6 +22,7 @@ class InEdges:
         comm: Communicator of the rank, with the topology.
 
     Attributes:
+        degrees: The number of edges of each rank.
         owners: The row of x that each edge belongs to.
         signs: Per edge, 1 if its rank is greater than the neighbor's and -1 otherwise; shape
             (edges, 1).
@@ -31,13 +32,12 @@ class InEdges:
         ranks = np.atleast_1d(np.asarray(comm.rank)).tolist()
         topology = comm.topology
         neighbors = [topology.in_neighbors(rank) for rank in ranks]
-        degrees = [len(each) for each in neighbors]
-        self.owners = np.repeat(np.arange(len(ranks)), degrees)
+        self.degrees = [len(each) for each in neighbors]
+        self.owners = np.repeat(np.arange(len(ranks)), self.degrees)
         self.signs = np.array(
             [1 if i > j else -1 for i, js in zip(ranks, neighbors, strict=True) for j in js]
         ).reshape(-1, 1)
-        places = [np.arange(degree) for degree in degrees]
-        self._places = np.concatenate(places)
+        self._places = np.concatenate([np.arange(degree) for degree in self.degrees])
         self._most = max(1, *(len(topology.in_neighbors(rank)) for rank in range(topology.size)))
         self._lead = (len(ranks),) if np.ndim(comm.rank) else ()
 

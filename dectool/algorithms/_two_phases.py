@@ -56,9 +56,7 @@ def mean_with_feedback(
     like = sent[0].payload
     wire = np.stack([_bytes(one.payload) for one in sent], axis=-2)
     blocks = _read(comm, unaltered(comm).alltoall(wire), compressor, like)
-    total = blocks[0]
-    for other in blocks[1:]:
-        total = total + other
+    total = sum(blocks[1:], start=blocks[0])
     mean = total / size + errors[1]
     back = compress(comm, mean, compressor, draws)
     # Padding carries no error.

@@ -232,12 +232,8 @@ def _median(own: Any, others: Any) -> Any:
 def _gather_neighbors(comm: Communicator, x: Any) -> list[Any]:
     """Return the values of each rank's neighbors, one row per neighbor; NaN becomes infinity."""
     values = comm.neighbor_allgather(x)
-    ends = np.cumsum(_degrees(InEdges(comm), len(np.atleast_2d(x))))
+    ends = np.cumsum(InEdges(comm).degrees)
     return np.split(np.where(np.isnan(values), np.inf, values), ends[:-1])
-
-
-def _degrees(edges: InEdges, ranks: int) -> Any:
-    return np.bincount(edges.owners, minlength=ranks)
 
 
 def _clipped_average(comm: Communicator, x: Any, radius: Any, farthest: int) -> Any:
@@ -248,7 +244,7 @@ def _clipped_average(comm: Communicator, x: Any, radius: Any, farthest: int) -> 
     rows = away.ravel().reshape(-1, away.shape[-1])
     distance = norm(rows).reshape(*away.shape[:-1], 1)
     if radius is None:
-        radius = _radii(distance, _degrees(edges, len(np.atleast_2d(x))), farthest)
+        radius = _radii(distance, edges.degrees, farthest)
     near = distance <= radius
     scale = np.where(near, 1.0, radius / np.where(near, 1.0, distance)).astype(away.dtype)
     return x + comm.mix(np.where(np.isnan(distance), 0.0, away * scale).astype(away.dtype))

@@ -30,10 +30,6 @@ class _Momentum(Algorithm):
         """Start at ``x`` with momentum 0."""
         return State(x=x, m=0.0 * x)
 
-    def _adapt_then_combine(self, comm: Communicator, x: Any, direction: Any) -> Any:
-        """Return W (x - α direction)."""
-        return comm.neighbor_allreduce(x - self.lr * direction)
-
 
 @final
 @dataclass(frozen=True)
@@ -83,7 +79,7 @@ class DmSGD(_Momentum):
         if self.mix_momentum:
             x, m = comm.neighbor_allreduce((s.x - self.lr * s.m, m))
             return State(x=x, m=m)
-        return State(x=self._adapt_then_combine(comm, s.x, m), m=m)
+        return State(x=comm.neighbor_allreduce(s.x - self.lr * m), m=m)
 
 
 @final
@@ -121,7 +117,7 @@ class QuasiGlobalMomentum(_Momentum):
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Step along momentum and gradient, average, and add the displacement to the momentum."""
-        x = self._adapt_then_combine(comm, s.x, self.beta * s.m + grad(s.x))
+        x = comm.neighbor_allreduce(s.x - self.lr * (self.beta * s.m + grad(s.x)))
         lr = self._check_divisor(self.lr)
         return State(x=x, m=self.beta * s.m + (1.0 - self.beta) * (s.x - x) / lr)
 
@@ -160,6 +156,6 @@ class DecentLaM(_Momentum):
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Derive a gradient from the adapt-then-combine step, and step along its momentum."""
-        x = self._adapt_then_combine(comm, s.x, grad(s.x))
+        x = comm.neighbor_allreduce(s.x - self.lr * grad(s.x))
         m = self.beta * s.m + (s.x - x) / self._check_divisor(self.lr)
         return State(x=s.x - self.lr * m, m=m)

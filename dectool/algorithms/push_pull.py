@@ -142,10 +142,6 @@ class TwoMatrices(Algorithm):
             column_stochastic(comm.topology) if push is None else push,
         )
 
-    def _descend_and_pull(self, comm: Communicator, s: State, R: Topology) -> Any:
-        """Return R (x - α y)."""
-        return comm.neighbor_allreduce(s.x - self.lr * s.y, R)
-
 
 @final
 @dataclass(frozen=True)
@@ -246,7 +242,7 @@ class PushPull(TwoMatrices):
         """Push y, step along it and pull x, and add the gradient difference to y."""
         R, C = self._matrices(comm)
         Cy = ipush(comm, s.y, C)
-        return _update_tracker(s, self._descend_and_pull(comm, s, R), Cy, grad)
+        return _update_tracker(s, comm.neighbor_allreduce(s.x - self.lr * s.y, R), Cy, grad)
 
 
 @final
@@ -289,7 +285,7 @@ class ATCPushPull(TwoMatrices):
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Step along y and pull x; then add the gradient difference to y and push it."""
         R, C = self._matrices(comm)
-        x = self._descend_and_pull(comm, s, R)
+        x = comm.neighbor_allreduce(s.x - self.lr * s.y, R)
         g = grad(x)
         return State(x=x, y=push(comm, s.y + g - s.g, C), g=g)
 

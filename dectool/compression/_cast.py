@@ -95,7 +95,8 @@ class Cast(Compressor):
             _HALVES[self.dtype][0](rows, shorter)
             return out
         for r, c in tiles(n, count):
-            shorten(rows[r, c], self.dtype, shorter[r, c])
+            single = rows[r, c].astype(np.float32, copy=False)
+            shorter[r, c] = _HALVES[self.dtype][0](single) if self.dtype in _HALVES else single
         return out
 
     def _decode(self, data: Array, count: int, dtype: str, reference: Array | None) -> Array:
@@ -106,15 +107,6 @@ class Cast(Compressor):
         for r, c in tiles(len(data), count):
             out[r, c] = shorter[r, c]
         return out
-
-
-def shorten(x: Array, format_: str, out: Array) -> None:
-    """Cast ``x`` to a lower-precision format, writing to ``out``."""
-    single = x.astype(np.float32, copy=False)
-    if format_ in _HALVES:
-        out[...] = _HALVES[format_][0](single)
-    else:
-        out[...] = single.astype(out.dtype)
 
 
 def _itemsize(format_: str) -> int:

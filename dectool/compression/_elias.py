@@ -89,9 +89,8 @@ def decode(data: Array, count: int) -> Array:
     """Decode ``count`` integers (int32) from a stream of :func:`encode`."""
     values = np.zeros(count, np.int32)
     pairs, _ = _read(data, count)
-    if pairs:
-        gaps, levels = np.array(pairs, np.int64).T
-        values[np.cumsum(gaps) - 1] = levels
+    gaps, levels = np.array(pairs, np.int64).reshape(-1, 2).T
+    values[np.cumsum(gaps) - 1] = levels
     return values
 
 

@@ -58,18 +58,14 @@ def parse_topology(
     file = _find_file(text)
     if file is not None:
         graph: Graph = graphs.load(file.path, weights=weights, key=file.key, encoding=file.encoding)
-        return _check_size(text, graph, n)
-    if weights is not None and _has_own_weights(text):
+    elif weights is not None and _has_own_weights(text):
         raise ArgumentError(
             f"topology {text!r} defines its own weights, so weights={weights!r} has no effect; "
             "omit the weights"
         )
-    context = {"n": default if n is None else n, "weights": weights}
-    graph = parse_spec("topology", text, TOPOLOGIES, context)
-    return _check_size(text, graph, n)
-
-
-def _check_size(text: str, graph: Graph, n: int | None) -> Graph:
+    else:
+        context = {"n": default if n is None else n, "weights": weights}
+        graph = parse_spec("topology", text, TOPOLOGIES, context)
     if n is not None and graph.size != n:
         raise ArgumentError(
             f"topology {text!r} has {graph.size} ranks, but n={n}; omit one of them"
@@ -154,23 +150,21 @@ def _factor_near_square(n: int) -> tuple[int, int]:
 
 
 def _hypercube(n: int, dimension: int | None = None, **weights: str) -> Graph:
-    if dimension is None:
-        dimension = max(n, 1).bit_length() - 1
-        if n != 1 << dimension:
-            raise ArgumentError(
-                f"a hypercube has 2^d ranks, but n={n}; use {1 << dimension} or {2 << dimension}"
-            )
-    return graphs.hypercube(dimension, **weights)
+    return graphs.hypercube(_find_dimension(n) if dimension is None else dimension, **weights)
 
 
 def _one_peer_hypercube(n: int) -> Graph:
+    return graphs.one_peer_hypercube(_find_dimension(n, ", or base_k, which takes any n"))
+
+
+def _find_dimension(n: int, alternative: str = "") -> int:
     dimension = max(n, 1).bit_length() - 1
     if n != 1 << dimension:
         raise ArgumentError(
-            f"a hypercube has 2^d ranks, but n={n}; use {1 << dimension} or {2 << dimension}, or "
-            "base_k, which takes any n"
+            f"a hypercube has 2^d ranks, but n={n}; use {1 << dimension} or {2 << dimension}"
+            f"{alternative}"
         )
-    return graphs.one_peer_hypercube(dimension)
+    return dimension
 
 
 def _build_from_graph(make: Callable[..., Graph], *, copies: bool = False) -> Callable[..., Graph]:

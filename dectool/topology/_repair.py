@@ -51,7 +51,7 @@ def repair(W: Matrix) -> Matrix:
     if divided or not any(right):
         return W
     factors = np.repeat(1 / rows, np.diff(W.indptr)) if right[0] else (1 / columns)[W.indices]
-    return _scale_entries(W, factors)
+    return _with_data(W, W.data * factors)
 
 
 def is_stochastic(W: Matrix) -> bool:
@@ -120,12 +120,8 @@ def _rebalance(W: Matrix, allowed: Matrix) -> Matrix:
             break
         u = minres(sparse.csr_array(system), lack, rtol=1e-12)[0]
         v = u if symmetric else u[n:]
-        W = _scale_entries(W, 1 + (np.repeat(u[:n], np.diff(W.indptr)) + v[W.indices]))
+        W = _with_data(W, W.data * (1 + (np.repeat(u[:n], np.diff(W.indptr)) + v[W.indices])))
     return W
-
-
-def _scale_entries(W: Matrix, factors: Floats) -> Matrix:
-    return _with_data(W, W.data * factors)
 
 
 def _with_data(W: Matrix, data: Floats) -> Matrix:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -62,10 +61,9 @@ def margulis(side: int, *, weights: Weights | None = None) -> Topology:
     index = {place: place[0] * side + place[1] for place in graph}
     if weights is not None:
         return build(of_graph(nx.Graph(graph), index), weights, name)
-    counted = Counter((index[u], index[v]) for u, v in graph.edges())
+    ends = np.array([(index[u], index[v]) for u, v in graph.edges()])
     # networkx lists each edge once; adding the transpose also counts a self-loop twice.
-    entries = np.array([(i, j, c) for (i, j), c in counted.items()])
-    half = sparse.coo_array((entries[:, 2] / 8, entries[:, :2].T), shape=(side**2, side**2))
+    half = sparse.coo_array((np.full(len(ends), 1 / 8), ends.T), shape=(side**2, side**2))
     return Topology(half + half.T, name=name, weights="counts")
 
 

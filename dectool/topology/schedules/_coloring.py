@@ -23,12 +23,11 @@ def color_edges(n: int, first: Ints, second: Ints) -> tuple[tuple[tuple[int, int
         coloring = _Coloring(n, colors + 1)
         for u, v in edges:
             coloring.add_by_fan(u, v)
-    classes: list[list[tuple[int, int]]] = [[] for _ in range(colors + 1)]
-    for u, row in enumerate(coloring.other):
-        for color, v in enumerate(row):
-            if u < v:
-                classes[color].append((u, v))
-    return tuple(tuple(pairs) for pairs in classes if pairs)
+    classes = (
+        tuple((u, v) for u, v in enumerate(partners) if u < v)
+        for partners in zip(*coloring.other, strict=True)
+    )
+    return tuple(pairs for pairs in classes if pairs)
 
 
 class _Coloring:

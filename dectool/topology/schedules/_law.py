@@ -6,7 +6,7 @@ expectation of Monte Carlo runs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Self, final
@@ -274,7 +274,10 @@ class _Same:
 
     def add(self, total: Floats, X: Floats) -> None:
         """Add E[D X Dᵀ] to ``total``."""
-        for part in self._parts():
+        width = max(1, self.rows.shape[1], self.columns.shape[1])
+        step = max(1, _CHUNK // width**2)
+        for start in range(0, len(self.chances), step):
+            part = slice(start, start + step)
             rows, columns = self.rows[part], self.columns[part]
             seen = X[columns[:, :, None], columns[:, None, :]]
             changed = self.change[part] @ seen @ self.change[part].transpose(0, 2, 1)
@@ -283,11 +286,6 @@ class _Same:
                 (rows[:, :, None], rows[:, None, :]),
                 self.chances[part, None, None] * changed,
             )
-
-    def _parts(self) -> Iterator[slice]:
-        number, width = len(self.chances), max(self.rows.shape[1], self.columns.shape[1])
-        step = max(1, _CHUNK // max(1, width * width))
-        yield from (slice(start, start + step) for start in range(0, number, step))
 
 
 @final

@@ -264,13 +264,9 @@ class _Matcha:
     @cached_property
     def _laplacians(self) -> tuple[Matrix, ...]:
         """α L_j of each matching."""
-        found = []
-        for part in self.plan.matchings:
-            i, j = np.array(part).T
-            W = fill(mirror_pairs(self.plan.size, i, j), np.full(2 * len(i), self.plan.alpha))
-            identity = sparse.eye_array(self.plan.size, format="csr")
-            found.append((identity - W).tocsr())
-        return tuple(found)
+        identity = sparse.eye_array(self.plan.size, format="csr")
+        steps = (self._step(only, self.plan.name) for only in np.eye(len(self.plan.matchings)))
+        return tuple((identity - step.W).tocsr() for step in steps)
 
     @cached_property
     def _mean(self) -> Matrix:

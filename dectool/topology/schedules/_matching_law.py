@@ -65,10 +65,8 @@ def maximal_matchings(first: Ints, second: Ints) -> dict[int, float] | None:
     """
     number = len(first)
     ends = np.stack([first, second])
-    touching = [0] * number
-    for e in range(number):
-        near = np.isin(ends, ends[:, e]).any(axis=0)
-        touching[e] = sum(1 << int(f) for f in np.flatnonzero(near))
+    adjacent = (np.isin(ends, edge).any(axis=0) for edge in ends.T)
+    touching = [sum(1 << int(f) for f in np.flatnonzero(near)) for near in adjacent]
     level, whole = {(0, (1 << number) - 1): 1.0}, {}
     states = 0
     while level:

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._utils._checks import check_index
 from dectool.errors import ArgumentError
-from dectool.topology._edges import Edges, Floats
+from dectool.topology._edges import Edges, Floats, to_matrix
 from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import connected_base, read_base
@@ -150,8 +150,7 @@ class _Steps:
 
 def _distinct(edges: Edges) -> Floats:
     """Return the distinct non-zero eigenvalues of the Laplacian, ascending."""
-    L = np.diag(edges.in_degrees.astype(np.float64))
-    L[edges.receivers, edges.senders] = -1.0
+    L = to_matrix(edges, -1.0, edges.in_degrees).toarray()
     values = np.linalg.eigvalsh(L)[1:]
     apart = np.diff(values, prepend=-np.inf) > _SAME * values.max(initial=0.0)
     return np.asarray(values[apart])

@@ -49,11 +49,8 @@ def _solve_connected(A: Matrix) -> Floats:
     n = A.shape[0]
     if n == 1:
         return np.ones(1)
-    if n > 500:
-        v = _iterate_powers(A)
-        if v is not None:
-            return v
-    return _solve_by_lu(A)
+    v = _iterate_powers(A) if n > 500 else None
+    return _solve_by_lu(A) if v is None else v
 
 
 def _iterate_powers(A: Matrix) -> Floats | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import Any
 
@@ -374,10 +375,7 @@ def _find_first_close(far: Callable[[int], bool], low: int) -> int:
     high = max(1, low + 1)
     while far(high):
         low, high = high, 2 * high
-    while high - low > 1:
-        middle = (low + high) // 2
-        low, high = (middle, high) if far(middle) else (low, middle)
-    return high
+    return bisect_left(range(high), True, low + 1, key=lambda k: not far(k))
 
 
 def _sparse_dobrushin(topology: Topology) -> float:

@@ -119,7 +119,6 @@ def weigh(edges: Edges, weights: Weights) -> Matrix:
 
 def fill(edges: Edges, values: Floats) -> Matrix:
     """Return W with ``values`` on the edges and 1 - (row sum) on the diagonal."""
-    ranks = np.arange(edges.size)
     shape = (edges.size, edges.size)
     off: Matrix = sparse.coo_array((values, (edges.receivers, edges.senders)), shape=shape).tocsr()
     diagonal = 1.0 - row_sums(off)
@@ -127,8 +126,8 @@ def fill(edges: Edges, values: Floats) -> Matrix:
     diagonal[np.abs(diagonal) < 1e-14] = 0.0
     kept = np.flatnonzero(diagonal)
     data = np.concatenate([values, diagonal[kept]])
-    rows = np.concatenate([edges.receivers, ranks[kept]])
-    columns = np.concatenate([edges.senders, ranks[kept]])
+    rows = np.concatenate([edges.receivers, kept])
+    columns = np.concatenate([edges.senders, kept])
     matrix: Matrix = sparse.coo_array((data, (rows, columns)), shape=shape).tocsr()
     return matrix
 
