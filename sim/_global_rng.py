@@ -13,6 +13,7 @@ import random
 import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
@@ -29,6 +30,7 @@ _COMPILED = ("getrandbits", "getstate", "random", "seed", "setstate")
 _NO_GAUSS = {"bit_generator": "MT19937", "state": None, "has_gauss": 0, "gauss": 0.0}
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class RNGState:
     """The global generators of one rank, created at its first draw.
 
@@ -41,14 +43,11 @@ class RNGState:
         torch: State of PyTorch's default generator while other ranks use it.
     """
 
-    __slots__ = ("_python", "numpy", "rank", "seed", "torch")
-
-    def __init__(self, seed: int, rank: int) -> None:
-        self.seed = seed
-        self.rank = rank
-        self._python: random.Random | None = None
-        self.numpy: _GlobalRngState | None = None
-        self.torch: Any = None
+    seed: int
+    rank: int
+    numpy: _GlobalRngState | None = None
+    torch: Any = None
+    _python: random.Random | None = None
 
     @property
     def python(self) -> random.Random:
@@ -115,6 +114,7 @@ class _Random(random.Random):
         (self if rng_state is None else rng_state.python).__dict__["gauss_next"] = value
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class _GlobalRngState:
     """State of NumPy's global generator, for one rank or for the caller.
 
@@ -123,11 +123,8 @@ class _GlobalRngState:
         gauss: Legacy state dict that caches the second sample of a normal pair.
     """
 
-    __slots__ = ("bits", "gauss")
-
-    def __init__(self, bits: Any, gauss: dict[str, Any]) -> None:
-        self.bits = bits
-        self.gauss = gauss
+    bits: Any
+    gauss: dict[str, Any]
 
 
 class _Turns:

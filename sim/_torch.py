@@ -25,7 +25,7 @@ from dectool.sim._global_rng import RNGState
 _AUTOCAST = ("cpu", "cuda", "mps", "xpu")
 
 
-@dataclass(init=False, eq=False, repr=False, slots=True)
+@dataclass(eq=False, repr=False, slots=True)
 class SavedTorchState:
     """Saved modes of a suspended rank."""
 
@@ -120,15 +120,19 @@ class TorchModes:
                 "(grad, vmap, ...), because the transform's state cannot be isolated per rank; "
                 "communicate outside of it"
             )
-        saved = SavedTorchState()
-        saved.grad, saved.dtype = torch.is_grad_enabled(), torch.get_default_dtype()
-        saved.casts, saved.depth = self._casts(), self._depth()
-        saved.functions, saved.device = compat.function_modes(), compat.default_device_state()
-        saved.dispatched = compat.DISPATCH_MODES.swap([])
-        saved.hooks = compat.SAVED_TENSOR_HOOKS.swap([])
+        saved = SavedTorchState(
+            grad=torch.is_grad_enabled(),
+            dtype=torch.get_default_dtype(),
+            casts=self._casts(),
+            depth=self._depth(),
+            functions=compat.function_modes(),
+            device=compat.default_device_state(),
+            dispatched=compat.DISPATCH_MODES.swap([]),
+            hooks=compat.SAVED_TENSOR_HOOKS.swap([]),
+            inference=torch.inference_mode(self._inference),
+        )
         self._put_functions(self._stack, self._device)
         # Leaving this mode restores all modes that held on entry; see the module's docstring.
-        saved.inference = torch.inference_mode(self._inference)
         saved.inference.__enter__()
         self._put_casts(self._autocast, self._nesting)
         torch.set_grad_enabled(self._grad)

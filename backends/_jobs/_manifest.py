@@ -84,7 +84,7 @@ def create_manifest(used: Fingerprint) -> Manifest:
     for (module, name), value in used.variables.items():
         scope = getattr(sys.modules.get(module), "__dict__", {})
         # An import hook, such as pytest's, compiles a file differently in this process.
-        is_comparable = module in loaded or not _is_definition(value)
+        is_comparable = module in loaded or not isinstance(value, FunctionType | type)
         if module != "__main__" and scope.get("__spec__") and name in scope and is_comparable:
             with suppress(Exception):
                 hashes.setdefault(module, {})[name] = hash_variable(scope[name])
@@ -102,7 +102,3 @@ def create_manifest(used: Fingerprint) -> Manifest:
 def name_variables(variables: Iterable[Variable]) -> str:
     """Return some variables as the user writes them."""
     return listing([".".join(name).removeprefix("__main__.") for name in variables], most=4)
-
-
-def _is_definition(value: Any) -> bool:
-    return isinstance(value, FunctionType | type)

@@ -17,6 +17,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import final
 
 import numpy as np
@@ -63,20 +64,17 @@ class Transfer:
 
 
 @final
+@dataclass(eq=False, repr=False, slots=True)
 class _QueuedFrame:
     """The header and data of a frame, as views; it is sent once the kernel has all of it."""
 
-    __slots__ = ("is_sent", "lock", "transfer", "views")
-
-    def __init__(self, transfer: OutgoingTransfer, views: list[memoryview]) -> None:
-        """Hold one frame, a piece of a transfer's array, until the peer has acknowledged it."""
-        self.transfer = transfer
-        # The header, and then the data; empty after the acknowledgment.
-        self.views = views
-        # Guards `views`, which `detach` may replace by a copy while a stream sends them.
-        self.lock = threading.Lock()
-        # Whether the frame has been counted toward completing its transfer.
-        self.is_sent = False
+    transfer: OutgoingTransfer
+    # The header, and then the data; empty after the acknowledgment.
+    views: list[memoryview]
+    # Guards `views`, which `detach` may replace by a copy while a stream sends them.
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    # Whether the frame has been counted toward completing its transfer.
+    is_sent: bool = False
 
 
 @final

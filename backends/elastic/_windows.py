@@ -159,7 +159,7 @@ class MessageStore(Store):
         self.queue: deque[tuple[Peer, str]] = deque()
         self.mean_readers: dict[int, list[tuple[Peer, str]]] = {}
         # This rank's value with its push-sum weight, and a slot for what each source writes.
-        self.own = _LockedCell(opening.buffers, opening.first_weight if opening.push_sum else 0.0)
+        self.own = _LockedCell(opening.buffers, 1.0 if opening.push_sum else 0.0)
         self.slots = {source: _LockedCell(opening.first_slot(), 0.0) for source in opening.sources}
         for slot in self.slots.values():
             # A fence's message arrives after the sender's earlier writes have been applied, so

@@ -16,6 +16,7 @@ from dectool._runtime._pool import STALL_TIMEOUT as STALL_TIMEOUT, TIMEOUT as TI
 from dectool._runtime._run import Result, run
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
+from dectool._utils._scopes import set_attribute
 from dectool._utils._system import require_posix
 from dectool.backends import backend_of
 from dectool.backends._hosts import check_slots, checked_hosts, checked_launcher, slots_of
@@ -173,12 +174,8 @@ class Cluster(BaseCluster):
             raise BackendError(
                 "this thread already has a run in progress on the cluster; wait for it to finish"
             )
-        with self._free:
-            self._user = threading.get_ident()
-            try:
-                yield
-            finally:
-                self._user = None
+        with self._free, set_attribute(self, "_user", threading.get_ident()):
+            yield
 
     def _ensure_started(self) -> Processes:
         require("mpi4py", extra="mpi", purpose="backend 'mpi'")

@@ -149,7 +149,7 @@ def add_scaled(into: Array, buffer: Array, weight: float, dtype: str) -> None:
         array([3.])
     """
     if dtype.startswith("complex"):
-        into, buffer, dtype = _parts(into), _parts(buffer), "float64"
+        into, buffer, dtype = widen(into, dtype), widen(buffer, dtype), "float64"
     if dtype not in _PLAIN:
         wide = widen(buffer, dtype)
         np.copyto(into, narrow(widen(into, dtype) + wide * np.array(weight, wide.dtype), dtype))
@@ -159,11 +159,6 @@ def add_scaled(into: Array, buffer: Array, weight: float, dtype: str) -> None:
         into -= buffer
     else:
         into += buffer * np.array(weight, buffer.dtype)
-
-
-def _parts(buffer: Array) -> Array:
-    """Return the interleaved real and imaginary parts, as a view if the buffer is contiguous."""
-    return np.ascontiguousarray(buffer).view(buffer.real.dtype)
 
 
 def divide(buffer: Array, count: int, dtype: str, out: Array | None = None) -> Array:

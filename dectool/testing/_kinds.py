@@ -49,6 +49,9 @@ def torch_kind(dtype: str) -> Kind:
     return Kind(f"torch {dtype}", make, dtype.startswith("complex"))
 
 
+FLOAT64 = numpy_kind("float64")
+
+
 def averageable() -> list[Kind]:
     """Return the kinds that can be averaged, with PyTorch and ml_dtypes if installed."""
     dtypes = ["float64", "float32", "float16", "complex128", "complex64"]

@@ -8,16 +8,14 @@ from typing import Any
 import numpy as np
 
 from dectool import compression, topology
-from dectool.testing._arrays import BY_ROWS, FLOAT64, OPERATIONS, N
+from dectool.testing._arrays import BY_ROWS, OPERATIONS, RING, N, tidy
 from dectool.testing._check import check
 from dectool.testing._compare import assert_same_on_ranks
-from dectool.testing._kinds import Kind, averageable, values
+from dectool.testing._kinds import FLOAT64, Kind, averageable, values
 from dectool.testing._runner import Runner
 
 BEFORE = 2
 """Calls before the checked ones, as a backend may use a faster path for a repeated operation."""
-
-RING = topology.ring(N)
 
 
 def unusual(x: Any) -> dict[str, Any]:
@@ -53,13 +51,6 @@ def unusual(x: Any) -> dict[str, Any]:
         views[name][...] = first
     views["read-only"].flags.writeable = False
     return views
-
-
-def tidy(x: Any) -> Any:
-    """Return a contiguous copy in native byte order."""
-    if hasattr(x, "detach"):
-        return x.resolve_conj().contiguous().clone()
-    return np.array(x, x.dtype.newbyteorder("="), order="C")
 
 
 Operation = Callable[[Any, Any], Any]

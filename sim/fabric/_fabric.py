@@ -34,16 +34,22 @@ LinkLike = Link | str | float
 GPULike = GPU | str
 _Network = TypeVar("_Network")
 
-_WITH_GRAPH: tuple[str, ...] = (
+_WITH_GRAPH = (
     "ranks_per_node",
     "intra_node",
     "overhead",
     "codec",
     "message_scale",
     "source",
+    "compressors",
+    "sum_bandwidth",
+    "collectives",
+    "assumed",
+    "gpu",
+    "collective_efficiency",
+    "bucket_overhead",
+    "interference",
 )
-_WITH_GRAPH += ("compressors", "sum_bandwidth", "collectives", "assumed")
-_WITH_GRAPH += ("gpu", "collective_efficiency", "bucket_overhead", "interference")
 
 
 @final

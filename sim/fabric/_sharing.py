@@ -16,6 +16,7 @@ References:
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from math import inf
 from typing import Any, final
 
@@ -24,6 +25,7 @@ BELOW = 1.0 - 1e-12
 
 
 @final
+@dataclass(eq=False, repr=False, slots=True)
 class Resource:
     """The state of one wire in a run.
 
@@ -37,15 +39,12 @@ class Resource:
         stale: Whether it is queued to be solved.
     """
 
-    __slots__ = ("capacity", "flows", "level", "routes", "safe", "stale")
-
-    def __init__(self, capacity: float) -> None:
-        self.capacity = capacity
-        self.routes: dict[Route, None] = {}
-        self.flows = 0
-        self.level = inf
-        self.safe = 0.0
-        self.stale = False
+    capacity: float
+    routes: dict[Route, None] = field(default_factory=dict)
+    flows: int = 0
+    level: float = inf
+    safe: float = 0.0
+    stale: bool = False
 
 
 @final

@@ -9,6 +9,7 @@ update of the rates.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from heapq import heapify, heappop, heappush
 from math import inf
 from typing import Any, final
@@ -28,33 +29,28 @@ _CACHED = 2**16
 
 
 @final
+@dataclass(eq=False, repr=False, slots=True)
 class _MessageQueue:
     """The queue of messages from one rank to another, as a linked list; the first is being sent."""
 
-    __slots__ = ("arrival", "last", "route")
-
-    def __init__(self, route: Route) -> None:
-        self.route = route
-        self.last: _Transfer | None = None
-        self.arrival = 0.0
+    route: Route
+    last: _Transfer | None = None
+    arrival: float = 0.0
 
 
 @final
+@dataclass(eq=False, repr=False, slots=True)
 class _Transfer:
     """A message that is not completely sent yet."""
 
-    __slots__ = ("connection", "nbytes", "next", "pair", "sent", "slowdown", "start", "token")
-
-    connection: _MessageQueue
-    start: float
-
-    def __init__(self, pair: int, nbytes: float, slowdown: float, sent: Sent, token: Any) -> None:
-        self.pair = pair
-        self.nbytes = nbytes
-        self.slowdown = slowdown
-        self.sent = sent
-        self.token = token
-        self.next: _Transfer | None = None
+    pair: int
+    nbytes: float
+    slowdown: float
+    sent: Sent
+    token: Any
+    next: _Transfer | None = None
+    connection: _MessageQueue = field(init=False)
+    start: float = field(init=False)
 
 
 @final

@@ -13,12 +13,12 @@ from typing import Any, ClassVar, Self, cast, final
 import numpy as np
 
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom
+from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Ticket
 from dectool.communicator.operations._rounds import Rounds, aligned_blocks
 from dectool.communicator.operations._survivors import Fallible
-from dectool.communicator.windows._cells import Cell, Opening, Remote, Store
+from dectool.communicator.windows._cells import Cell, Opening, Store
 from dectool.kernels import empty
 from dectool.sim._calibrated import Calibrated
 from dectool.sim.processes import _values
@@ -27,6 +27,7 @@ from dectool.sim.processes._dataflow import trace_rounds
 from dectool.sim.processes._peer import Proxy, Reference, call_method
 from dectool.sim.processes._shared_file import SharedFile
 from dectool.sim.processes._stand_in import Entry
+from dectool.sim.stacked._on_device import list_sizes
 
 _IDLE = 3e-4
 """Measured time between two polls of a request below which the script does nothing else [s]."""
@@ -430,6 +431,7 @@ class RemoteStore(Store):
     """A rank's part of a window in the simulator."""
 
     invitation = b""
+    send = _forward_after_work("send")
     read = _forward_after_work("read")
     on_answer = _forward("on_answer")
     acquire = _forward_after_work("acquire")
@@ -466,17 +468,9 @@ class RemoteStore(Store):
             self._find_slots()
         return found
 
-    def send(
-        self, message: Message, shares: Sequence[tuple[int, Remote]], extra: int
-    ) -> list[Pending]:
-        """Start remote operations on other ranks' cells."""
-        pending = self.clock.after_work(self.mirror, "send", message, shares, extra)
-        return cast("list[Pending]", pending)
-
     def read_mean(self, source: int, number: int, into: Sequence[Buffer]) -> Pending:
         """Request the mean of a rank's slots; the simulator needs only the size of ``into``."""
-        sizes = [Phantom(buffer.shape, buffer.itemsize) for buffer in into]
-        pending = self.clock.after_work(self.mirror, "read_mean", source, number, sizes)
+        pending = self.clock.after_work(self.mirror, "read_mean", source, number, list_sizes(into))
         return cast("Pending", pending)
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> Missing | None:

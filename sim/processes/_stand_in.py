@@ -19,7 +19,8 @@ from dectool.sim._mailbox import MISSING, Mailbox, Receipt
 from dectool.sim._operations import SimClock, SimOperations
 from dectool.sim.processes._dispatch import SimulatorPeer
 from dectool.sim.processes._peer import Proxy, Reference
-from dectool.sim.processes._values import Lease, strip_values
+from dectool.sim.processes._values import Lease
+from dectool.sim.stacked._on_device import list_sizes
 
 
 @final
@@ -45,7 +46,7 @@ class Entry:
         offsets: Sequence[Any],
         lease: Lease,
     ) -> None:
-        self.buffers = strip_values(buffers)
+        self.buffers = list_sizes(buffers)
         self.layout = layout
         self.channel = channel
         self.offsets = offsets

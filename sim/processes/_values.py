@@ -9,11 +9,12 @@ import numpy as np
 
 from dectool._utils._types import Array
 from dectool.communicator import Message
-from dectool.communicator.arrays._packing import Buffer, Phantom
+from dectool.communicator.arrays._packing import Buffer
 from dectool.kernels import combine, empty
 from dectool.sim.processes._dataflow import COMBINE, Dataflow, Piece
 from dectool.sim.processes._peer import Reference
 from dectool.sim.processes._shared_file import Block, SharedFile
+from dectool.sim.stacked._on_device import list_sizes
 
 _DONE = np.ones(1, np.uint8)
 
@@ -21,11 +22,6 @@ _DONE = np.ones(1, np.uint8)
 def are_on_host(buffers: Sequence[Buffer]) -> TypeGuard[Sequence[Array]]:
     """Return whether buffers have data that can go through the file."""
     return all(type(buffer) is np.ndarray for buffer in buffers)
-
-
-def strip_values(buffers: Sequence[Buffer]) -> tuple[Phantom, ...]:
-    """Return buffers of the same sizes, without data."""
-    return tuple(Phantom(buffer.shape, buffer.itemsize) for buffer in buffers)
 
 
 @final
@@ -66,7 +62,7 @@ def write_message(file: SharedFile, message: Message) -> Message:
     if not are_on_host(message.buffers):
         return message
     blocks = write_arrays(file, message.buffers)
-    parcel = Parcel(strip_values(message.buffers), message.layout, message.sequence)
+    parcel = Parcel(list_sizes(message.buffers), message.layout, message.sequence)
     parcel.offsets = [block.offset for block in blocks]
     parcel.dtypes = [array.dtype for array in message.buffers]
     parcel.lease = Lease(blocks)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Self, cast, final
 
@@ -306,30 +307,26 @@ class LoggingOperations(SimOperations):
         cuts: Sequence[Any] | None,
     ) -> Sequence[Buffer]:
         """Run a collective, as one entry."""
-        outer = self._begin_collective(channel)
-        try:
+        with self._collective_frame(channel):
             return super().follow_rounds(rounds, data, dtypes, op, channel, layout, cuts)
-        finally:
-            self._end_collective(outer)
 
     def trade_rows(
         self, buffers: Sequence[Buffer], layout: Layout, channel: Channel
     ) -> list[Message]:
         """Run an all-to-all, as one entry."""
-        outer = self._begin_collective(channel)
-        try:
+        with self._collective_frame(channel):
             return super().trade_rows(buffers, layout, channel)
-        finally:
-            self._end_collective(outer)
 
-    def _begin_collective(self, channel: Channel) -> Frame:
+    @contextmanager
+    def _collective_frame(self, channel: Channel) -> Iterator[None]:
+        """Log the calls within the block in a frame of their own."""
         outer = self._frame
         self.task.frame = outer.begin(Call.COLLECTIVE, channel)
-        return outer
-
-    def _end_collective(self, outer: Frame) -> None:
-        self._frame.end()
-        self.task.frame = outer
+        try:
+            yield
+        finally:
+            self._frame.end()
+            self.task.frame = outer
 
     def ready(self, pending: Sequence[Pending]) -> bool:
         """Test for completion, which depends on the network."""

@@ -56,13 +56,11 @@ class AlteredRows(Altered):
 
     def average_value(self, x: Any, plan: StackedPlan) -> None:
         """Decline the shortcut, which has no messages to alter."""
-        del x, plan
 
     def average(
         self, buffers: Value, layout: Layout, plan: StackedPlan, out: Value | None = None
     ) -> Value:
         """Return the weighted sums of each rank's value and the altered ones, in new buffers."""
-        del out
         return self.honest.complete(self.start_average(buffers, layout, plan))
 
     def start_average(self, buffers: Value, layout: Layout, plan: StackedPlan) -> Started:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
@@ -284,23 +284,6 @@ class Clocks:
         senders, last = edges.last
         self.port[senders] = released[last]
         return arrivals
-
-    def run_round(
-        self, steps: Sequence[Round], itemsizes: Sequence[int]
-    ) -> tuple[_Int, _Int, list[tuple[_Int, _Int]]]:
-        """Advance the clocks by one round of a collective on one or more buffers.
-
-        Args:
-            steps: The round for each buffer; partners are those of the first.
-            itemsizes: Bytes per element of each buffer.
-
-        Returns:
-            Senders, receivers, and for each buffer the (start, stop) elements that each sender
-            sends.
-        """
-        messages = traffic(steps, itemsizes, len(self.time))
-        self.deliver(messages)
-        return messages.senders, messages.receivers, [(p.low, p.high) for p in messages.parts]
 
     def deliver(self, messages: RoundTraffic) -> None:
         """Advance the clocks by the messages of one round."""

@@ -89,13 +89,11 @@ class LossyRows:
 
     def average_value(self, x: Any, plan: StackedPlan) -> None:
         """Decline the shortcut, which loses nothing."""
-        del x, plan
 
     def average(
         self, buffers: Sequence[Buffer], layout: Layout, plan: StackedPlan, out: Any = None
     ) -> Sequence[Buffer]:
         """Return W @ X, in which a rank's own value takes the place of each lost one."""
-        del out
         return self._rows.complete(self.start_average(buffers, layout, plan))
 
     def start_average(
@@ -114,7 +112,6 @@ class LossyRows:
         self, buffers: Sequence[Any], layout: Layout, plan: StackedPlan | _Tolerant
     ) -> Started:
         """Return one row per edge: the value of its source, or a substitute if that is lost."""
-        del layout
         if not isinstance(plan, _Tolerant):
             plan = _Tolerant(plan, [buffer[plan.edges.targets] for buffer in buffers])
         lost, times = self._exchange(buffers, plan.plan)

@@ -105,7 +105,7 @@ class MPIEngine(MPIMailbox):
         self._tasks: list[BackgroundTask] = []  # unfinished background operations
         self._scheduler = greenlet.getcurrent()  # the greenlet to which a waiting task switches
         self._current: BackgroundTask | None = None  # `None` while the program itself runs
-        self._finishing = False  # whether this rank has announced its end
+        self.has_ended = False  # whether this rank has announced its end
         self.is_polling = False  # whether the program waits, and calls MPI all the while
         self.missing: Callable[[], Sequence[MPIReceipt]] | None = None  # of a wait without a limit
         self.all_returned = False  # set by `finish` if no rank has failed or was stopped
@@ -297,7 +297,7 @@ class MPIEngine(MPIMailbox):
                 self.rendezvous.native.give_way()
             if self.failed:
                 # A rank that has already ended only waits for the others to end, for GRACE seconds.
-                if not self._finishing:
+                if not self.has_ended:
                     raise PeerFailed(self._describe_wait(missing()))
                 if waited > GRACE:
                     raise GraceExpired
@@ -311,7 +311,7 @@ class MPIEngine(MPIMailbox):
                 has_reported = True
                 self._tell(f"after {waited:.1f} s {self._describe_wait(missing())}")
             # Deadlock detection asks the other ranks, and can prove a deadlock before the timeout.
-            if can_stall and waited > _STALL_CHECK and self.stalls and not self._finishing:
+            if can_stall and waited > _STALL_CHECK and self.stalls and not self.has_ended:
                 awaited = missing()
                 if cause := self.stalls.poll(progress_at, awaited):
                     raise StalledError(f"{self._describe_wait(awaited)}\n{cause}")
@@ -328,7 +328,7 @@ class MPIEngine(MPIMailbox):
         longer arrive. A rank whose program has ended is never interrupted, and ranks that NCCL
         connects must agree first.
         """
-        if self._finishing:
+        if self.has_ended:
             return False
         if UNWOUND in self.ended.values():
             return waited > GRACE or self._can_never_arrive(missing())
@@ -465,11 +465,6 @@ class MPIEngine(MPIMailbox):
     # -- shutdown ------------------------------------------------------------------------------
 
     @property
-    def has_ended(self) -> bool:
-        """Whether this rank has announced its end."""
-        return self._finishing
-
-    @property
     def sent(self) -> tuple[int, int]:
         """Messages and payload bytes that this rank has sent, also in the background."""
         if self.progress_thread is None:
@@ -534,7 +529,7 @@ class MPIEngine(MPIMailbox):
         ``ending`` tells how the program ended; all but ``RETURNED`` and ``UNWOUND`` (stopped on
         request) are failures. Background operations and callbacks are dropped, as they could send.
         """
-        self._finishing = True
+        self.has_ended = True
         self.failed = self.failed or ending not in (RETURNED, UNWOUND)
         self._tasks = []
         self.meanwhile = []

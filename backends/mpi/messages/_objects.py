@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import pickle
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -90,14 +90,8 @@ def broadcast(comm: MPI.Intracomm, data: bytes | memoryview | None) -> Any:
     from mpi4py import MPI
 
     size = comm.bcast(None if data is None else len(data))
-    buffer = np.empty(size, np.uint8) if data is None else data
-    for piece in _pieces(buffer):
-        comm.Bcast([piece, MPI.BYTE])
-    return buffer
-
-
-def _pieces(data: Any) -> Iterator[memoryview]:
-    """Split a buffer into parts that one MPI call can carry."""
-    whole = memoryview(data)
+    buffer: Any = np.empty(size, np.uint8) if data is None else data
+    whole = memoryview(buffer)
     for at in range(0, len(whole), PIECE):
-        yield whole[at : at + PIECE]
+        comm.Bcast([whole[at : at + PIECE], MPI.BYTE])
+    return buffer

@@ -19,6 +19,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from operator import attrgetter
 from typing import Any, Protocol, final
 
 import numpy as np
@@ -124,6 +125,13 @@ class _LineLock:
         self._line.give_back()
 
 
+def _in_line(name: str) -> Any:
+    """Return a property for an attribute that a cell keeps in its line."""
+    return property(
+        attrgetter(f"_line.{name}"), lambda cell, value: setattr(cell._line, name, value)
+    )
+
+
 @final
 class SharedCell(Cell):
     """A cell in memory that other processes may map.
@@ -134,6 +142,11 @@ class SharedCell(Cell):
         wait: Called with the line if another rank holds it; returns once this rank holds it.
         device: The device storage of the buffers; ``None`` if they are on the host.
     """
+
+    version = _in_line("version")
+    received = _in_line("received")
+    weight = _in_line("weight")
+    time = _in_line("time")
 
     def __init__(
         self,
@@ -168,24 +181,6 @@ class SharedCell(Cell):
             np.copyto(into, source)
 
     @property
-    def version(self) -> int:
-        """How many times the cell was written."""
-        return self._line.version
-
-    @version.setter
-    def version(self, count: int) -> None:
-        self._line.version = count
-
-    @property
-    def received(self) -> int:
-        """How many remote operations were applied to the cell."""
-        return self._line.received
-
-    @received.setter
-    def received(self, count: int) -> None:
-        self._line.received = count
-
-    @property
     def has_adds(self) -> bool:
         """Whether any rank has added to the owner's value; only slots need ``received`` itself."""
         return bool(self._line.received)
@@ -193,24 +188,6 @@ class SharedCell(Cell):
     @has_adds.setter
     def has_adds(self, value: bool) -> None:
         self._line.received = int(value)
-
-    @property
-    def weight(self) -> float:
-        """The push-sum weight."""
-        return self._line.weight
-
-    @weight.setter
-    def weight(self, weight: float) -> None:
-        self._line.weight = weight
-
-    @property
-    def time(self) -> float:
-        """The time at which the last written value was sent [s]."""
-        return self._line.time
-
-    @time.setter
-    def time(self, time: float) -> None:
-        self._line.time = time
 
 
 def part_size(buffers: Sequence[Buffer], slots: int) -> int:

@@ -112,7 +112,7 @@ class MPIStore(Store):
             if self.device is not None or any(map(_has_bits, opening.buffers)):
                 write(self.own, opening.buffers, 1.0, self.layout.dtypes)
             # The weight is push-sum's denominator, and is unused otherwise.
-            self.own.weight = opening.first_weight if opening.push_sum else 0.0
+            self.own.weight = 1.0 if opening.push_sum else 0.0
             # Slots start from this rank's value or from zero. Only device memory needs clearing.
             for cell in self.slots.values():
                 if not opening.zero:

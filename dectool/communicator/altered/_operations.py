@@ -80,7 +80,6 @@ class AlteredOperations(Altered):
         self, x: Any, dtypes: Collection[str], rows: int = 0
     ) -> tuple[tuple[Buffer, ...], Layout]:
         """Return buffers on the host, where they are altered."""
-        del dtypes
         return self.honest.pack(x, rows)
 
     pack_collective = pack_resident
@@ -183,7 +182,6 @@ class AlteredOperations(Altered):
         self, buffers: Value, layout: Layout, plan: NeighborPlan, out: Value | None = None
     ) -> Value:
         """Return the weighted sum of this rank's value and the altered ones, in new buffers."""
-        del out
         pending, finish = self.start_average(buffers, layout, plan)
         return finish(self.wait(pending))
 

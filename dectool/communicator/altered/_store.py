@@ -95,7 +95,6 @@ class AlteredStore:
 
     def read_at_once(self, source: int, into: Sequence[Buffer]) -> bool:
         """Return ``False``, so that the window calls :meth:`read`."""
-        del source, into
         return False
 
 

@@ -203,17 +203,13 @@ def _open_numpy(x: np.ndarray[Any, Any], origin: str, lead: int) -> tuple[Buffer
         x = x.astype(dtype.newbyteorder("="))
         dtype = x.dtype
     leaf = Leaf(origin, dtype.name, x.shape[lead:])
-    flat = _tidy(np.asarray(x).reshape((*x.shape[:lead], -1))) if x.size else _empty(x, lead)
+    flat = _tidy(np.asarray(x).reshape((*x.shape[:lead], math.prod(leaf.shape))))
     return (flat.view(np.uint16) if dtype.name == BFLOAT16 else flat), leaf
 
 
 def _tidy(x: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
     """Return the array, or a copy if it is not contiguous and aligned."""
     return x if x.flags.c_contiguous and x.flags.aligned else x.copy()
-
-
-def _empty(x: np.ndarray[Any, Any], lead: int) -> np.ndarray[Any, Any]:
-    return np.empty((*x.shape[:lead], math.prod(x.shape[lead:])), x.dtype)
 
 
 def _is_extended_float(dtype: np.dtype[Any]) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -44,17 +45,15 @@ class BufferLayout(NamedTuple):
         return sum(self.counts) < self.elements
 
 
+@dataclass(eq=False, repr=False, slots=True)
 class _BufferLayoutBuilder:
     """A buffer to which arrays are still added."""
 
-    __slots__ = ("counts", "dtype", "elements", "members", "starts")
-
-    def __init__(self, dtype: str) -> None:
-        self.dtype = dtype
-        self.members: list[int] = []
-        self.starts: list[int] = []
-        self.counts: list[int] = []
-        self.elements = 0
+    dtype: str
+    members: list[int] = field(default_factory=list)
+    starts: list[int] = field(default_factory=list)
+    counts: list[int] = field(default_factory=list)
+    elements: int = 0
 
     def build(self) -> BufferLayout:
         return BufferLayout(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, final
+from typing import Any, NoReturn, final
 
 from dectool._utils._text import nearest
 from dectool.communicator._report import describe_channel
@@ -60,25 +60,10 @@ class Missing:
             return kind(f"{text}pass missing='self' to continue among the survivors")
         return kind(f"{text}catch {kind.__name__} and continue without it")
 
-    @property
-    def buffers(self) -> Any:
-        """Raise."""
+    def _raise(self) -> NoReturn:
         raise self.error()
 
-    @property
-    def layout(self) -> Any:
-        """Raise."""
-        raise self.error()
-
-    @property
-    def sequence(self) -> Any:
-        """Raise."""
-        raise self.error()
-
-    @property
-    def nbytes(self) -> Any:
-        """Raise."""
-        raise self.error()
+    buffers = layout = sequence = nbytes = property(_raise)
 
 
 def checked_policy(policy: Any) -> str:

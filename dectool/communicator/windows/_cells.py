@@ -55,11 +55,6 @@ class Cell:
         time: Time at which the last written value was sent [s].
     """
 
-    buffers: tuple[Buffer, ...]
-    weight: float
-    version: int
-    received: int
-    time: float
     has_adds = False
     """Whether any rank has applied a :meth:`Window.add` to it."""
 
@@ -394,11 +389,6 @@ class Opening(NamedTuple):
             for b in self.buffers
         ]
         return tuple(zeros)
-
-    @property
-    def first_weight(self) -> float:
-        """Initial push-sum weight of this rank's own value."""
-        return 1.0
 
 
 def clear(cell: Cell) -> None:
