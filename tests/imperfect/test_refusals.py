@@ -230,7 +230,7 @@ def test_a_training_wrapper_refuses_it():
         ({"delay": {(0, 1): [1, 2], (1, 0): [1, 2, 3]}}, "the same number of steps"),
         ({"delay": {(0, 1): range(3)}}, "range"),
         ({"loss": 10}, "loss has the value 10"),
-        ({"loss": range(2)}, "Only delay takes a range"),
+        ({"loss": range(2)}, "only valid as the whole delay"),
         ({"noise": np.nan}, "noise has the value nan"),
         ({"active": np.ones(7)}, r"active has the shape \(7,\)"),
         ({"active": 1.5}, "active has the value 1.5"),

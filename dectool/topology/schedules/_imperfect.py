@@ -11,7 +11,7 @@ import numpy as np
 from scipy import sparse
 
 from dectool._utils._checks import check_flag
-from dectool._utils._text import nearest
+from dectool._utils._text import listing, nearest
 from dectool._utils._types import Array
 from dectool._utils._warnings import Advice, warn
 from dectool.errors import ArgumentError
@@ -49,9 +49,10 @@ def imperfect(
 
     - A number, for all links.
     - An (n, n) array, whose entry [i, j] belongs to the link from j to i, as in W; or one for each
-      step, (steps, n, n). Entries that belong to no link are not read.
-    - A dict from such pairs (i, j) to a number, or to a sequence with one for each step; or a SciPy
-      sparse matrix. Other links have the value 0.
+      step, (steps, n, n). Entries that belong to no link are not read. The labels of a pandas
+      object are matched to ``graph.labels``.
+    - A dict from such pairs of ranks (i, j) to a number, or to a sequence with one for each step;
+      or a SciPy sparse matrix. Other links have the value 0.
 
     Args:
         graph: A fixed topology, or a graph or matrix; see :func:`as_schedule`.
@@ -88,11 +89,12 @@ def imperfect(
     base = convert_graph(graph, "graph")
     check_flag("idle_sends", idle_sends)
     rules = _check_rules(receive, idle_sends)
+    given_active = _align("active", active, base)
     tables: dict[str, Any] = {
         "delay": _check_delay(delay, base),
         "loss": _check_values("loss", _tabulate("loss", loss, base), 1),
         "noise": _check_values("noise", _tabulate("noise", noise, base), math.inf),
-        "active": _check_values("active", _read_array("active", active, (base.size,)), 1),
+        "active": _check_values("active", _read_array("active", given_active, (base.size,)), 1),
     }
     has_chance = any((tables[name] % 1).any() for name in ("loss", "active"))
     is_random = has_chance or tables["noise"].any() or isinstance(tables["delay"], range)
@@ -102,7 +104,7 @@ def imperfect(
     words += ["idle_sends=True"] if idle_sends else []
     words += [f"seed={seed}"] if is_random and seed else []
     name = f"{base.name} ({', '.join(filter(None, words))})"
-    _advise_if_split(links, name)
+    _advise_of_dead_links(links, name)
     return create_random_schedule(links, seed, size=base.size, name=name, base=base)
 
 
@@ -139,9 +141,23 @@ def _tabulate(name: str, given: Any, graph: Topology) -> Array:
     receivers, senders = graph._edge_ends
     if hasattr(given, "todok") and given.shape == (n, n):
         given = {key: value for key, value in given.todok().items() if key[0] != key[1]}
+    elif isinstance(given, Mapping) and given and graph.labels != tuple(range(n)):
+        raise ArgumentError(
+            f"{name} is a dict, whose keys could be ranks or the labels of {graph.name}; pass a "
+            "DataFrame with the labels, or an array or a sparse matrix in the order of graph.labels"
+        )
     if not isinstance(given, Mapping):
-        table = _read_array(name, given, (n, n))
-        return table[:, receivers * n + senders] if np.ndim(given) else table
+        table = _read_array(name, _align(name, given, graph, square=True), (n, n))
+        if not np.ndim(given):
+            return table
+        on_links = table[:, receivers * n + senders]
+        count = np.count_nonzero(table) - np.count_nonzero(table[:, :: n + 1])
+        if not on_links.any() and 0 < count == np.count_nonzero(table[:, senders * n + receivers]):
+            raise ArgumentError(
+                f"{name} has values only on the reverses of the links of {graph.name}; entry "
+                "[i, j] belongs to the link from j to i, as in W, so pass the transpose"
+            )
+        return on_links
     numbers = {pair: edge for edge, pair in enumerate(zip(receivers, senders, strict=True))}
     columns = {key: _read_array(f"{name}[{key}]", value, ())[:, 0] for key, value in given.items()}
     steps = max(map(len, columns.values()), default=1)
@@ -161,6 +177,22 @@ def _tabulate(name: str, given: Any, graph: Topology) -> Array:
     return table
 
 
+def _align(name: str, given: Any, graph: Topology, *, square: bool = False) -> Any:
+    """Return a pandas object in the order of the graph's labels, and any other value as it is."""
+    if not hasattr(given, "iloc"):
+        return given
+    for axis in range(0 if square else given.ndim - 1, given.ndim):
+        names = [*given.axes[axis]]
+        if len(names) == graph.size and {*names} == {*graph.labels}:
+            given = given.reindex([*graph.labels], axis=axis)
+        elif names != [*range(len(names))]:
+            raise ArgumentError(
+                f"{name} has the labels {listing(names, 4)}, but {graph.name} has "
+                f"{listing(graph.labels, 4)}; use the same, or pass {name}.to_numpy()"
+            )
+    return given
+
+
 def _read_array(name: str, given: Any, shape: tuple[int, ...]) -> Array:
     """Return a number, an array of a shape, or one such array per step, with a row for each."""
     try:
@@ -170,9 +202,11 @@ def _read_array(name: str, given: Any, shape: tuple[int, ...]) -> Array:
     fits = array.size and (not array.ndim or shape in (array.shape, array.shape[1:]))
     if array.dtype.kind not in "biuf" or not fits or isinstance(given, range):
         found = f"has the shape {array.shape}" if array.ndim else f"is {given!r:.60}"
+        form = (
+            f"an array of shape {shape}, or one for each step" if shape else "or one for each step"
+        )
         raise ArgumentError(
-            f"{name} {found}; pass a number, or numbers of the shape {shape}, or one such array "
-            "for each step. Only delay takes a range"
+            f"{name} {found}; pass a number, {form}. A range is only valid as the whole delay"
         )
     return array.reshape(-1, math.prod(shape) if array.ndim else 1)
 
@@ -192,8 +226,8 @@ def _describe(name: str, table: Array | range) -> str:
     return f"{name}=table {zlib.crc32(table.tobytes()):08x}"
 
 
-def _advise_if_split(links: Links, name: str) -> None:
-    """Advise if the links that ever deliver a message leave parts of the graph apart."""
+def _advise_of_dead_links(links: Links, name: str) -> None:
+    """Advise of links that never deliver, if they split the graph or freeze a neighbor's value."""
     receivers, senders = links.graph._edge_ends
     sends = np.broadcast_to(links.active.any(0) | links.idle_sends, links.graph.size)
     delivers = sends[senders] & (links.loss < 1).any(0)
@@ -205,3 +239,9 @@ def _advise_if_split(links: Links, name: str) -> None:
     left.eliminate_zeros()
     if (parts := connected_components(left, directed=False)[0]) > 1:
         warn(Advice(f"{name} has {parts} parts between which no message ever arrives"))
+    elif "newest" in links.rules and (links.loss == 1).all(0).any():
+        advice = (
+            f"{name} has links that lose every message, so their receivers use the first one "
+            "forever; remove them from the graph, or use receive='self'"
+        )
+        warn(Advice(advice))
