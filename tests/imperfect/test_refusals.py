@@ -200,12 +200,12 @@ def test_a_training_wrapper_refuses_it():
     def train(comm):
         model = torch.nn.Linear(2, 1)
         sgd = torch.optim.SGD(model.parameters(), 0.1)
-        optimizer = optim.DistributedOptimizer(sgd, comm, optim.ATC(create()), model=model)
+        optimizer = optim.DistributedOptimizer(sgd, comm, optim.ATC(), model=model)
         model(torch.ones(2)).sum().backward()
         optimizer.step()
 
     with pytest.raises(TopologyError, match=r"topology\.imperfect"):
-        dectool.run(train, n=8, backend="sim")
+        dectool.run(train, topology=create(), backend="sim")
 
 
 @pytest.mark.parametrize(
