@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast, final
 
 import numpy as np
 
@@ -22,7 +22,7 @@ from dectool.topology.schedules._links import Links
 if TYPE_CHECKING:
     from dectool.communicator import Communicator
     from dectool.communicator.compressed._coded import Coded
-    from dectool.communicator.operations import Started
+    from dectool.communicator.operations import ByMessages, Started
 
 _Value = Sequence[Any]
 Saved = dict[str, Array]
@@ -75,7 +75,7 @@ class ImperfectOperations:
         self.honest: Any = comm._operations
         vars(self).update({name: getattr(self.honest, name) for name in _UNCHANGED})
         self.is_idle: Any = None
-        self._bare: Any = unaltered(comm)._operations
+        self._bare = cast("ByMessages", unaltered(comm)._operations)  # or those of "stacked"
         self._links = links
         self._lines = lines
         self._rank = None if self.lead else int(comm.rank)
