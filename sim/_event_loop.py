@@ -8,6 +8,9 @@ from typing import final
 
 import simpy
 
+PASSED = 1.0 - 2.0**-49
+"""Fraction of an event's time that every clock has passed, allowing for rounding error."""
+
 _CANCELED: simpy.events.EventCallbacks = []
 """The callbacks of every canceled event."""
 
@@ -19,6 +22,8 @@ class EventLoop(simpy.Environment):
     def __init__(self) -> None:
         super().__init__()
         self._cancellations = 0  # since the queue was last compacted
+        self._callbacks: simpy.events.EventCallbacks = []  # of the event being processed
+        self._deadline = 0.0
 
     def cancel(self, event: simpy.Event) -> None:
         """Cancel a scheduled event, unless it has happened."""
@@ -39,10 +44,26 @@ class EventLoop(simpy.Environment):
             return False
         time, _, _, event = heappop(queue)
         if (callbacks := event.callbacks) is not _CANCELED:
-            self._now = time
+            self._now, self._callbacks, self._deadline = time, callbacks, deadline
             event.callbacks = None  # type: ignore[assignment]
             for callback in callbacks:
                 callback(event)
+        return True
+
+    def skip_to(self, time: float, running: object) -> bool:
+        """Advance to a time [s] if nothing can happen until then; return whether it did.
+
+        Args:
+            time: The time, which is rounded as that of a scheduled event would be.
+            running: The callback that asks; others of the same event may have yet to run.
+        """
+        now, queue = self._now, self._queue
+        if time > now:
+            now += time - now
+        is_idle = now <= self._deadline and (not queue or queue[0][0] * PASSED > now)
+        if not is_idle or self._callbacks[-1] is not running:
+            return False
+        self._now = now
         return True
 
     def peek(self) -> float:

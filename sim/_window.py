@@ -34,6 +34,7 @@ from dectool.communicator.windows._cells import (
     update_mean,
 )
 from dectool.errors import UnsupportedOperation
+from dectool.sim._event_loop import PASSED
 from dectool.sim._mailbox import MISSING, Receipt
 from dectool.sim._mass import Mass
 from dectool.sim._task import RankState
@@ -44,9 +45,6 @@ if TYPE_CHECKING:
 
 _CHECK_EVERY = 64
 """Operations per rank, on average, between two checks of a push-sum window's mass."""
-
-_PASSED = 1.0 - 2.0**-49
-"""Fraction of the engine's time that every clock has passed, allowing for rounding error."""
 
 _NOT_OPEN = "which has not opened the window yet"
 
@@ -317,10 +315,10 @@ class SimStore(Store):
         ]
         if not (adds or self.own.has_adds):
             return None
-        cell = Cell(own(self.own.buffers), 0.0)
+        value = own(self.own.buffers)
         for write in sorted(adds):
-            increase(cell, self.decode(write.content[0]), write.remote.factor, self.layout.dtypes)
-        return cell.buffers[0]
+            increase(value, self.decode(write.content[0]), write.remote.factor, self.layout.dtypes)
+        return value[0]
 
     def _take_in(self, message: Arriving) -> None:
         slot = self.slots[message.source]
@@ -337,7 +335,7 @@ class SimStore(Store):
         """Apply a write if no rank can still observe it as pending; otherwise queue it."""
         arrival = message.arrival
         if self._inbox and not self._reading:
-            self._drain(self._engine.env.now * _PASSED)
+            self._drain(self._engine.env._now * PASSED)
         if message.remote.kind == "add":
             heapq.heappush(self._inbox, message)
         else:
@@ -436,7 +434,7 @@ class SimStore(Store):
         self._reading -= 1
 
     def _read_one(self, source: SimStore) -> Receipt:
-        nbytes = sum(buffer.nbytes for buffer in source.own.buffers)
+        nbytes = Message(source.own.buffers, None).nbytes
 
         def answer(receipt: Receipt, at: float) -> None:
             source._drain(at)
@@ -470,7 +468,7 @@ class SimStore(Store):
 
     def _at_or_now(self, time: float, call: Callable[[], None]) -> None:
         """Call a function at a time [s]; if that is now, before other ranks take their turn."""
-        if time * _PASSED <= self._engine.env.now:
+        if time * PASSED <= self._engine.env.now:
             call()
         else:
             self._engine.at(time, call)

@@ -39,14 +39,18 @@ def create_streams(
     seed: int, size: int, purpose: str, number: int | None = None
 ) -> Iterator[np.random.Generator]:
     """Yield the :func:`generator` of each of ``size`` ranks."""
-    is_usual = issubclass(type(purpose), str) and _fits(seed, POOL) and _fits(number, 1)
-    if number is None or size < FEWEST or not is_usual:
+    if number is None or size < FEWEST or not _is_usual(seed, purpose, number):
         return (generator(seed, rank, purpose, number) for rank in range(size))
     note_seed_use()
     count = min(32, max(1, _BLOCK // size))
     block, place = divmod(int(number), count)
     states = _hash_block(int(seed), size, purpose, block * count, count)[place]
     return create_generators(states, lambda rank: _seed_stream(seed, rank, purpose, number))
+
+
+def _is_usual(seed: int, purpose: str, number: int | None) -> bool:
+    """Return whether :func:`_list_words` applies to a stream."""
+    return issubclass(type(purpose), str) and _fits(number, 1) and _fits(seed, POOL)
 
 
 def _fits(value: Any, words: int) -> bool:
@@ -57,14 +61,24 @@ def _fits(value: Any, words: int) -> bool:
 def _hash_block(seed: int, size: int, purpose: str, first: int, count: int) -> Any:
     """Return the hashed seeds (count, size, 4) of the streams with numbers from ``first``."""
     entropy = np.empty((count, size, POOL + 4), np.uint32)
-    entropy[..., :POOL] = np.frombuffer(seed.to_bytes(4 * POOL, "little"), "<u4")
+    entropy[...] = _list_words(seed, purpose)
     entropy[..., POOL] = np.arange(size)
-    entropy[..., POOL + 1 : -1] = _hash_purpose(purpose)
     entropy[..., -1] = np.arange(first, first + count)[:, None]
     return hash_seeds(entropy.reshape(count * size, -1)).reshape(count, size, -1)
 
 
+@lru_cache(maxsize=256)
+def _list_words(seed: int, purpose: str) -> Any:
+    """Return the words that NumPy hashes for a numbered stream, with rank and number zero."""
+    words = np.frombuffer(int(seed).to_bytes(4 * POOL, "little"), "<u4")
+    return np.array([*words, 0, *_hash_purpose(purpose), 0], np.uint32)
+
+
 def _seed_stream(seed: int, rank: int, purpose: str, number: int | None) -> np.random.SeedSequence:
+    if _is_usual(seed, purpose, number):  # NumPy takes longer to convert a key than to hash it
+        words = _list_words(seed, purpose).copy()
+        words[POOL], words[-1] = rank, number
+        return np.random.SeedSequence(words)
     key = (rank, *_hash_purpose(purpose))
     return np.random.SeedSequence(seed, spawn_key=key if number is None else (*key, number))
 

@@ -40,6 +40,9 @@ Kind = Literal["put", "accumulate", "add"]
 
 _NOBODY_ELSE = nullcontext()
 
+_PART, _PART_ON_DEVICE = 1 << 18, 1 << 24
+"""Number of elements that are processed at a time."""
+
 _TERMS_READ_FIRST = 3
 """Number of terms that :func:`dectool.kernels.weighted_sum` reads before it writes."""
 
@@ -135,25 +138,27 @@ class Snapshot(NamedTuple):
     weight: float = 0.0
 
 
-def parts(buffer: Buffer) -> list[Any]:
-    """Return slices that cover a buffer, so that a temporary array need not have its size."""
-    if isinstance(buffer, Phantom):
-        return []
-    size = 1 << 24 if is_on_device(buffer) else 1 << 18
-    if 0 < buffer.size <= size:
-        return [slice(0, size)]
-    return [slice(start, start + size) for start in range(0, buffer.size, size)]
+def split(*buffers: Any) -> Sequence[Sequence[Any]]:
+    """Return matching parts of buffers, so that a temporary array need not have their size."""
+    first = buffers[0]
+    if type(first) is Phantom or type(buffers[-1]) is Phantom:
+        return ()
+    if 0 < first.size <= _PART:
+        return (buffers,)
+    size = _PART_ON_DEVICE if is_on_device(first) else _PART
+    starts = range(0, first.size, size)
+    return [[buffer[start : start + size] for buffer in buffers] for start in starts]
 
 
 def write(cell: Cell, buffers: Sequence[Buffer], factor: float, dtypes: Sequence[str]) -> None:
     """Set a cell to ``factor`` times the buffers; the caller must hold its lock."""
-    for into, buffer, dtype in zip(cell.buffers, buffers, dtypes, strict=True):
-        if not isinstance(into, Phantom) and not isinstance(buffer, Phantom):
-            if factor == 1.0:
-                cell.fill(into, buffer)
-                continue
-            for part in parts(into):
-                cell.fill(into[part], scale(buffer[part], factor, dtype))
+    for k, into in enumerate(cell.buffers):
+        buffer = buffers[k]
+        if factor != 1.0:
+            for target, part in split(into, buffer):
+                cell.fill(target, scale(part, factor, dtypes[k]))
+        elif not isinstance(into, Phantom) and not isinstance(buffer, Phantom):
+            cell.fill(into, buffer)
 
 
 def copy(into: Sequence[Any], buffers: Sequence[Buffer]) -> None:
@@ -163,12 +168,13 @@ def copy(into: Sequence[Any], buffers: Sequence[Buffer]) -> None:
             target[...] = buffer
 
 
-def increase(cell: Cell, buffers: Sequence[Buffer], factor: float, dtypes: Sequence[str]) -> None:
-    """Add ``factor`` times the buffers to a cell; the caller must hold its lock."""
-    for into, buffer, dtype in zip(cell.buffers, buffers, dtypes, strict=True):
-        if not isinstance(into, Phantom) and not isinstance(buffer, Phantom):
-            for part in parts(into):
-                add_scaled(into[part], buffer[part], factor, dtype)
+def increase(
+    into: Sequence[Buffer], buffers: Sequence[Buffer], factor: float, dtypes: Sequence[str]
+) -> None:
+    """Add ``factor`` times the buffers to others; the caller must hold the lock of their cell."""
+    for k, dtype in enumerate(dtypes):
+        for total, part in split(into[k], buffers[k]):
+            add_scaled(total, part, factor, dtype)
 
 
 def sum_into(
@@ -199,7 +205,7 @@ def apply(
             write(cell, buffers, remote.factor, dtypes)
             cell.weight = remote.weight
         else:
-            increase(cell, buffers, remote.factor, dtypes)
+            increase(cell.buffers, buffers, remote.factor, dtypes)
             cell.weight += remote.weight
         cell.version += 1
         cell.time = remote.time
@@ -401,4 +407,4 @@ def clear(cell: Cell) -> None:
 
 def whole(x: Any) -> tuple[Buffer, ...]:
     """Return contiguous buffers, as cells need them."""
-    return tuple(np.ascontiguousarray(b) if isinstance(b, np.ndarray) else b for b in x)
+    return tuple([np.ascontiguousarray(b) if isinstance(b, np.ndarray) else b for b in x])
