@@ -152,7 +152,7 @@ class ImperfectOperations:
         count = graph.out_degree(ops.rank)
         self.clock._discount(count, count)
         self._note_sent()
-        if (answers != exchanges).any():
+        if np.any(answers != exchanges):
             self._refuse(
                 "has an exchange on only some ranks, as after a branch on the rank's data or on a "
                 "counter in its state (branch on grad.step instead)"
