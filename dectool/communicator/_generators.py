@@ -55,9 +55,11 @@ def set_global_states(states: dict[str, Any]) -> None:
     if "random" in states:
         random.setstate(states["random"])
     if "numpy" in states:
-        _numpy_states.clear()
+        if states["numpy"] not in _numpy_states.values():
+            _numpy_states.clear()
         key, *rest = states["numpy"]
-        np.random.set_state(("MT19937", np.frombuffer(key, np.uint32), *rest))  # noqa: NPY002
+        words: Any = np.frombuffer(key, np.uint32).tolist()  # NumPy reads a list much faster
+        np.random.set_state(("MT19937", words, *rest))  # noqa: NPY002
     if "torch" in states:
         import torch
 

@@ -6,6 +6,7 @@ import networkx as nx
 import numpy as np
 import pandas as pd
 import pytest
+from scipy import sparse
 
 import dectool
 from dectool import algorithms, problems, topology
@@ -216,3 +217,16 @@ def test_rounded_weights_need_only_rows_or_only_columns_that_sum_to_one():
     np.testing.assert_allclose(topology.Topology(rounded).to_dense(), exact, atol=1e-3)
     assert topology.Topology(rounded).is_row_stochastic
     assert topology.Topology(rounded.T).is_column_stochastic
+
+
+@pytest.mark.parametrize(
+    "form", [np.asarray, np.asfortranarray, np.ndarray.tolist, lambda W: W[::-1, ::-1]]
+)
+@pytest.mark.parametrize("matrix", [W, SINKHORN, np.eye(3)[[1, 2, 0]] / 2 + np.eye(3) / 2])
+def test_a_dense_matrix_has_the_entries_that_scipy_finds(matrix, form):
+    expected = sparse.csr_array(np.array(form(matrix)))
+    for found in topology.from_matrix(form(matrix)).W, topology.periodic([form(matrix)]).at(0).W:
+        for part in ("data", "indices", "indptr"):
+            np.testing.assert_array_equal(
+                getattr(found, part), getattr(expected, part), strict=True
+            )

@@ -43,8 +43,6 @@ class Variance:
 
     def __init__(self, law: Law) -> None:
         self._law = law
-        owner = getattr(law._forward, "__self__", None)
-        self._forward = getattr(owner, "forward_by_diagonals", law.forward)
         self._mean = compress(law.mean.toarray())
         self.size = law.size
         ones = np.ones((law.size, law.size))
@@ -52,7 +50,7 @@ class Variance:
         self._keeps_sum = bool(np.abs(law.backward(ones) - 1.0).max() <= _ROUNDING)
 
     def __call__(self, X: Floats) -> Floats:
-        V = self._forward(X.copy()) - (self._mean @ (self._mean @ X).T).T
+        V = self._law.forward(X.copy()) - (self._mean @ (self._mean @ X).T).T
         if self._keeps_sum:  # a rounding error would accumulate in the conserved sum
             V -= V.mean(axis=0)
             V -= V.mean(axis=1)[:, None]

@@ -6,9 +6,10 @@ from typing import Any
 
 from dectool._utils._text import listing
 from dectool.errors import ArgumentTypeError, TopologyError
+from dectool.topology._repair import repair
 from dectool.topology._topology import Topology
 from dectool.topology._validation import as_csr, is_matrix
-from dectool.topology.io._convert import from_graph, from_matrix
+from dectool.topology.io._convert import from_graph
 from dectool.topology.io._given_weights import check_unused_weights
 from dectool.topology.io._labels import unpack_table
 
@@ -28,9 +29,11 @@ def convert_graph(given: Any, what: str = "topology", *, connected: bool = True)
     if isinstance(given, Topology):
         return given
     if is_matrix(given):
-        matrix = as_csr(unpack_table(given)[0])
+        values, names = unpack_table(given)
+        matrix = as_csr(values)
         if (matrix.data != 1.0).any():
-            return from_matrix(given, require_connected=connected)
+            name = f"matrix of {matrix.shape[0]}"
+            return Topology._of_canonical(repair(matrix), name, "given", names, connected)
         adjacency = given if hasattr(given, "iloc") else matrix
         is_directed = bool((matrix - matrix.T).count_nonzero())
         return _weigh(adjacency, f"graph of {matrix.shape[0]}", is_directed, connected)

@@ -193,17 +193,9 @@ class _Turned:
         return sparse.coo_array(entries, shape=(n, n)).tocsr()
 
     def forward(self, X: Floats) -> Floats:
-        """Return E[W X Wᵀ]; if X is invariant under rotation, one rotation is enough."""
+        """Return E[W X Wᵀ] in O(n³); if X is invariant under rotation, one rotation is enough."""
         if np.array_equal(X[1:, 1:], X[:-1, :-1]) and np.array_equal(X[1:, 0], X[:-1, -1]):
             return _average_rotations(self.few.forward(X))
-        total = np.zeros_like(X)
-        for turn in range(len(X)):
-            seen = np.roll(X, (-turn, -turn), (0, 1))
-            total += np.roll(self.few.forward(seen), (turn, turn), (0, 1))
-        return total / len(X)
-
-    def forward_by_diagonals(self, X: Floats) -> Floats:
-        """Return the same in O(n³), not O(n⁴); :meth:`forward` keeps its released rounding."""
         n = len(X)
         tiled = np.tile(X, (2, 2))
         total = np.zeros((n, n))

@@ -148,13 +148,22 @@ class _FailingLinks:
         U, V = self._factors
         return sparse.csr_array(self.base.W + self.p * U @ V.T)
 
-    def _create_step(self, fails: Any, name: str) -> Topology:
-        own, other, weights, link = self._entries
+    @cached_property
+    def _pattern(self) -> Matrix:
+        """The places in W of the edges' weights and then of the diagonal, numbered from 1."""
+        own, other, _, _ = self._entries
         n = self.base.size
-        is_lost = np.asarray(fails, bool)[link]
-        diagonal = self.base.W.diagonal() + np.bincount(own, weights * is_lost, n)
-        rows = np.append(own[~is_lost], np.arange(n))
-        columns = np.append(other[~is_lost], np.arange(n))
+        rows = np.append(own, np.arange(n))
+        columns = np.append(other, np.arange(n))
         places = (rows, columns) if self._keeps_rows else (columns, rows)
-        W = sparse.csr_array((np.append(weights[~is_lost], diagonal), places), shape=(n, n))
-        return Topology(W, name=name, weights="failing links", require_connected=False)
+        return sparse.csr_array((np.arange(1, len(rows) + 1), places), shape=(n, n))
+
+    def _create_step(self, fails: Any, name: str) -> Topology:
+        own, _, weights, link = self._entries
+        lost = weights * np.asarray(fails, bool)[link]
+        diagonal = self.base.W.diagonal() + np.bincount(own, lost, self.base.size)
+        pattern = self._pattern
+        values = np.append(weights - lost, diagonal)[pattern.data - 1]
+        W = sparse.csr_array((values, pattern.indices, pattern.indptr), pattern.shape, copy=True)
+        W.eliminate_zeros()
+        return Topology._of_canonical(W, name, "failing links")
