@@ -1,11 +1,14 @@
 """A run that does not fit into memory names the argument to change."""
 
+import gc
+import tracemalloc
+
 import numpy as np
 import pytest
 
 import dectool
-from dectool import algorithms, problems
-from dectool._experiments.solving.arguments import _record_interval
+from dectool import algorithms, problems, topology
+from dectool._experiments.solving.arguments import _memory, _record_interval
 from dectool.errors import ArgumentError
 
 PROBLEM = problems.Quadratic.random(4, 50, seed=0)
@@ -36,3 +39,46 @@ def test_a_failed_allocation_names_the_sizes_and_is_not_stored(tmp_path):
         dectool.compare([algorithms.DGD(0.1)], problem, **options)
     assert isinstance(caught.value, ArgumentError)
     assert not any(tmp_path.rglob("result.json"))
+
+
+class KeepsAll(algorithms.Algorithm):
+    def init(self, comm, x, grad):
+        return algorithms.State(x=x, rows=comm.allgather(x))
+
+    def step(self, comm, s, grad):
+        raise AssertionError("the run is refused before its first step")
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "dim", "cause"),
+    [(algorithms.Gossip(), 100_000, "x0 of 100 ranks"), (KeepsAll(), 2_000, "field 'rows'")],
+)
+def test_a_state_that_cannot_fit_is_refused_by_name(algorithm, dim, cause, monkeypatch):
+    monkeypatch.setattr(_memory, "memory_limit", lambda: 10**8)
+    with pytest.raises(ArgumentError, match=f"allgather.*fewer ranks.*{cause}.* would take"):
+        dectool.solve(algorithm, topology=topology.ring(100), x0=np.zeros(dim), steps=2)
+
+
+def test_a_run_holds_five_copies_of_its_state_and_leaves_none():
+    class Pull(algorithms.Algorithm):
+        def init(self, comm, x, grad):
+            return algorithms.State(x=x)
+
+        def step(self, comm, s, grad):
+            return algorithms.State(x=0.5 * s.x + comm.neighbor_allreduce(s.x))
+
+    def run(x0):
+        dectool.solve(Pull(), topology=topology.ring(32), x0=x0, steps=4, record_every=4)
+
+    run(np.ones(5))
+    x0 = np.ones(50_000)
+    gc.disable()
+    tracemalloc.start()
+    try:
+        run(x0)
+        left, peak = np.array(tracemalloc.get_traced_memory()) / (32 * x0.nbytes)
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert left < 0.5
+    assert peak < 5
