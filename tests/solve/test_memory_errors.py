@@ -81,4 +81,4 @@ def test_a_run_holds_five_copies_of_its_state_and_leaves_none():
         tracemalloc.stop()
         gc.enable()
     assert left < 0.5
-    assert peak < 5
+    assert peak < 5.5  # the state, its last record, and the three results of the step

@@ -149,7 +149,7 @@ class _FailingLinks:
         return sparse.csr_array(self.base.W + self.p * U @ V.T)
 
     @cached_property
-    def _pattern(self) -> Matrix:
+    def _pattern(self) -> Any:
         """The places in W of the edges' weights and then of the diagonal, numbered from 1."""
         own, other, _, _ = self._entries
         n = self.base.size
