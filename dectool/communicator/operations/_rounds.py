@@ -5,8 +5,8 @@ destination and source, the segment sent, the segment received, and whether the 
 the rank's own or replaces it. Segments are positions in a buffer of ``cuts[-1]`` elements. Ranks
 without a partner in a round have -1.
 
-The simulator sends these messages; the stacked backend moves all segments of a round at once and
-advances the clocks. So both give equal bits and equal times.
+The simulator sends these messages; the stacked backend derives from them the order of each sum,
+and advances the clocks. So both give equal bits and equal times.
 """
 
 from __future__ import annotations
