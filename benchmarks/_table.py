@@ -25,7 +25,8 @@ class Row:
     """One line of a benchmark.
 
     ``ours`` and ``rival`` are in the unit of the table. ``rival`` and ``ratio`` (ours over rival)
-    are None without a rival, and ``ok`` is None without a bound.
+    are None without a rival, and ``ok`` is None without a bound. ``earlier`` is the ratio of an
+    earlier version, as text.
     """
 
     case: str
@@ -34,6 +35,7 @@ class Row:
     ratio: float | None = None
     budget: str | None = None
     ok: bool | None = None
+    earlier: str | None = None
 
 
 def compare(
@@ -102,7 +104,8 @@ def show(title: str, rows: Sequence[Row], *, notes: Sequence[str] = ()) -> None:
     table = Table(title=title, title_justify="left", caption="\n".join(notes) or None)
     table.caption_justify = "left"
     table.add_column("case; rival", ratio=1)
-    for header in ("ours", "rival", "ratio"):
+    has_earlier = any(row.earlier for row in rows)
+    for header in ("ours", "rival", "ratio", *["earlier"] * has_earlier):
         table.add_column(header, justify="right", no_wrap=True)
     table.add_column("budget")
     table.add_column("ok")
@@ -112,6 +115,7 @@ def show(title: str, rows: Sequence[Row], *, notes: Sequence[str] = ()) -> None:
             _number(row.ours),
             _number(row.rival),
             "" if row.ratio is None else f"{row.ratio:.2f}",
+            *[row.earlier] * has_earlier,
             row.budget or "",
             {None: "", True: "[green]yes[/]", False: "[red]no[/]"}[row.ok],
         )
