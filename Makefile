@@ -180,6 +180,7 @@ pages: $(VENV)/.dev  ## store the manual's figures and generated tables; PAGES=d
 	OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m docs._ext.refresh_pages $(PAGES)
 
 bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
+	$(BIN)/python -m benchmarks.survey
 	$(BIN)/python -m benchmarks.simulation
 	$(BIN)/python -m benchmarks.fabric
 	$(BIN)/python -m benchmarks.shards
@@ -190,7 +191,6 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.own_loops
 	$(BIN)/python -m benchmarks.imperfect
 	$(BIN)/python -m benchmarks.unrolled
-	$(BIN)/python -m benchmarks.tiny_problem
 	$(BIN)/python -m benchmarks.derivatives_hvp
 	$(BIN)/python -m benchmarks.paper_sizes
 	$(BIN)/python -m benchmarks.asynchronous
@@ -200,7 +200,6 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.networks
 	$(BIN)/python -m benchmarks.local_epochs
 	$(BIN)/python -m benchmarks.lora
-	$(BIN)/python -m benchmarks.import_time
 	$(BIN)/python -m benchmarks.compression
 	$(BIN)/python -m benchmarks.mpi
 	$(BIN)/python -m benchmarks.bare
