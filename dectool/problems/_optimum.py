@@ -14,7 +14,8 @@ from dectool.errors import ArgumentError
 Vector = NDArray[np.float64]
 
 TOLERANCE = 1e-12
-_DENSE = 1024
+_SMALL, _DENSE = 128, 1024
+"""Variables up to which Newton's steps always use a dense Hessian, and up to which they may."""
 _STEPS = 100
 _HALVINGS = 20
 _CALLS, _CALLS_PER_VARIABLE, _MOST_CALLS = 1_000, 100, 50_000
@@ -171,10 +172,13 @@ def _newton_step(f: Smooth, x: Vector, g: NDArray[Any]) -> NDArray[Any]:
     from scipy.sparse.linalg import LinearOperator, cg
 
     product = f.product
-    if product is not None and x.size > _DENSE:
+    if product is not None and x.size > _SMALL:
         H = LinearOperator((x.size, x.size), matvec=lambda v: product(x, v), dtype=np.float64)
-        step: NDArray[Any] = cg(H, g, rtol=1e-6, maxiter=10 * x.size)[0]
-        return step
+        # Where a dense Hessian is possible, products are tried for about as long as it would take.
+        is_large = x.size > _DENSE
+        step, failed = cg(H, g, rtol=1e-6, maxiter=10 * x.size if is_large else x.size // 6)
+        if is_large or not failed:
+            return np.asarray(step)
     dense = f.hessian(x)
     try:
         return np.asarray(cho_solve(cho_factor(dense), g))

@@ -14,11 +14,12 @@ from dectool.problems._arrays import check_real_dtype, real_array
 MatrixLike: TypeAlias = ArrayLike | sparse.sparray | sparse.spmatrix
 
 
-def real_matrix(values: Any, name: str) -> Any:
+def real_matrix(values: Any, name: str, *, copy: bool = True) -> Any:
     """Return a read-only float64 copy of features, (samples, features).
 
     SciPy sparse matrices, in any format, become a ``csr_array`` with sorted indices and without
-    stored zeros; everything else becomes an array.
+    stored zeros; everything else becomes an array. Without ``copy``, an array or a CSR matrix is
+    only checked, and keeps its dtype and memory.
 
     Raises:
         ArgumentTypeError: The values are not real numbers.
@@ -29,7 +30,8 @@ def real_matrix(values: Any, name: str) -> Any:
         >>> real_matrix(sparse.coo_array([[0, 2], [1, 0]]), "X").data
         array([2., 1.])
     """
-    matrix = _to_csr(values, name) if sparse.issparse(values) else real_array(values, name)
+    convert: Any = _to_csr if sparse.issparse(values) else real_array
+    matrix = convert(values, name, copy=copy)
     if matrix.ndim != 2 or 0 in matrix.shape:
         raise ArgumentError(
             f"{name} has shape {matrix.shape}; it must be (samples, features), not empty"
@@ -37,12 +39,12 @@ def real_matrix(values: Any, name: str) -> Any:
     return matrix
 
 
-def _to_csr(values: Any, name: str) -> Any:
+def _to_csr(values: Any, name: str, *, copy: bool) -> Any:
     check_real_dtype(values.dtype, name)
     if values.ndim != 2:
         return values
     rows = values
-    if not _is_frozen(values):
+    if not (_is_frozen(values) or (values.format == "csr" and not copy)):
         rows = freeze(sparse.csr_array(values, dtype=np.float64, copy=True))
     bad = np.flatnonzero(~np.isfinite(rows.data))
     if bad.size:

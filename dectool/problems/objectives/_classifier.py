@@ -73,7 +73,7 @@ class Classifier(DataProblem):
                 f"data contains the label {data.y[absent].tolist()[0]!r}, which is unknown to the "
                 f"problem; its classes are {self.classes}"
             )
-        A, t = self._encode(self._add_bias(data.X), data.y)
+        A, t = self._read_samples(data.X, data.y, np.arange(len(data.y)))
         return Samples(A.astype(dtype), t[None].astype(dtype), np.ones((1, len(t)), dtype))
 
     @abstractmethod

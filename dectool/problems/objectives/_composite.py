@@ -21,6 +21,8 @@ from dectool.problems._problem import Curvature, Problem
 from dectool.problems._regularizers import Box, Regularizer
 
 _STEPS = 200_000
+_ADAPTIVE_STEPS = 20_000
+"""Steps after which the step size is 1 / L, for which convergence is guaranteed."""
 _ROUNDING = 1e-6
 """Relative distance from the domain of r that a mean of its points may have, also in float32."""
 
@@ -186,10 +188,11 @@ class Composite(Problem):
         L = self.L or 1.0
         x = np.asarray(self._regularizer.prox(np.zeros((1, 1, self.dim)), 1.0 / L), np.float64)
         scale = float(np.linalg.norm(gradient_of(self._smooth, np.zeros_like(x))))
+        g, bend = gradient_of(self._smooth, x), L
         y, t, reached, allowed = x, 1.0, math.inf, 0.0
-        for _ in range(_STEPS):
-            forward = y - gradient_of(self._smooth, y) / L
-            moved = np.asarray(self._regularizer.prox(forward, 1.0 / L), np.float64)
+        for step in range(_STEPS):
+            moved = np.asarray(self._regularizer.prox(y - g / bend, 1.0 / bend), np.float64)
+            # A longer step moves farther, so this bounds the gradient mapping for 1 / L.
             reached = L * float(np.linalg.norm(y - moved))
             allowed = TOLERANCE * max(scale, L * float(np.linalg.norm(moved)))
             if reached <= 1e-2 * allowed or (reached <= allowed and np.array_equal(moved, x)):
@@ -198,7 +201,13 @@ class Composite(Problem):
             if float(np.vdot(y - moved, moved - x)) > 0.0:
                 t = 1.0
             t_next = (1.0 + math.sqrt(1.0 + 4.0 * t * t)) / 2.0
-            x, y, t = moved, moved + (t - 1.0) / t_next * (moved - x), t_next
+            y_next = moved + (t - 1.0) / t_next * (moved - x)
+            g_next = gradient_of(self._smooth, y_next)
+            # Along the few coordinates that r leaves free, the curvature is often far below L.
+            change = y_next - y
+            seen = float(np.vdot(g_next - g, change)) / (float(np.vdot(change, change)) or 1.0)
+            bend = min(L, max(2.0 * seen, 0.9 * bend, 0.01 * L)) if step < _ADAPTIVE_STEPS else L
+            x, y, g, t = moved, y_next, g_next, t_next
         if reached <= allowed:
             return x.reshape(-1)
         raise ArgumentError(

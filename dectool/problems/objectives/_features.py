@@ -8,7 +8,6 @@ take a single call.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
 from functools import cached_property
 from typing import Any, Self, final
 
@@ -18,16 +17,15 @@ from scipy import sparse
 
 from dectool._utils._types import Floats
 from dectool.problems._arrays import FloatArray, IndexArray
-from dectool.problems._optimum import TOLERANCE
+from dectool.problems.data._matrix import freeze
 from dectool.topology.spectra._lanczos import lanczos
 
 _SMALL = 128
 """Largest size at which a full eigendecomposition is no slower than Lanczos for one eigenvalue."""
-_DENSE = 1024
-"""Maximum number of columns for the dense least-squares solver, which handles ill-conditioning."""
-_LARGEST = 4096
+LARGEST = 4096
 """Maximum number of columns for which dense d x d matrices are built."""
-_REFINEMENTS = 3
+_BLOCK = 1 << 15
+"""Entries of a block of rows that stays in the cache while it is copied."""
 
 
 class Features(ABC):
@@ -52,38 +50,23 @@ class Features(ABC):
         r"""Return :math:`A^\top \mathrm{diag}(w) A`, dense: (k, batch, d, d[, c]) for W as R."""
 
     @abstractmethod
-    def largest(self, w: FloatArray) -> Floats:
-        r"""Return the largest eigenvalue of :math:`A^\top \mathrm{diag}(w) A`, (k,), w (k, m)."""
-
-    @abstractmethod
-    def smallest(self, w: FloatArray) -> Floats:
-        """Return the smallest eigenvalue, (k,); 0 if `wide` or within rounding error of 0."""
-
-    @property
-    def wide(self) -> bool:
-        """Whether there are too many columns for dense d x d matrices."""
-        return False
-
-    @abstractmethod
-    def least_squares(self, t: Floats, w: Floats, l2: float) -> tuple[Floats, float]:
-        r"""Minimize :math:`\sum_s w_s (a_s^\top x - t_s)^2 + l_2 \|x\|^2`.
+    def extremes(self, w: FloatArray, *, needs_smallest: bool) -> tuple[Floats, Floats]:
+        r"""Return the smallest and largest eigenvalues (k,) of :math:`A^\top \mathrm{diag}(w) A`.
 
         Args:
-            t: Targets (m,) of the rows of one rank.
-            w: Weights (m,), at least 0.
-            l2: L2 regularization strength.
-
-        Returns:
-            The minimum-norm solution (d,), and the norm of half of the gradient at 0.
+            w: Weights (k, m).
+            needs_smallest: If false, the smallest is 0. So it is within rounding error of 0, and
+                for sparse rows with more than `LARGEST` columns.
         """
 
+    @property
     @abstractmethod
-    def scaled(self, factors: FloatArray) -> Self:
-        """Return the rows of one rank, each multiplied by its factor (m,)."""
+    def matrix(self) -> Any:
+        """The rows of one rank (m, d), as an array or a CSR matrix."""
 
     @abstractmethod
-    def with_ones(self) -> Self:
-        """Return the rows with a column of ones appended."""
+    def scale(self, factors: FloatArray) -> None:
+        """Multiply each row of one rank by its factor (m,), in place and before any product."""
 
     @abstractmethod
     def view(self, start: int, k: int, m: int) -> Self:
@@ -98,14 +81,27 @@ class Features(ABC):
         """Return the rows in another dtype."""
 
 
-def features_of(matrix: Any) -> Features:
-    """Return the rows of one rank from an array or a CSR matrix (m, d).
+def features_of(matrix: Any, order: IndexArray, *, bias: bool) -> Features:
+    """Return a float64 copy of some rows of an array or a CSR matrix (m, d), as those of one rank.
+
+    With ``bias``, a column of ones is appended. An array is copied only once.
 
     Example:
-        >>> features_of(np.ones((2, 3))).shape
-        (1, 2, 3)
+        >>> features_of(np.ones((2, 3)), np.arange(2), bias=True).shape
+        (1, 2, 4)
     """
-    return Sparse(matrix, 1) if sparse.issparse(matrix) else Dense(matrix[None])
+    if sparse.issparse(matrix):
+        rows = freeze(sparse.csr_array(matrix[order], dtype=np.float64))
+        if bias:
+            rows = sparse.hstack([rows, sparse.csr_array(np.ones((len(order), 1)))], format="csr")
+        return Sparse(rows, 1)
+    d = matrix.shape[1]
+    rows = np.empty((len(order), d + bias))
+    rows[:, d:] = 1.0
+    step = -(-_BLOCK // d)
+    for first in range(0, len(order), step):
+        rows[first : first + step, :d] = matrix[order[first : first + step]]
+    return Dense(rows[None])
 
 
 @final
@@ -138,42 +134,23 @@ class Dense(Features):
         weighted = (A[..., None] * W[..., None, :]).reshape(k, batch, m, d * columns)
         return np.asarray(np.matmul(A.swapaxes(-1, -2), weighted)).reshape(k, batch, d, d, columns)
 
-    def largest(self, w: FloatArray) -> Floats:
-        """See `Features.largest`."""
-        return self._spectra(w)[:, -1]
-
-    def smallest(self, w: FloatArray) -> Floats:
-        """See `Features.smallest`."""
+    def extremes(self, w: FloatArray, *, needs_smallest: bool) -> tuple[Floats, Floats]:
+        """See `Features.extremes`."""
         _, m, d = self.shape
-        if m < d:
-            return np.zeros(len(w))
-        spectra = self._spectra(w)
-        return clear_roundoff(spectra[:, 0], spectra[:, -1], d)
-
-    def _spectra(self, w: FloatArray) -> Floats:
-        """Return the nonzero eigenvalues of each rank, ascending."""
         B = np.asarray(self._rows * np.sqrt(w)[..., None], dtype=np.float64)
         BT = B.swapaxes(-1, -2)
-        gram = BT @ B if B.shape[-1] <= B.shape[-2] else B @ BT
-        return np.maximum(np.asarray(np.linalg.eigvalsh(gram), dtype=np.float64), 0.0)
+        spectra = np.maximum(np.linalg.eigvalsh(BT @ B if d <= m else B @ BT), 0.0)
+        smallest = spectra[:, 0] if needs_smallest and d <= m else np.zeros(len(w))
+        return _clear_roundoff(smallest, spectra[:, -1], d), spectra[:, -1]
 
-    def least_squares(self, t: Floats, w: Floats, l2: float) -> tuple[Floats, float]:
-        """See `Features.least_squares`."""
-        _, m, d = self.shape
-        root = np.sqrt(w)
-        rows = np.concatenate([self._rows[0], np.sqrt(l2) * np.eye(d)])
-        rows[:m] *= root[:, None]
-        right = np.concatenate([t * root, np.zeros(d)])
-        x: Floats = np.linalg.lstsq(rows, right)[0]
-        return x, float(np.linalg.norm(rows.T @ right))
+    @property
+    def matrix(self) -> Any:
+        """See `Features.matrix`."""
+        return self._rows[0]
 
-    def scaled(self, factors: FloatArray) -> Dense:
-        """See `Features.scaled`."""
-        return Dense(self._rows * factors[:, None])
-
-    def with_ones(self) -> Dense:
-        """See `Features.with_ones`."""
-        return Dense(np.concatenate([self._rows, np.ones((*self._rows.shape[:2], 1))], axis=-1))
+    def scale(self, factors: FloatArray) -> None:
+        """See `Features.scale`."""
+        self._rows *= factors[:, None]
 
     def view(self, start: int, k: int, m: int) -> Dense:
         """See `Features.view`."""
@@ -246,64 +223,29 @@ class Sparse(Features):
             for place in np.ndindex(W.shape[1], *W.shape[3:]):
                 b, c = place[0], place[1:]
                 result[(j, b, slice(None), slice(None), *c)] = (
-                    A.T @ _scale_rows(A, W[(j, b, slice(None), *c)])
+                    A.T @ scale_rows(A, W[(j, b, slice(None), *c)])
                 ).toarray()
         return result
 
-    def largest(self, w: FloatArray) -> Floats:
-        """See `Features.largest`."""
-        return np.array([_largest(A) for A in self._weighted(w)])
-
-    def smallest(self, w: FloatArray) -> Floats:
-        """See `Features.smallest`."""
+    def extremes(self, w: FloatArray, *, needs_smallest: bool) -> tuple[Floats, Floats]:
+        """See `Features.extremes`."""
         k, m, d = self.shape
-        if m < d or self.wide:
-            return np.zeros(k)
-        spectra = np.array([np.linalg.eigvalsh((A.T @ A).toarray()) for A in self._weighted(w)])
-        return clear_roundoff(spectra[:, 0], spectra[:, -1], d)
-
-    def _weighted(self, w: FloatArray) -> Iterator[Any]:
-        m = self.shape[1]
-        for j, weights in enumerate(np.sqrt(w, dtype=np.float64)):
-            yield _scale_rows(self.view(j * m, 1, m)._rows, weights)
+        smallest, largest = np.zeros((2, k))
+        for j, root in enumerate(np.sqrt(w, dtype=np.float64)):
+            B = scale_rows(self.view(j * m, 1, m)._rows, root)
+            largest[j] = _largest(B)
+            if needs_smallest and d <= min(m, LARGEST):
+                smallest[j] = np.linalg.eigvalsh((B.T @ B).toarray())[0]
+        return _clear_roundoff(smallest, largest, d), largest
 
     @property
-    def wide(self) -> bool:
-        """See `Features.wide`."""
-        return self.shape[2] > _LARGEST
+    def matrix(self) -> Any:
+        """See `Features.matrix`."""
+        return self._rows
 
-    def least_squares(self, t: Floats, w: Floats, l2: float) -> tuple[Floats, float]:
-        """See `Features.least_squares`."""
-        from scipy.sparse.linalg import LinearOperator, lsmr
-
-        _, m, d = self.shape
-        if d <= _DENSE and m * d <= _LARGEST**2:
-            return Dense(self._rows.toarray()[None]).least_squares(t, w, l2)
-        rows, right = _scale_rows(self._rows, np.sqrt(w)), np.sqrt(w) * t
-        if l2 > 0.0:
-            rows = sparse.vstack([rows, np.sqrt(l2) * sparse.eye_array(d)], format="csr")
-            right = np.concatenate([right, np.zeros(d)])
-        columns, x = rows.T, np.zeros(d)
-        operator = LinearOperator(
-            rows.shape, matvec=lambda v: rows @ v, rmatvec=lambda v: columns @ v, dtype=np.float64
-        )
-        scale = float(np.linalg.norm(columns @ right))
-        for _ in range(_REFINEMENTS):
-            # Iterative refinement: solve again for the residual that rounding leaves.
-            left = right - rows @ x
-            if np.linalg.norm(columns @ left) <= 0.1 * TOLERANCE * scale:
-                break
-            x += lsmr(operator, left, atol=1e-15, btol=1e-15, conlim=0, maxiter=100 * min(m, d))[0]
-        return x, scale
-
-    def scaled(self, factors: FloatArray) -> Sparse:
-        """See `Features.scaled`."""
-        return Sparse(_scale_rows(self._rows, factors), 1)
-
-    def with_ones(self) -> Sparse:
-        """See `Features.with_ones`."""
-        ones = sparse.csr_array(np.ones((self._rows.shape[0], 1)))
-        return Sparse(sparse.hstack([self._rows, ones], format="csr"), self.shape[0])
+    def scale(self, factors: FloatArray) -> None:
+        """See `Features.scale`."""
+        self._rows = scale_rows(self._rows, factors)
 
     def view(self, start: int, k: int, m: int) -> Sparse:
         """See `Features.view`."""
@@ -349,13 +291,8 @@ class ScoredOnce:
         return self._scores.copy()
 
 
-def clear_roundoff(lowest: Floats, largest: Floats, dim: int) -> Floats:
-    """Return the smallest eigenvalues, set to 0 where they are within rounding error of 0.
-
-    Example:
-        >>> clear_roundoff(np.array([1e-17, 0.5]), np.ones(2), 3)
-        array([0. , 0.5])
-    """
+def _clear_roundoff(lowest: Floats, largest: Floats, dim: int) -> Floats:
+    """Return the smallest eigenvalues, set to 0 where they are within rounding error of 0."""
     return np.where(lowest <= np.finfo(np.float64).eps * dim * largest, 0.0, lowest)
 
 
@@ -367,7 +304,15 @@ def _with_data(rows: Any, data: Any) -> Any:
     return _csr(data, rows.indices, rows.indptr, rows.shape)
 
 
-def _scale_rows(rows: Any, factors: FloatArray) -> Any:
+def scale_rows(rows: Any, factors: FloatArray) -> Any:
+    """Return an array or a CSR matrix (m, d) with each row multiplied by its factor (m,).
+
+    Example:
+        >>> scale_rows(np.ones((2, 1)), np.array([2.0, 3.0])).tolist()
+        [[2.0], [3.0]]
+    """
+    if not sparse.issparse(rows):
+        return rows * factors[:, None]
     return _with_data(rows, rows.data * np.repeat(factors, np.diff(rows.indptr)))
 
 

@@ -12,10 +12,10 @@ from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, Rows, real_array
 from dectool.problems._inverse import Spectra, spectral_inverse
 from dectool.problems._optimum import TOLERANCE
-from dectool.problems._problem import Curvature
 from dectool.problems.data._labels import label_array
 from dectool.problems.objectives._data_problem import DataProblem
-from dectool.problems.objectives._features import Features, clear_roundoff
+from dectool.problems.objectives._features import Features
+from dectool.problems.objectives._ridge import solve_ridge
 from dectool.problems.objectives._shards import Samples
 
 
@@ -42,6 +42,8 @@ class LeastSquares(DataProblem):
         >>> p.optimum.round(12), p.value([0.0], 0)
         (array([2.]), np.float64(5.0))
     """
+
+    _is_quadratic = True
 
     def _read_targets(self, y: ArrayLike, samples: int) -> NDArray[Any]:
         return label_array(real_array(y, "y"), samples)
@@ -73,15 +75,6 @@ class LeastSquares(DataProblem):
     def _bend(self) -> float:
         return 1.0
 
-    def _curvature(self) -> Curvature:
-        pool = self._pool(np.float64)
-        lowest = 0.0
-        if not pool.A.wide:
-            eigenvalues = np.linalg.eigvalsh(pool.A.gram(pool.w[:, None])[0, 0])
-            lowest = float(clear_roundoff(eigenvalues[0], eigenvalues[-1], self.dim))
-        least = min(float(s.A.smallest(s.w).min()) for s in self._local)
-        return super()._curvature()._replace(mu=lowest + self.l2, mu_min=least + self.l2)
-
     def _inverses(
         self,
         Y: NDArray[np.float64],
@@ -97,7 +90,7 @@ class LeastSquares(DataProblem):
 
     def _solve(self) -> NDArray[np.float64]:
         pool = self._pool(np.float64)
-        x, scale = pool.A.least_squares(pool.t[0], pool.w[0], self.l2)
+        x, scale = solve_ridge(pool.A.matrix, pool.t[0], pool.w[0], self.l2)
         reached = float(np.linalg.norm(self._gradient(x.reshape(1, 1, -1))))
         if reached <= TOLERANCE * scale:  # the wider tolerance below needs all eigenvalues
             return x

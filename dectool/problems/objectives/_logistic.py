@@ -54,7 +54,8 @@ class LogisticRegression(Classifier):
     def _encode(self, A: Features, labels: NDArray[Any]) -> tuple[Features, FloatArray]:
         t = signs(labels, self._classes)
         # The loss depends only on the product y a, so that is stored in place of a.
-        return A.scaled(t), t
+        A.scale(t)
+        return A, t
 
     def _loss(self, X: FloatArray, s: Samples) -> FloatArray:
         losses = np.logaddexp(0.0, -s.A.times(X))
