@@ -102,6 +102,16 @@ def mutates(operator: object) -> bool:
     return schema is not None and bool(schema.is_mutable)
 
 
+@contextmanager
+def quiet_vmap() -> Iterator[None]:
+    """Mute the warning of ``vmap`` that it loops over an operator without a batching rule."""
+    _torch._C._functorch._set_vmap_fallback_warning_enabled(False)
+    try:
+        yield
+    finally:
+        _torch._C._functorch._set_vmap_fallback_warning_enabled(True)
+
+
 graph_task_id: Callable[[], int] = torch._C._current_graph_task_id
 """Return the number of the running graph task, or -1 outside a backward pass."""
 

@@ -265,7 +265,6 @@ def train_with_solve(program):
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("error")
-            warnings.filterwarnings("ignore", "There is a performance drop")
             problem = create_problem(program, model, samples)
             return problem, models.solve(problem, steps=STEPS, record_every=STEPS, check=False)
     finally:

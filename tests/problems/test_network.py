@@ -123,7 +123,6 @@ def test_another_loss_and_layers_that_are_frozen():
 
 @pytest.mark.slow
 @pytest.mark.sample(1)
-@pytest.mark.filterwarnings("ignore:There is a performance drop:UserWarning")
 @pytest.mark.parametrize(
     ("model", "shape"),
     [

@@ -9,6 +9,8 @@ from torch.nn.functional import cross_entropy
 import dectool
 from dectool import algorithms, problems
 from dectool.errors import ArgumentError
+from dectool.problems.torch import _copies
+from dectool.problems.torch._record import trace
 from tests.problems import models
 from tests.problems.models import INPUTS, LABELS
 
@@ -73,18 +75,60 @@ def test_the_default_loss_takes_soft_labels():
     np.testing.assert_allclose(found.x, expected.x, atol=1e-12)
 
 
-def test_only_a_batch_size_that_recurs_is_traced():
-    problem = models.create_problem(models.create_model())
-
-    def differentiate(comm, sizes):
+def differentiate_batches(problem, sizes):
+    def program(comm):
         grad = problems.Oracle(comm, problem)
         return [grad(problem._copies.start, np.arange(size)) for size in sizes][-1]
 
-    eager = dectool.run(differentiate, models.N, args=(range(2, 8),)).values
-    assert len(problem._copies._recorded) <= 1
-    traced = dectool.run(differentiate, models.N, args=([7] * 20,)).values
-    assert len(problem._copies._recorded) == 2
+    return dectool.run(program, models.N).values
+
+
+def test_only_a_batch_size_that_recurs_is_traced(monkeypatch):
+    monkeypatch.setattr(_copies, "_CALLS", 3 * models.N)
+    problem = models.create_problem(models.create_model())
+    eager = differentiate_batches(problem, [*range(2, 8), 7])
+    assert not problem._copies._recorded
+    traced = differentiate_batches(problem, [7] * 3)
+    assert [*map(callable, problem._copies._recorded.values())] == [True]
     np.testing.assert_array_equal(eager, traced)
+
+
+def test_a_trace_of_large_layers_has_the_bits_of_eager_calls(monkeypatch):
+    monkeypatch.setattr(_copies, "_CALLS", 2)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Conv1d(4, 4, 1), nn.Flatten(), nn.Linear(128, 256))
+    problem = problems.Network(model, (torch.randn(8, 4, 32), torch.arange(8)), n=2)
+    X = np.tile(problem._copies.start, (2, 1))
+    eager = problem.grad(X, problem.ranks)
+    problem.grad(2.0 * X, problem.ranks)
+    assert [*map(callable, problem._copies._recorded.values())] == [True]
+    np.testing.assert_array_equal(problem.grad(X, problem.ranks), eager)
+
+
+def test_a_trace_with_other_bits_is_not_used(monkeypatch):
+    def trace_wrongly(function, given):
+        return trace(lambda *own: [part * (1.0 + 1e-15) for part in function(*own)], given)
+
+    monkeypatch.setattr(_copies, "_CALLS", 2 * models.N)
+    monkeypatch.setattr(_copies, "trace", trace_wrongly)
+    problem = models.create_problem(models.create_model())
+    first = differentiate_batches(problem, [7])
+    np.testing.assert_array_equal(differentiate_batches(problem, [7] * 3), first)
+    assert [*problem._copies._recorded.values()] == [None]
+
+
+@pytest.mark.filterwarnings("error")
+def test_an_lstm_takes_one_ordinary_pass_for_each_rank():
+    torch.manual_seed(0)
+    model = nn.Sequential(models.Recurrent(nn.LSTM), nn.Flatten())
+    inputs, labels = torch.randn(7, 3, models.WIDTH), torch.arange(7)
+    problem = problems.Network(model, (inputs, labels), partition=[range(4), range(4, 7)])
+    assert not problem._copies._is_vectorized
+    found = problem.grad(np.tile(problem._copies.start, (2, 1)), problem.ranks)
+    for slope, own in zip(found, (slice(4), slice(4, 7)), strict=True):
+        loss = nn.functional.cross_entropy(model(inputs[own]), labels[own])
+        expected = nn.utils.parameters_to_vector(torch.autograd.grad(loss, model.parameters()))
+        np.testing.assert_allclose(slope, expected, atol=1e-6)
 
 
 def watch_sizes(model):

@@ -5,7 +5,7 @@ import pytest
 from tests.problems import programs
 from tests.problems.programs import Program, check_program
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:There is a performance drop")]
+pytestmark = pytest.mark.slow
 
 FEATURES = {
     "loss": programs.LOSSES,

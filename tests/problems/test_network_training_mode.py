@@ -22,7 +22,6 @@ from tests.problems.models import (
     solve,
 )
 
-pytestmark = pytest.mark.filterwarnings("ignore:There is a performance drop")
 PASSES = []
 
 

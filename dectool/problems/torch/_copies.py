@@ -1,9 +1,9 @@
 """Gradients of many copies of a PyTorch model at once, each with its own parameters and samples.
 
 Gradients come from ``vmap(grad(functional_call))``, which has milliseconds of Python overhead per
-call. The first call with given argument shapes therefore traces the tensor operations, and later
-calls replay the trace. Further shapes are traced once they recur, since the last batch of each
-rank's epoch has its own. A model that ``vmap`` cannot evaluate gets an ordinary pass for each copy.
+call. Once the calls with given argument shapes have lost as much time to it as a trace costs, the
+tensor operations are traced, and later calls replay them with the same bits. A model that ``vmap``
+cannot evaluate, or evaluates slowly, gets an ordinary pass for each copy.
 
 The last bits of a small matrix product depend on the memory alignment (modulo 16 bytes) of the
 result and the left factor. The alignment is the same for one copy as for many if the numbers of
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property, partial
@@ -26,6 +26,7 @@ from numpy.typing import NDArray
 from torch.func import functional_call, grad, vmap
 
 from dectool._device_arrays._placement import is_device_array
+from dectool._utils._torch_compat import quiet_vmap
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems.torch._accuracy import count_correct, count_labeled, mask_ignored
 from dectool.problems.torch._forward import Findings, Forward, Loss
@@ -48,12 +49,11 @@ _PLAIN_SAMPLES = 128
 """The same for a model that needs ordinary passes, and on a device in a run without minibatches."""
 _LARGE_OUTPUT = 1 << 27
 """Size of a layer's output from which a forward pass is split, into a quarter of that [byte]."""
-_IN_A_ROW = 8
 _CALLS = 200
-"""Calls after which a further shape is traced: consecutive ones, or any, while traces are few."""
-_FEW_TRACES = 8
+"""Calls with the same shapes that pay for a trace. Its cost and what a replay saves both grow with
+the number of operations, so their ratio depends little on the model."""
 
-_OF_A_PROCESS = ("replica", "forward", "_width", "_is_vectorized", "_calls", "_latest", "_widest")
+_OF_A_PROCESS = ("replica", "forward", "_width", "_is_vectorized", "_calls", "_widest")
 
 
 @final
@@ -75,7 +75,6 @@ class Copies:
     is_plain = False
     counts_frozen = False
     _compute_loss: Loss | None = None
-    _is_vectorized = True  # until vmap fails, on the device of this object
 
     def __init__(self, model: torch.nn.Module, loss: Any, compute_loss: Loss | None = None) -> None:
         self._model = model
@@ -119,8 +118,11 @@ class Copies:
         return Counter()
 
     @cached_property
-    def _latest(self) -> deque[Any]:
-        return deque(maxlen=_IN_A_ROW)
+    def _is_vectorized(self) -> bool:
+        """Whether to use ``vmap``; it is given up where it fails, on the device of this object."""
+        # An ordinary pass has a fused kernel for a float32 LSTM, which vmap unrolls step by step.
+        has_lstm = any(isinstance(layer, torch.nn.LSTM) for layer in self._model.modules())
+        return not (has_lstm and self.dtype == np.float32)
 
     @cached_property
     def _widest(self) -> dict[torch.Size, int]:
@@ -171,14 +173,23 @@ class Copies:
             self._model(inputs.clone())
 
     def _try_vectorized(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
+        self._is_vectorized = True
         self.vectorize(self.start, inputs, targets)
         with torch.no_grad():
             self.compute_each_loss(self._model(inputs.clone()), targets)
 
     def vectorize(self, x: FloatArray, *samples: torch.Tensor) -> NDArray[Any]:
-        """Return the gradient from ``vmap`` at x (dim,) for inputs, targets and any weights."""
-        own = [part[None].clone() for part in samples]
-        parts = self._compute_gradients(len(self._shapes), *self.split_point(x[None].copy()), *own)
+        """Return the gradient as in :meth:`gradients`, but raise where ``vmap`` fails.
+
+        The point x is (dim,), and the samples are inputs, targets and any weights.
+        """
+        point = [*self.split_point(x[None].copy())]
+        given = [*point, *(part[None].clone() for part in samples)]
+        if self._is_vectorized:
+            parts = self._compute_gradients(len(point), *given)
+        else:
+            parts = tuple(map(torch.empty_like, point))
+            self._write(parts, len(point), *given)
         return torch.cat([part.detach().reshape(-1) for part in parts]).numpy()
 
     def on_device_of(self, X: Any) -> Copies:
@@ -328,13 +339,6 @@ class Copies:
         is_large = min(most, len(inputs)) * widest >= _LARGE_OUTPUT
         return max(8, _LARGE_OUTPUT // (4 * widest)) if is_large else most
 
-    def _is_worth_tracing(self, key: Any) -> bool:
-        self._calls[key] += 1
-        self._latest.append(key)
-        is_frequent = self._calls[key] >= _CALLS and len(self._recorded) < _FEW_TRACES
-        is_first = all(other[0] != key[0] for other in self._recorded)  # gradient, or product
-        return is_first or is_frequent or self._latest.count(key) == _IN_A_ROW
-
     def _open_evaluation(self, x: FloatArray, typical: Typical) -> AbstractContextManager[Any]:
         """Return a context that has the function from inputs to the outputs of the model x."""
         if isinstance(typical, torch.nn.Module):
@@ -383,13 +387,7 @@ class Copies:
 
         if count > len(into) and not self._calls[key]:
             write_plainly(0)  # raises for a once_differentiable function, which vmap gets wrong
-        if key in self._recorded:
-            self._latest.clear()
-        elif self._is_worth_tracing(key):
-            try:
-                self._recorded[key] = trace(compute, copy_samples())
-            except Exception:  # fall back to eager execution if tracing fails
-                self._recorded[key] = None
+        self._calls[key] += 1
         repeated = self._recorded.get(key)
         if repeated is not None:
             with torch.no_grad():
@@ -403,6 +401,9 @@ class Copies:
             else:
                 for place, part in zip(into, parts, strict=True):
                     place.copy_(part)
+                is_due = self._calls[key] >= _CALLS and key not in self._recorded
+                if is_due and into[0].isfinite().all():  # a diverged run cannot verify a trace
+                    self._recorded[key] = _trace_alike(compute, copy_samples, into)
                 return
         for j in range(len(into[0])):
             write_plainly(j)
@@ -431,7 +432,8 @@ class Copies:
             return sum((g * part).sum() for g, part in zip(first, v, strict=True))
 
         function, arguments = (slope, (direction, *samples)) if direction else (loss, samples)
-        return tuple(vmap(grad(function))(named, *arguments).values())
+        with quiet_vmap():
+            return tuple(vmap(grad(function))(named, *arguments).values())
 
     def _per_sample_losses(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Return the loss of each sample."""
@@ -463,6 +465,21 @@ class Copies:
             return _to_tensor(X.astype(self.dtype, copy=False), X).contiguous()
         # torch.from_numpy warns about read-only arrays.
         return torch.from_numpy(np.require(X, self.dtype, ["C", "W"]))
+
+
+def _trace_alike(compute: Any, copy_arguments: Any, expected: tuple[torch.Tensor, ...]) -> Any:
+    """Return the trace of a function, or None unless its replay has the ``expected`` bits.
+
+    A resumed run traces at another step than an uninterrupted one, which must not show.
+    """
+    found = [torch.empty_like(part) for part in expected]
+    try:
+        repeated = trace(compute, copy_arguments())
+        with torch.no_grad():
+            repeated(*found, *copy_arguments())
+    except Exception:  # fall back to eager execution if tracing fails
+        return None
+    return repeated if all(map(torch.equal, found, expected)) else None
 
 
 def _move_loss(loss: Any, device: torch.device) -> Any:
