@@ -13,8 +13,8 @@ from dectool.problems.objectives._features import LARGEST, scale_rows
 
 _TINY = 1 << 18
 """Work (entries times the smaller side) up to which an SVD is as fast as the normal equations."""
-_DENSE = 1024
-"""Largest smaller side of a sparse matrix for the direct solvers."""
+_FEW_ROWS, _FEW_COLUMNS = 256, 1024
+"""Sizes of a sparse matrix for the direct solvers, which handle ill-conditioning."""
 _WELL_CONDITIONED = 1e-8
 """Least reciprocal condition number of a Gram matrix for which one refinement is enough."""
 _REFINEMENTS = 3
@@ -38,16 +38,12 @@ def solve_ridge(A: Any, t: Floats, w: Floats, l2: float) -> tuple[Floats, float]
     """
     m, d = A.shape
     scale = float(np.linalg.norm((w * t) @ A))
-    is_direct = not sparse.issparse(A) or min(m, d) <= _DENSE
-    if is_direct and m * d * min(m, d) > _TINY:
-        x = _solve_normal_equations(A, t, w, l2)
-        if x is not None:
-            return x, scale
-    B, b = scale_rows(A, np.sqrt(w)), np.sqrt(w) * t
-    if sparse.issparse(B):
-        if not is_direct or m * d > LARGEST**2:
-            return _solve_iteratively(B, b, l2, scale), scale
-        B = B.toarray()
+    is_small = (m <= _FEW_ROWS or d <= _FEW_COLUMNS) and m * d <= LARGEST**2
+    if sparse.issparse(A) and not is_small:
+        return _solve_iteratively(scale_rows(A, np.sqrt(w)), np.sqrt(w) * t, l2, scale), scale
+    if m * d * min(m, d) > _TINY and (x := _solve_normal_equations(A, t, w, l2)) is not None:
+        return x, scale
+    B, b = scale_rows(A.toarray() if sparse.issparse(A) else A, np.sqrt(w)), np.sqrt(w) * t
     ridge = np.sqrt(l2) * np.eye(min(m, d))
     if m < d:  # The solution of least norm is x, followed by the residuals divided by sqrt(l2).
         return np.linalg.lstsq(np.hstack([B, ridge]), b)[0][:d], scale
