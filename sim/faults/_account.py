@@ -40,9 +40,9 @@ class Account:
         """Record a crash, a restart or a join."""
         self._events.append(RankEvent(rank, kind, time))
 
-    def lose(self, source: int, dest: int, reason: str, nbytes: int) -> None:
-        """Count a lost message."""
-        self._messages[source, dest, reason] += 1
+    def lose(self, source: int, dest: int, reason: str, nbytes: int, count: int = 1) -> None:
+        """Count lost messages that have ``nbytes`` together."""
+        self._messages[source, dest, reason] += count
         self._bytes[source, dest, reason] += int(nbytes)  # a scaled message has a fraction
         self.unanswered[source].add(dest)
         self.unanswered[dest].add(source)

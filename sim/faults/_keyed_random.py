@@ -11,15 +11,19 @@ import math
 from typing import final
 
 
+def hash_key(*key: object) -> int:
+    """Return 64 random bits for a key."""
+    return int.from_bytes(hashlib.blake2b(repr(key).encode(), digest_size=8).digest(), "little")
+
+
 def uniform(*key: object) -> float:
     """Return the deterministic uniform sample in [0, 1) for a key.
 
     Example:
-        >>> uniform(0, "loss", 1, 2) == uniform(0, "loss", 1, 2) != uniform(0, "loss", 1, 3)
+        >>> uniform(0, "link", 1, 2) == uniform(0, "link", 1, 2) != uniform(0, "link", 1, 3)
         True
     """
-    digest = hashlib.blake2b(repr(key).encode(), digest_size=8).digest()
-    return (int.from_bytes(digest, "little") >> 11) * 2.0**-53
+    return (hash_key(*key) >> 11) * 2.0**-53
 
 
 def exponential(mean: float, *key: object) -> float:

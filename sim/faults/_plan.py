@@ -13,13 +13,14 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
-from typing import NamedTuple, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._utils._splitmix import splitmix, to_uniform
 from dectool.errors import ArgumentError
 from dectool.sim.faults._fault import Fault, Steps
-from dectool.sim.faults._keyed_random import Periods, exponential, uniform
+from dectool.sim.faults._keyed_random import Periods, exponential, hash_key
 from dectool.sim.faults._messages import (
     LinkDown,
     MessageLoss,
@@ -321,17 +322,14 @@ class FaultPlan:
                 f"because the link was down (sent at t = {start:.4g} s)",
                 is_reported=True,
             )
-        if self.loses((source, dest), number):
+        if any(draw_loss(stream, probability, number) for stream, probability in link.losses):
             reason = f"whose message was lost (sent at t = {start:.4g} s)"
             return Loss(LOST_AT_RANDOM, reason, is_reported=True)
         return None
 
-    def loses(self, ends: tuple[int, int], number: int) -> bool:
-        """Return whether a ``MessageLoss`` takes a message, by its link and its index there."""
-        for key, probability in self._link(*ends).losses:
-            if uniform(*key, number) < probability:
-                return True
-        return False
+    def get_losses(self, source: int, dest: int) -> list[tuple[int, float]]:
+        """Return the random stream and the probability of each ``MessageLoss`` on a link."""
+        return self._link(source, dest).losses
 
     def _link(self, source: int, dest: int) -> _Link:
         link = self._links.get((source, dest))
@@ -347,7 +345,7 @@ class FaultPlan:
                 back = fault.both and _matches(fault, dest, source)
                 if back or _matches(fault, source, dest):
                     who = (min(ends), max(ends)) if fault.both else ends
-                    link.losses.append(((self._seed, "loss", index, *who), fault.probability))
+                    link.losses.append((hash_key(self._seed, "loss", index, *who), fault.probability))
             elif isinstance(fault, LinkDown):
                 named = (fault.source, fault.dest)
                 if ends == named or (fault.both and ends == named[::-1]):
@@ -364,7 +362,7 @@ class FaultPlan:
 class _Link(NamedTuple):
     """Faults that apply to messages from one rank to another."""
 
-    losses: list[tuple[tuple[object, ...], float]]
+    losses: list[tuple[int, float]]
     down: list[Periods | _Once]
     cuts: set[_Union]
     slow: list[tuple[float, Periods | _Once]]
@@ -417,6 +415,11 @@ def _product(slow: Sequence[tuple[float, Periods | _Once]], time: float) -> tupl
 
 def _matches(fault: MessageLoss | RandomLinkDown | SlowLink, source: int, dest: int) -> bool:
     return fault.source in (None, source) and fault.dest in (None, dest)
+
+
+def draw_loss(stream: Any, probability: Any, number: Any) -> Any:
+    """Return whether a link loses its message ``number``; for ints, or for arrays of uint64."""
+    return to_uniform(splitmix(stream, number)) < probability
 
 
 def make_gap(fault: Crash | RandomCrashes, start: float) -> Gap:

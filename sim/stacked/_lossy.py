@@ -7,9 +7,9 @@ That is possible because such a loss depends on the link and the message's numbe
 from __future__ import annotations
 
 import copy
-from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -17,8 +17,9 @@ from dectool.communicator.altered._operations import UNCHANGED
 from dectool.communicator.arrays._packing import Buffer, Layout, row_bytes
 from dectool.communicator.operations import Started
 from dectool.sim.faults._account import Account
-from dectool.sim.faults._plan import LOST_AT_RANDOM, FaultPlan
+from dectool.sim.faults._plan import LOST_AT_RANDOM, FaultPlan, draw_loss
 from dectool.sim.stacked._by_rows import ByRows, average_rows, done
+from dectool.sim.stacked._clocks import MessageEdges
 from dectool.sim.stacked._plan import StackedPlan
 
 if TYPE_CHECKING:
@@ -47,20 +48,21 @@ class LossyRows:
         faults: A plan that has only ``MessageLoss``.
         detection: Time after which a receiver knows that a message is lost [s].
         refuse: Ends the run, given the reason: any other operation or policy.
-
-    Attributes:
-        account: The lost messages.
     """
 
     def __init__(
         self, rows: ByRows, faults: FaultPlan, detection: float, refuse: Callable[[str], NoReturn]
     ) -> None:
-        self.account = Account()
         self._rows = rows
         self._faults = faults
         self._detection = detection
         self._refuse = refuse
-        self._sent: Counter[tuple[int, int]] = Counter()
+        # The three tables have a column for each link that was used, and room for more.
+        self._links: dict[tuple[int, int], int] = {}
+        self._counts = np.zeros((3, 0), np.uint64)  # messages sent, messages lost, bytes lost
+        self._streams = np.zeros((0, 0), np.uint64)  # a row for each fault of a link
+        self._probabilities = np.zeros((0, 0))
+        self._columns: WeakKeyDictionary[MessageEdges, NDArray[np.intp]] = WeakKeyDictionary()
 
     def __getattr__(self, name: str) -> Any:
         if name in _UNCHANGED:
@@ -68,6 +70,15 @@ class LossyRows:
         if name.startswith("_"):
             raise AttributeError(name)
         self._refuse(f"uses {name} while messages are lost")
+
+    @property
+    def account(self) -> Account:
+        """The lost messages."""
+        account = Account()
+        for link, count, nbytes in zip(self._links, *self._counts[1:].tolist(), strict=False):
+            if count:
+                account.lose(*link, LOST_AT_RANDOM, nbytes, count)
+        return account
 
     @property
     def missing(self) -> str:
@@ -105,7 +116,7 @@ class LossyRows:
         lost, times = self._exchange(buffers, plan)
         matrix = copy.copy(plan.matrix)
         matrix.indices = matrix.indices.copy()
-        matrix.indices[np.flatnonzero(plan._off_diagonal)[lost]] = plan.edges.targets[lost]
+        matrix.indices[plan._off_diagonal.nonzero()[0][lost]] = plan.edges.targets[lost]
         return done(average_rows(buffers, layout, StackedPlan(matrix)), times)
 
     def start_gather(
@@ -122,14 +133,36 @@ class LossyRows:
 
     def _exchange(
         self, buffers: Sequence[Buffer], plan: StackedPlan
-    ) -> tuple[NDArray[np.bool_], Any]:
-        """Send the rows; return which messages are lost, and when each rank knows of all."""
+    ) -> tuple[NDArray[np.intp], Any]:
+        """Send the rows; return the edges whose message is lost, and when each rank knows of all."""
         self._rows.check_rows(buffers, self._rows.size, "ranks")
         edges, nbytes = plan.edges, row_bytes(buffers)
-        links = list(zip(edges.sources.tolist(), edges.targets.tolist(), strict=True))
-        lost = np.array([self._faults.loses(link, self._sent[link]) for link in links], bool)
-        self._sent.update(links)
-        for index in np.flatnonzero(lost):
-            self.account.lose(*links[index], LOST_AT_RANDOM, nbytes)
-        delays = lost * self._detection if lost.any() else None
+        if (links := self._columns.get(edges)) is None:
+            links = self._columns[edges] = self._find_columns(edges)
+        sent, lost_messages, lost_bytes = self._counts
+        numbers = sent[links]
+        draws = draw_loss(self._streams.take(links, 1), self._probabilities.take(links, 1), numbers)
+        is_lost = draws.any(axis=0)
+        (lost,) = is_lost.nonzero()
+        sent[links] = numbers + 1
+        lost_messages[links[lost]] += 1
+        lost_bytes[links[lost]] += nbytes
+        delays = is_lost * self._detection if self._detection and len(lost) else None
         return lost, self._rows.clock.clocks.exchange(edges, nbytes, delays)
+
+    def _find_columns(self, edges: MessageEdges) -> NDArray[np.intp]:
+        """Return the column of each edge in the tables, to which new links are added."""
+        links = [*zip(edges.sources.tolist(), edges.targets.tolist(), strict=True)]
+        for link in [link for link in links if link not in self._links]:
+            column = self._links[link] = len(self._links)
+            losses = self._faults.get_losses(*link)
+            rows, columns = self._streams.shape
+            if len(losses) > rows or column == columns:
+                wider = max(columns, len(links)) if column == columns else 0
+                added = (0, max(len(losses) - rows, 0)), (0, wider)
+                self._counts = np.pad(self._counts, ((0, 0), (0, wider)))
+                self._streams = np.pad(self._streams, added)
+                self._probabilities = np.pad(self._probabilities, added)
+            for row, loss in enumerate(losses):
+                self._streams[row, column], self._probabilities[row, column] = loss
+        return np.array([self._links[link] for link in links], np.intp)
