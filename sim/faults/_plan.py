@@ -345,7 +345,9 @@ class FaultPlan:
                 back = fault.both and _matches(fault, dest, source)
                 if back or _matches(fault, source, dest):
                     who = (min(ends), max(ends)) if fault.both else ends
-                    link.losses.append((hash_key(self._seed, "loss", index, *who), fault.probability))
+                    link.losses.append(
+                        (hash_key(self._seed, "loss", index, *who), fault.probability)
+                    )
             elif isinstance(fault, LinkDown):
                 named = (fault.source, fault.dest)
                 if ends == named or (fault.both and ends == named[::-1]):

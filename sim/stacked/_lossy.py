@@ -15,7 +15,7 @@ import numpy as np
 
 from dectool.communicator.altered._operations import UNCHANGED
 from dectool.communicator.arrays._packing import Buffer, Layout, row_bytes
-from dectool.communicator.operations import Started
+from dectool.communicator.operations import Operations, Started
 from dectool.sim.faults._account import Account
 from dectool.sim.faults._plan import LOST_AT_RANDOM, FaultPlan, draw_loss
 from dectool.sim.stacked._by_rows import ByRows, average_rows, done
@@ -98,6 +98,8 @@ class LossyRows:
             self._refuse("has another policy for lost messages")
         return plan
 
+    _laplacian = Operations._laplacian
+
     def average_value(self, x: Any, plan: StackedPlan) -> None:
         """Decline the shortcut, which loses nothing."""
 
@@ -134,7 +136,7 @@ class LossyRows:
     def _exchange(
         self, buffers: Sequence[Buffer], plan: StackedPlan
     ) -> tuple[NDArray[np.intp], Any]:
-        """Send the rows; return the edges whose message is lost, and when each rank knows of all."""
+        """Send the rows; return the edges that lose theirs, and when each rank knows of all."""
         self._rows.check_rows(buffers, self._rows.size, "ranks")
         edges, nbytes = plan.edges, row_bytes(buffers)
         if (links := self._columns.get(edges)) is None:

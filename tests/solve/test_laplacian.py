@@ -1,5 +1,6 @@
 """``comm.laplacian`` in runs: its values, its costs, and lost messages."""
 
+import tracemalloc
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,6 +11,7 @@ import dectool
 from dectool import compression, sim, topology
 from dectool.algorithms import Algorithm, State
 from dectool.errors import ArgumentTypeError, MessageLostError
+from dectool.sim.stacked import _plan
 from tests.solving import same_bits, same_records
 
 N = 6
@@ -120,3 +122,33 @@ def test_the_terms_of_lost_messages_are_omitted():
     history = dectool.solve(Consensus(), **lossy)
     np.testing.assert_allclose(history.x, dectool.solve(Consensus(by_hand), **lossy).x, atol=1e-14)
     assert not np.allclose(history.x, dectool.solve(Consensus(), **options).x)
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "complex64"])
+@pytest.mark.parametrize("graph", [GRID, topology.star(9), FROM_ROOT, NO_EDGES])
+@pytest.mark.parametrize("compressor", [None, compression.TopK(0.5)])
+def test_tiles_keep_the_bits_of_the_simulator(graph, dtype, compressor, monkeypatch):
+    monkeypatch.setattr(_plan, "_TILE_BYTES", 256)
+    x = np.random.default_rng(0).normal(size=(graph.size, 37)).astype(dtype)
+    x[:, 0], x[0, 0], x[1, 1] = -0.0, 0.0, np.inf
+
+    def program(comm):
+        return comm.laplacian(x[comm.rank], compressor=None if "c" in dtype else compressor)
+
+    stacked, each = (dectool.run(program, topology=graph, backend=b) for b in ("stacked", "sim"))
+    assert np.stack(stacked.values).tobytes() == np.stack(each.values).tobytes()
+    assert (stacked.messages, stacked.bytes) == (each.messages, each.bytes)
+
+
+@pytest.mark.parametrize("graph", [topology.torus(8, 8), topology.star(64)])
+def test_it_holds_little_besides_its_result(graph):
+    x = np.ones((64, 10_000))
+
+    def program(comm):
+        tracemalloc.start()
+        comm.laplacian(x)
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+        assert peak < 1.25 * x.nbytes
+
+    dectool.run(program, topology=graph, backend="stacked")

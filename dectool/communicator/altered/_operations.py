@@ -18,7 +18,14 @@ from dectool.communicator.altered._receipts import AlteredReceipt, LazyBuffers, 
 from dectool.communicator.altered._reductions import Combine, Value
 from dectool.communicator.altered._store import AlteredStore
 from dectool.communicator.arrays._packing import Buffer, Layout, Message, own, row, stack
-from dectool.communicator.operations import ByMessages, Channel, NeighborPlan, Pending, Started
+from dectool.communicator.operations import (
+    ByMessages,
+    Channel,
+    NeighborPlan,
+    Operations,
+    Pending,
+    Started,
+)
 from dectool.errors import UnsupportedOperation
 
 if TYPE_CHECKING:
@@ -45,6 +52,8 @@ class Altered:
 
     honest: Any
     alteration: Alteration
+
+    _laplacian = Operations._laplacian
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self.honest, name, value)

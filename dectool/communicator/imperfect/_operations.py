@@ -14,6 +14,7 @@ from dectool.communicator.altered._access import unaltered
 from dectool.communicator.arrays._arrays import BFLOAT16
 from dectool.communicator.arrays._packing import Layout, own as copy_buffers, pack
 from dectool.communicator.imperfect._inbox import InBlocks, Inbox, Rings
+from dectool.communicator.operations import Operations
 from dectool.communicator.operations._plans import kept_plan
 from dectool.errors import UnsupportedOperation
 from dectool.topology import Topology
@@ -222,6 +223,8 @@ class ImperfectOperations:
     def mix(self, edges: _Value, layout: Layout, plan: _Plan, own: _Value | None) -> _Value:
         """Return the weighted sums of edge rows."""
         return self._bare.mix(edges, layout, plan.honest, own)
+
+    _laplacian = Operations._laplacian
 
     def _sum_differences(self, edges: _Value, layout: Layout, plan: _Plan, own: _Value) -> _Value:
         return self._bare._sum_differences(edges, layout, plan.honest, own)
