@@ -45,9 +45,13 @@ def norm(x: Array) -> Array:
         scale = np.maximum(np.abs(x).max(axis=1, keepdims=True), np.finfo(x.dtype).tiny)
         lengths: Array = scale * np.linalg.norm(x / scale, axis=1, keepdims=True)
         return lengths.clip(max=np.finfo(x.dtype).max)
-    unit = units(x)
-    total = row_sums(x, unit, square=True)
+    unit = np.ones((len(x), 1))
     with np.errstate(all="ignore"):
+        total = row_sums(x, unit, square=True)
+        # Sums in this range prove that every unit is 1, which saves a pass over x.
+        is_plain = total.min(initial=1) > 2.0**-880 and total.max(initial=1) < 2.0**959
+        if not is_plain and ((unit := units(x)) != 1).any():
+            total = row_sums(x, unit, square=True)
         return _clamp(np.sqrt(total) / unit, x)
 
 
@@ -58,10 +62,10 @@ def largest(x: Array) -> Array:
 
 
 def _clamp(value: Array, x: Array) -> Array:
-    most = np.finfo(x.dtype).max
+    kept = np.minimum(value, np.finfo(x.dtype).max)
     # A non-finite result is either overflow, which is clipped, or comes from non-finite input.
-    finite = np.isfinite(_largest(x)) if not np.isfinite(value).all() else np.True_
-    kept = np.where(finite, np.minimum(value, most), np.nan)
+    if not np.isfinite(value).all():
+        kept = np.where(np.isfinite(_largest(x)), kept, np.nan)
     return kept.astype(x.dtype)
 
 

@@ -41,7 +41,7 @@ def real_kind(x: Array) -> int:
     Raises:
         TypeError: The array has another dtype.
     """
-    kind = KINDS.get(x.dtype.name, 2)
+    kind = KINDS.get(x.dtype.type.__name__, 2)  # dtype.name takes longer than a small kernel
     if kind > 1:
         raise TypeError(f"the kernels support float32 and float64, not {x.dtype.name}")
     return kind
