@@ -5,3 +5,5 @@
 ``_adjoints.py`` has the backward passes, and ``_weights.py`` the averages whose weights require
 grad. Both call public operations, which are timed, counted and differentiable in turn.
 """
+
+__all__: list[str] = []

@@ -3,3 +3,5 @@
 Every message is really sent, at once, and its receiver decides when it counts (``_inbox.py``). The
 same lines serve the edges of one rank and those of all, so every backend gives the same bits.
 """
+
+__all__: list[str] = []
