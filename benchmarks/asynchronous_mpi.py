@@ -1,7 +1,7 @@
 """Steps of the manual's asynchronous classes on four MPI processes, against the simulator's.
 
 The classes are read from the page. Ranks sleep for their gradients, one of them ten times as long
-as the fastest. The real time of a run with a network includes tracing its first gradient.
+as the fastest. The real time of a run with a network includes tracing its gradient.
 """
 
 from __future__ import annotations
