@@ -113,11 +113,12 @@ class Iteration:
     def _find_active(self) -> np.ndarray[Any, np.dtype[np.bool_]]:
         """Return a mask of the arrays that x depends on; a running average for a plot is none."""
         if "x" not in self.fields:
-            return np.ones(len(self.matrix), bool)
+            return np.ones(len(self.constant), bool)
         owners = np.repeat(np.arange(len(self.fields)), [*map(math.prod, self.fields.values())])
         is_active = owners == [*self.fields].index("x")
+        is_linked = self.matrix != 0.0
         for _ in self.fields:
-            is_active |= np.isin(owners, owners[self.matrix[is_active].any(axis=0)])
+            is_active |= np.isin(owners, owners[is_active @ is_linked])
         return np.asarray(is_active)
 
     @cached_property
@@ -434,7 +435,9 @@ def rate(
     task, start, end = resolve_setting(algorithm, problem, topology, x0, at)
 
     def on_period(schedule: Topology | Schedule) -> float:
-        found, period = probe_algorithm(algorithm, task, schedule, start, seconds=LONG, end=end)
+        found, period = probe_algorithm(
+            algorithm, task, schedule, start, seconds=LONG, end=end, may_be_sparse=True
+        )
         return Iteration.of(found, period).rate
 
     if end is not None:

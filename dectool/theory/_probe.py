@@ -33,7 +33,7 @@ from dectool.theory._operator import Matrix, Operator, check_matrix_fits
 from dectool.theory._period_map import WARM, ChangingError, PeriodMap, is_close
 from dectool.theory._rest import Rest, check_rest, find_rest
 from dectool.theory._setting import RunEnd
-from dectool.theory._split import BasisChange, choose_basis, visit
+from dectool.theory._split import WHOLE, BasisChange, choose_basis, probe_by_variable, visit
 from dectool.theory._units import find_gradient_unit, spread_units
 from dectool.topology import Schedule, Topology, as_schedule
 from dectool.topology.schedules._links import open_links
@@ -115,6 +115,7 @@ def probe_algorithm(
     seconds: float = math.inf,
     end: RunEnd | None = None,
     tests_run: bool = True,
+    may_be_sparse: bool = False,
 ) -> tuple[ProbedMap, int]:
     """Return the affine map of an algorithm, and the steps that the map covers.
 
@@ -129,6 +130,7 @@ def probe_algorithm(
             only products. Noise needs the matrix.
         end: The state at which to linearize, instead of the limit of the run from x0.
         tests_run: Whether products are tested along the run too, which needs the rate and limit.
+        may_be_sparse: Whether M is a sparse array where that is faster; not with ``within``.
 
     Raises:
         NoRateError: The step is not affine, and has no limit or no Jacobian there.
@@ -152,7 +154,7 @@ def probe_algorithm(
 
     def program(comm: Communicator) -> None:
         new_map = partial(PeriodMap, comm, algorithm, problem, schedule=schedule)
-        reader = _Reader(new_map, problem, start, noise, within, seconds, tests_run)
+        reader = _Reader(new_map, problem, start, noise, within, seconds, tests_run, may_be_sparse)
         # With too large a step size, the iterates may overflow while the weights converge.
         with np.errstate(all="ignore"):
             maps.append(reader.read(model, obstacle) if end is None else reader.read_at_rest(end))
@@ -238,6 +240,7 @@ class _Reader:
     within: bool
     seconds: float
     tests_run: bool
+    may_be_sparse: bool
 
     def read(self, model: Problem, obstacle: ArgumentError | None) -> ProbedMap:
         """Return the map, given the results of :func:`_choose_model`."""
@@ -323,8 +326,18 @@ class _Reader:
         operator = Operator(partial(period.multiply, constant), period.fields, period.period)
         if not operator[:total].is_cheap_to_build(self.seconds, choose_turn):
             return operator, constant, BasisChange(period.fields)
+
+        def apply(columns: Floats) -> Floats:
+            return period.apply_affine(columns) - constant[:, None]
+
+        ranks, dim = self.x0.shape
+        # With many ranks and few variables, blocks that separate the ranks too save more.
+        is_faster = dim > 1 and total > WHOLE and (ranks <= 8 * dim or choose_turn().U is None)
+        is_tried = self.may_be_sparse and is_faster and total % dim == 0
+        if is_tried and (matrix := probe_by_variable(apply, total, dim)) is not None:
+            return matrix, constant, BasisChange(period.fields)
         check_matrix_fits(total)
-        return period.apply_affine(np.eye(total)) - constant[:, None], constant, choose_turn()
+        return apply(np.eye(total)), constant, choose_turn()
 
     def read_at_rest(self, end: RunEnd | None = None) -> ProbedMap:
         """Return the linearization of a step at the limit of its run, or at the end of a run."""

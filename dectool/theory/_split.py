@@ -10,11 +10,12 @@ gets larger blocks.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import final
+from typing import Any, final
 
 import numpy as np
+from scipy import sparse
 
 from dectool._utils._warnings import warn
 from dectool.problems import Problem, Quadratic
@@ -120,24 +121,52 @@ def choose_basis(
     return BasisChange(fields, U, V if np.count_nonzero(V) > len(V) else None)
 
 
-def find_blocks(matrix: Floats) -> list[Ints]:
-    """Return the indices of each block of a matrix, which need not be contiguous."""
-    if len(matrix) <= WHOLE:
+def probe_by_variable(apply: Callable[[Floats], Floats], size: int, dim: int) -> Any:
+    """Return the sparse matrix of a linear map, or ``None`` if the map couples variables.
+
+    If it does not, one column of unit states probes all ``dim`` variables at once.
+
+    Args:
+        apply: Returns the product with columns of shape (size, B).
+        size: The length of a state, in which entry k belongs to variable k mod ``dim``.
+        dim: The number of variables.
+    """
+    # Any two variables differ in a bit, so one of these states has the first and lacks the second.
+    bits = ((np.arange(size)[:, None] % dim) >> np.arange(dim.bit_length())) & 1
+    is_zero = np.hstack([bits == 0, bits == 1])
+    # Large states make the rounding error of an affine map's constant negligible.
+    response = abs(apply(np.random.default_rng(0).normal(0.0, 1e6, is_zero.shape) * ~is_zero))
+    if not response[is_zero].max() <= _NOISE * response.max():
+        return None
+    found = sparse.coo_array(apply(np.eye(size // dim).repeat(dim, axis=0)))
+    columns = found.col * dim + found.row % dim
+    return sparse.csr_array((found.data, (found.row, columns)), shape=(size, size))
+
+
+def find_blocks(matrix: Any) -> list[Ints]:
+    """Return the indices, not always contiguous, of each block of a dense or sparse matrix."""
+    if matrix.shape[0] <= WHOLE:
         return [np.arange(len(matrix))]
-    from scipy import sparse
     from scipy.sparse.csgraph import connected_components
 
-    linked = np.abs(matrix) > _NOISE * float(np.abs(matrix).max(initial=0.0))
-    count, member = connected_components(sparse.csr_array(linked.astype(np.int8)), directed=False)
+    sizes = abs(matrix)
+    linked = sparse.csr_array(sizes > _NOISE * sizes.max())
+    count, member = connected_components(linked, directed=False)
     order = np.argsort(member, kind="stable")
     return np.split(order, np.cumsum(np.bincount(member, minlength=count))[:-1])
 
 
-def diagonal_blocks(matrix: Floats, turn: BasisChange | None) -> list[tuple[Ints, Floats]]:
-    """Return the indices and entries of each block of a matrix, in the basis ``turn``."""
+def diagonal_blocks(matrix: Any, turn: BasisChange | None) -> list[tuple[Ints, Floats]]:
+    """Return the indices and entries of each block of a matrix, in the basis ``turn``.
+
+    The matrix may be sparse if ``turn`` changes nothing; the blocks are dense.
+    """
     if turn is not None:
         matrix = turn.into(turn.into(matrix).T).T
     parts = find_blocks(matrix)
+    if sparse.issparse(matrix):
+        rows = sparse.csr_array(matrix)
+        return [(part, rows[part][:, part].toarray()) for part in parts]
     if len(parts) == 1:
         return [(parts[0], matrix)]
     return [(part, matrix[np.ix_(part, part)]) for part in parts]

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from dataclasses import dataclass
+
 import numpy as np
 import pytest
 
 from dectool import algorithms, problems, theory, topology
+from dectool.algorithms import State
 from dectool.theory import _split, _stability
 
 N, D = 8, 5
@@ -71,3 +75,45 @@ def test_what_takes_minutes_says_so_first():
     with pytest.warns(RuntimeWarning, match=r" 5000 x 5000 block, .* about 8 minutes"):
         _split.warn_if_slow(5000)
     _split.warn_if_slow(1000)
+
+
+@dataclass(frozen=True)
+class Coupled(algorithms.Algorithm):
+    """Descent in which one variable leaks into another, with an array that x does not depend on."""
+
+    leak: float
+
+    def init(self, comm, x, grad):
+        return State(x=x, mean=x)
+
+    def step(self, comm, s, grad):
+        exchange = np.zeros((24, 24))
+        exchange[[3, 19], [19, 3]] = self.leak
+        x = comm.neighbor_allreduce(s.x) - 0.1 * grad(s.x) + s.x @ exchange
+        return State(x=x, mean=0.999 * s.mean + 0.001 * x)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "scale"),
+    [
+        (EXTRA, 1.0),
+        (algorithms.DIGing(lr=2e-8), 1e6),
+        (algorithms.PushDIGing(lr=0.02), 1.0),
+        (Coupled(0.0), 1.0),
+        (Coupled(0.3), 1.0),
+    ],
+)
+def test_rate_of_many_variables_is_that_of_the_dense_matrix(algorithm, scale):
+    h, b = scale * np.random.default_rng(0).uniform(1.0, 9.0, (2, N, 24))
+    setting = algorithm, problems.Quadratic(h=h, b=b), topology.star(N)
+    assert theory.rate(*setting) == pytest.approx(theory.iteration(*setting).rate, abs=1e-10)
+
+
+def test_rate_on_a_diagonal_quadratic_needs_no_dense_matrix():
+    h = np.random.default_rng(0).uniform(1.0, 9.0, (N, 60))
+    theory.rate(EXTRA, QUADRATICS["diagonal"][0], RING)
+    tracemalloc.start()
+    theory.rate(EXTRA, problems.Quadratic(h=h, b=1e4 * h), RING)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 8 * (4 * h.size) ** 2 / 2
