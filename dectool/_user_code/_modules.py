@@ -216,12 +216,10 @@ def _own_modules(among: Collection[str] | None = None) -> Iterator[tuple[str, Mo
     Python's modules, installed packages, dectool and ``__main__`` are left out. Those with a spec
     are added to ``_installed_modules``, so that later calls need not inspect them.
     """
-    modules = dict(sys.modules)
-    if among is not None:
-        modules = {name: modules[name] for name in sorted(among) if name in modules}
-    for name, module in modules.items():
+    named = dict(sys.modules) if among is None else {n: sys.modules.get(n) for n in sorted(among)}
+    for name, module in named.items():
         # Inspecting every module would take ten times as long, as most are not in the CPU cache.
-        if _installed_modules.get(name) is module:
+        if module is None or _installed_modules.get(name) is module:
             continue
         spec = module.__dict__.get("__spec__") if type(module) is ModuleType else None
         if spec is None:

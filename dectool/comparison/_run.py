@@ -250,12 +250,12 @@ def window(run: Run, metric: str) -> int:
     return max(1, int(np.count_nonzero(~np.isnan((run.records or {})[metric]))) // _WINDOWS)
 
 
-def curve(run: Run, metric: str) -> dict[str, Any]:
-    """Return the records that have a metric; a training loss as its trailing mean."""
+def curve(run: Run, metric: str, *, is_alone: bool = False) -> dict[str, Any]:
+    """Return the records that have a metric, or it alone; a training loss as its trailing mean."""
     if not run.records or metric not in run.records:
         return {name: np.empty(0) for name in (*COSTS, metric)}
     logged = ~np.isnan(run.records[metric])
-    numbers = select_numbers(run.records)
+    numbers = select_numbers({metric: run.records[metric]} if is_alone else run.records)
     records = {name: np.asarray(column)[logged] for name, column in numbers.items()}
     if (width := window(run, metric)) > 1:
         count = len(records[metric])
@@ -266,7 +266,7 @@ def curve(run: Run, metric: str) -> dict[str, Any]:
 
 def final(run: Run, metric: str) -> float:
     """Return the last value of a metric's :func:`curve`; NaN if it has none."""
-    values = curve(run, metric)[metric]
+    values = curve(run, metric, is_alone=True)[metric]
     return values[-1].item() if len(values) else math.nan
 
 
@@ -342,7 +342,8 @@ def from_json(value: Any) -> Any:
             return flat.reshape(value["shape"]).copy()
         return {name: from_json(part) for name, part in value.items()}
     if isinstance(value, list):
-        return np.array([from_json(part) for part in value])
+        is_flat = {dict, list}.isdisjoint(map(type, value))
+        return np.array(value if is_flat else [from_json(part) for part in value])
     return value
 
 

@@ -16,7 +16,8 @@ import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool._experiments.studies import _earlier_runs, _execution, _storage, _versions
 from dectool._user_code import _modules
-from dectool._user_code.hashing._fingerprint import fingerprint
+from dectool._user_code.hashing import _hashing
+from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
 from dectool._user_code.hashing._hashing import Hasher
 
 SOURCE = """
@@ -152,7 +153,7 @@ def test_an_earlier_run_of_training_is_reused_on_request(tmp_path, monkeypatch, 
     pytest.importorskip("torch")
     monkeypatch.setenv("DECTOOL_REUSE_OLD_RUNS", "1")
 
-    def store_instead(root, trial):
+    def store_instead(root, trial, known):
         """Store the run as that version did; the key of a function depends on Python's."""
         directory = str(Path.cwd()) if version == "0.4.0" else None
         hasher = Hasher(partial(_earlier_runs._list_parts, version[:3]), directory)
@@ -161,7 +162,7 @@ def test_an_earlier_run_of_training_is_reused_on_request(tmp_path, monkeypatch, 
         records = {"step": [1], "time": [1.0], "bytes": [0], "exposed": [0.0], "loss": [7.0]}
         key = hasher.digest((version, trial.job)).hex()[:12]
         store_earlier(tmp_path, f"{name}-{key}", {"records": records})
-        return _storage.find_place(root, trial)
+        return _storage.find_place(root, trial, known)
 
     monkeypatch.setattr(_execution, "find_place", store_instead)
     options = {"n": 2, "seeds": 1, "steps": 1, "equal": "steps", "processes": 1}
@@ -192,3 +193,32 @@ def test_definitions_have_the_keys_of_version_0_7_in_any_package():
     changed_function = _modules._FunctionSpec(b"", "f", None, None)
     keys = [fingerprint(one)[:12] for one in (dectool.plan, dectool.calibrate, changed_function)]
     assert keys == ["170b879bfb48", "5a5afe038d6e", "b4420bff4492"]
+
+
+def read_scale(name):
+    return getattr(read_scale, name)
+
+
+def test_a_key_is_the_same_with_parts_that_were_hashed_before(monkeypatch):
+    monkeypatch.setattr(read_scale, "scale", 2.0, raising=False)
+    inner = []
+    inner.append(cyclic := [inner])
+    for part in (topology.ring(4), ["scale"], [read_scale], cyclic):
+        job = [inner, read_scale if part == ["scale"] else "scale", part]
+        assert Fingerprint(job, parts=[Fingerprint(part)]).key == fingerprint(job)
+
+
+def test_a_study_that_is_read_again_hashes_its_problem_for_all_runs_at_once(tmp_path, monkeypatch):
+    problem, list_parts, reads = problems.Quadratic.random(4, 2), _hashing.list_parts, []
+
+    def count_reads(lrs):
+        options = {"sweep": {"lr": lrs}, "steps": 2, "processes": 1, "directory": tmp_path}
+        for _ in range(2):
+            reads.clear()
+            dectool.compare([algorithms.DGD(0.1)], problem, **options)
+        return sum(reads)
+
+    monkeypatch.setattr(
+        _hashing, "list_parts", lambda value: reads.append(value is problem) or list_parts(value)
+    )
+    assert count_reads([0.01, 0.02]) == count_reads([0.01, 0.02, 0.03, 0.04]) > 0

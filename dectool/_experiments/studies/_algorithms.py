@@ -213,7 +213,10 @@ def _solve_all(
         key = name_group(*solved, final)
         group = None if key is None else Group(key, solve_group)
         named_run = dataclasses.replace(run, stop=stop)
-        trials.append(Trial(named_run, job, group=group, optima=optima.get(id(solved[1]), "")))
+        shared = solved[1], final["topology"]
+        trials.append(
+            Trial(named_run, job, group=group, optima=optima.get(id(solved[1]), ""), shared=shared)
+        )
     by_seed = {seed: instance for (_, seed), instance in problems.items()}
     kinds = {"algorithms": algorithms, **places, "problems": by_seed}
     parts = {f"{kind}[{k!r}]": part for kind, many in kinds.items() for k, part in many.items()}

@@ -138,7 +138,8 @@ class Execution:
 
     def find_places(self, trials: Sequence[Trial]) -> list[Path | None]:
         """Return the directory of each trial, if runs are stored."""
-        return [self._root and find_place(self._root, trial) for trial in trials]
+        find = partial(find_place, known={})
+        return [self._root and find(self._root, trial) for trial in trials]
 
     def find_stored(self, trials: Sequence[Trial], places: Sequence[Path | None]) -> list[Stored]:
         """Return what the directory has of each trial."""

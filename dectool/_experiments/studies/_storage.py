@@ -120,12 +120,15 @@ def lock_directory(root: Path, *, is_shared: bool = False) -> Iterator[Path]:
         yield root
 
 
-def find_place(root: Path, trial: Trial) -> Path:
+def find_place(root: Path, trial: Trial, known: dict[int, Fingerprint]) -> Path:
     """Return a run's directory, named by its label and the key of its code and settings.
 
-    Paths in the key are relative to the working directory.
+    Paths in the key are relative to the working directory. ``known`` collects the fingerprints of
+    what trials share, by id.
     """
-    key = fingerprint(trial.job, os.getcwd())[:_KEY]
+    here = os.getcwd()
+    known |= {id(part): Fingerprint(part, here) for part in trial.shared if id(part) not in known}
+    key = Fingerprint(trial.job, here, parts=[known[id(part)] for part in trial.shared]).key[:_KEY]
     place = root / f"{_name(trial.run, trial.detail)}-{key}"
     old = locate_old_run(place)
     return old if reuses_old_runs() and exists(old) else place

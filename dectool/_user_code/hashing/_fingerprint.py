@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, final
 
@@ -54,6 +54,8 @@ class Fingerprint:
         root: Paths below this directory count relative to it.
         reads_arrays: Whether the contents of arrays count; only the keys need them.
         reads_generators: Whether the states of random generators count.
+        parts: Fingerprints of parts of the value, with the same root. A part without code of the
+            user's is not read again; the keys are the same, but other attributes leave it out.
 
     Attributes:
         key: See :func:`fingerprint`.
@@ -75,6 +77,7 @@ class Fingerprint:
         *,
         reads_arrays: bool = True,
         reads_generators: bool = True,
+        parts: Iterable[Fingerprint] = (),
     ) -> None:
         self.functions: list[FunctionType] = []
         self.variables: dict[Variable, Any] = {}
@@ -84,9 +87,13 @@ class Fingerprint:
         self.generators: list[Any] = []
         self._modules: dict[str, ModuleType] = {}
         self._names: set[str] = set()
+        self._reusable: dict[int, tuple[Any, bytes]] = {}
         self._reads_arrays = reads_arrays
         self._reads_generators = reads_generators
         hasher = Hasher(self._list_parts, root)
+        for known in parts:
+            hasher.known |= known._reusable
+            self._names |= known._names
         self.earlier_key = hasher.digest(value).hex()
         # dectool's own wrapper may pickle a function as its path and its earlier key.
         for part, _ in list(hasher.known.values()):
@@ -107,6 +114,9 @@ class Fingerprint:
             hasher.digest(sys.modules[module])
         self.variables |= self._find_named()
         self.changes = changes(set(), among=self.list_modules())
+        # What the user's code adds to a key depends on the rest of the value.
+        if not (self.functions or self._modules or hasher.has_cycle):
+            self._reusable[id(value)] = value, hasher.digest(value)
 
     def list_modules(self) -> set[str]:
         """Return the names of the user's modules that the value depends on."""

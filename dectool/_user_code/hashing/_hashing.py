@@ -65,23 +65,26 @@ class Hasher:
     Attributes:
         known: The objects that it has met, with their hashes, by id. They are kept, so that no id
             is used again.
+        has_cycle: Whether an object contains itself, so that its hash depends on the way to it.
     """
 
     def __init__(self, list_parts: Callable[[Any], Iterator[Any]], root: str | None) -> None:
         self.known: dict[int, tuple[Any, bytes]] = {}
+        self.has_cycle = False
         self._list_parts = list_parts
         self._root = root
         self._open: set[int] = set()
 
     def digest(self, value: Any) -> bytes:
         """Return the hash of a value."""
-        if self._root is not None and isinstance(value, str | PurePath):
+        if self._root is not None and isinstance(value, (str, PurePath)):
             value = move_path(str(value), self._root, "<root>")
         if type(value) in _PLAIN:
             return hashlib.sha256(value if type(value) is bytes else ascii(value).encode()).digest()
         if type(value) is Pieces:
             return self._digest_pieces(value)
         if id(value) in self._open:
+            self.has_cycle = True
             return b"cycle"
         if id(value) not in self.known:
             self._open.add(id(value))
