@@ -67,9 +67,10 @@ def send_rounds(feature: Feature, size: tuple[Any, ...], pipe: Connection) -> No
 
 
 def receive(pipe: Connection, process: psutil.Process) -> Iterator[float]:
-    """Yield what a process sends, and kill it if it computes for too long in between."""
+    """Yield the measurements of a process, and kill it if it computes for too long in between."""
     # A timer inside the process would make its CPU clock advance in ticks of milliseconds.
     with suppress(EOFError):
+        pipe.recv()  # the inputs may take any time
         while True:
             deadline = sum(process.cpu_times()[:2]) + LIMIT
             while not pipe.poll(0.1):
@@ -86,7 +87,7 @@ def measure_row(feature: Feature, size: tuple[Any, ...]) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         process.start()
         writer.close()
-        found = [*receive(reader, psutil.Process(process.pid))][1:]
+        found = [*receive(reader, psutil.Process(process.pid))]
         process.join()
     if not found or process.exitcode not in (0, -signal.SIGKILL):
         return {}

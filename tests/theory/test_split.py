@@ -100,7 +100,7 @@ class Coupled(algorithms.Algorithm):
         (algorithms.DIGing(lr=2e-8), 1e6),
         (algorithms.PushDIGing(lr=0.02), 1.0),
         (Coupled(0.0), 1.0),
-        (Coupled(0.3), 1.0),
+        (Coupled(0.9), 1.0),
     ],
 )
 def test_rate_of_many_variables_is_that_of_the_dense_matrix(algorithm, scale):
