@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 import dectool
 from dectool import algorithms, problems
 from dectool.errors import ArgumentError
-from dectool.problems.torch import _copies
+from dectool.problems.torch import _copies, _record
 from dectool.problems.torch._record import trace
 from tests.problems import models
 from tests.problems.models import INPUTS, LABELS
@@ -110,7 +110,7 @@ def test_a_trace_with_other_bits_is_not_used(monkeypatch):
         return trace(lambda *own: [part * (1.0 + 1e-15) for part in function(*own)], given)
 
     monkeypatch.setattr(_copies, "_CALLS", 2 * models.N)
-    monkeypatch.setattr(_copies, "trace", trace_wrongly)
+    monkeypatch.setattr(_record, "trace", trace_wrongly)
     problem = models.create_problem(models.create_model())
     first = differentiate_batches(problem, [7])
     np.testing.assert_array_equal(differentiate_batches(problem, [7] * 3), first)

@@ -33,7 +33,7 @@ from dectool.problems.torch._forward import Findings, Forward, Loss
 from dectool.problems.torch._judging import judged_model
 from dectool.problems.torch._model import copy_trained
 from dectool.problems.torch._reader import Samples
-from dectool.problems.torch._record import trace
+from dectool.problems.torch._record import trace_verified
 from dectool.problems.torch._replica import Replica, Typical, keep_statistics, uses_batch_statistics
 from dectool.problems.torch._seeding import Seeder
 
@@ -403,7 +403,7 @@ class Copies:
                     place.copy_(part)
                 is_due = self._calls[key] >= _CALLS and key not in self._recorded
                 if is_due and into[0].isfinite().all():  # a diverged run cannot verify a trace
-                    self._recorded[key] = _trace_alike(compute, copy_samples, into)
+                    self._recorded[key] = trace_verified(compute, copy_samples, into)
                 return
         for j in range(len(into[0])):
             write_plainly(j)
@@ -465,21 +465,6 @@ class Copies:
             return _to_tensor(X.astype(self.dtype, copy=False), X).contiguous()
         # torch.from_numpy warns about read-only arrays.
         return torch.from_numpy(np.require(X, self.dtype, ["C", "W"]))
-
-
-def _trace_alike(compute: Any, copy_arguments: Any, expected: tuple[torch.Tensor, ...]) -> Any:
-    """Return the trace of a function, or None unless its replay has the ``expected`` bits.
-
-    A resumed run traces at another step than an uninterrupted one, which must not show.
-    """
-    found = [torch.empty_like(part) for part in expected]
-    try:
-        repeated = trace(compute, copy_arguments())
-        with torch.no_grad():
-            repeated(*found, *copy_arguments())
-    except Exception:  # fall back to eager execution if tracing fails
-        return None
-    return repeated if all(map(torch.equal, found, expected)) else None
 
 
 def _move_loss(loss: Any, device: torch.device) -> Any:

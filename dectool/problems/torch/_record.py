@@ -22,6 +22,25 @@ _VIEWS = {
 }
 
 
+def trace_verified(
+    function: Callable[..., Sequence[torch.Tensor]],
+    copy_arguments: Callable[[], Sequence[torch.Tensor]],
+    expected: Sequence[torch.Tensor],
+) -> Callable[..., Any] | None:
+    """Return the :func:`trace` of a function, or None unless its replay has the expected bits.
+
+    A resumed run traces at another step than an uninterrupted one, which must not show.
+    """
+    found = [torch.empty_like(part) for part in expected]
+    try:
+        repeated = trace(function, copy_arguments())
+        with torch.no_grad():
+            repeated(*found, *copy_arguments())
+    except Exception:  # fall back to eager execution if tracing fails
+        return None
+    return repeated if all(map(torch.equal, found, expected)) else None
+
+
 def trace(
     function: Callable[..., Sequence[torch.Tensor]], given: Sequence[torch.Tensor]
 ) -> Callable[..., Any]:
