@@ -30,6 +30,9 @@ _UNCHANGED = (UNCHANGED - {"pair_plan"}) | {
     "allgather", "allreduce", "broadcast", "complete", "pack_collective", "pack_resident", "site",
     "survivors", "training", "wait",
 }  # fmt: skip
+_AHEAD = 64
+"""Messages of a link that are drawn at once; a call costs as much as thousands of draws."""
+_DRAW = np.dtype([("edge", np.intp), ("stream", np.uint64), ("probability", np.float64)])
 
 
 class _Tolerant(NamedTuple):
@@ -57,11 +60,10 @@ class LossyRows:
         self._faults = faults
         self._detection = detection
         self._refuse = refuse
-        # The three tables have a column for each link that was used, and room for more.
+        # The two tables have a column for each link that was used, and room for more.
         self._links: dict[tuple[int, int], int] = {}
-        self._counts = np.zeros((3, 0), np.uint64)  # messages sent, messages lost, bytes lost
-        self._streams = np.zeros((0, 0), np.uint64)  # a row for each fault of a link
-        self._probabilities = np.zeros((0, 0))
+        self._counts = np.zeros((3, 0), np.int64)  # messages sent, messages lost, bytes lost
+        self._is_lost = np.zeros((_AHEAD, 0), bool)
         self._columns: WeakKeyDictionary[MessageEdges, NDArray[np.intp]] = WeakKeyDictionary()
 
     def __getattr__(self, name: str) -> Any:
@@ -143,8 +145,10 @@ class LossyRows:
             links = self._columns[edges] = self._find_columns(edges)
         sent, lost_messages, lost_bytes = self._counts
         numbers = sent[links]
-        draws = draw_loss(self._streams.take(links, 1), self._probabilities.take(links, 1), numbers)
-        is_lost = draws.any(axis=0)
+        turns = numbers % _AHEAD
+        if len(due := (turns == 0).nonzero()[0]):
+            self._is_lost[:, links[due]] = self._draw_ahead(edges, due, numbers[due])
+        is_lost = self._is_lost[turns, links]
         (lost,) = is_lost.nonzero()
         sent[links] = numbers + 1
         lost_messages[links[lost]] += 1
@@ -154,17 +158,20 @@ class LossyRows:
 
     def _find_columns(self, edges: MessageEdges) -> NDArray[np.intp]:
         """Return the column of each edge in the tables, to which new links are added."""
-        links = [*zip(edges.sources.tolist(), edges.targets.tolist(), strict=True)]
-        for link in [link for link in links if link not in self._links]:
-            column = self._links[link] = len(self._links)
-            losses = self._faults.get_losses(*link)
-            rows, columns = self._streams.shape
-            if len(losses) > rows or column == columns:
-                wider = max(columns, len(links)) if column == columns else 0
-                added = (0, max(len(losses) - rows, 0)), (0, wider)
-                self._counts = np.pad(self._counts, ((0, 0), (0, wider)))
-                self._streams = np.pad(self._streams, added)
-                self._probabilities = np.pad(self._probabilities, added)
-            for row, loss in enumerate(losses):
-                self._streams[row, column], self._probabilities[row, column] = loss
-        return np.array([self._links[link] for link in links], np.intp)
+        pairs = zip(edges.sources.tolist(), edges.targets.tolist(), strict=True)
+        links = [self._links.setdefault(pair, len(self._links)) for pair in pairs]
+        if len(self._links) > self._counts.shape[1]:
+            added = (0, 0), (0, len(self._links))
+            self._counts, self._is_lost = np.pad(self._counts, added), np.pad(self._is_lost, added)
+        return np.array(links, np.intp)
+
+    def _draw_ahead(self, edges: MessageEdges, due: Any, numbers: Any) -> NDArray[np.bool_]:
+        """Return which messages from ``numbers`` on the due edges lose, shape (_AHEAD, due)."""
+        ends = edges.sources[due].tolist(), edges.targets[due].tolist()
+        losses = map(self._faults.get_losses, *ends)
+        draws = np.array([(edge, *one) for edge, each in enumerate(losses) for one in each], _DRAW)
+        ahead = (numbers[draws["edge"]] + np.arange(_AHEAD)[:, None]).astype(np.uint64)
+        turns, struck = draw_loss(draws["stream"], draws["probability"], ahead).nonzero()
+        is_lost = np.zeros((_AHEAD, len(due)), bool)
+        is_lost[turns, draws["edge"][struck]] = True
+        return is_lost

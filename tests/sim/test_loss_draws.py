@@ -6,6 +6,7 @@ import dectool
 from dectool import algorithms, problems, sim, topology
 from dectool._experiments.solving import _run
 from dectool.sim.faults._plan import FaultPlan, draw_loss
+from dectool.sim.stacked import _lossy
 
 
 def test_losses_are_independent_between_links_and_messages():
@@ -18,6 +19,7 @@ def test_losses_are_independent_between_links_and_messages():
 
 
 def test_links_that_appear_late_with_more_faults_lose_what_they_lose_in_events(monkeypatch):
+    monkeypatch.setattr(_lossy, "_AHEAD", 3)
     faults = [sim.MessageLoss(0.4, source=1), sim.MessageLoss(0.5, source=1, dest=5, both=True)]
     problem = problems.Averaging(np.random.default_rng(0).normal(size=(8, 2)))
     options = {"topology": topology.one_peer_exponential(8), "faults": faults, "missing": "self"}
