@@ -5,7 +5,7 @@ earlier version; it needs a Git checkout. ``--markdown FILE`` writes the table o
 
 Each row runs in a forked process, after all imports and with one thread. Its two sides alternate,
 and the least measurement of each counts. Where both compute the same numbers, they are compared.
-A call is stopped after 3 CPU seconds, and its ratio is then a lower bound. Needs Linux.
+A call is stopped after 4 CPU seconds, and its ratio is then a lower bound. Needs Linux.
 """
 
 from __future__ import annotations

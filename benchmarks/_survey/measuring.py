@@ -26,7 +26,7 @@ from benchmarks._survey import events, operations, preparation, runs
 from benchmarks._survey.features import Feature
 
 FEATURES = [*preparation.FEATURES, *operations.FEATURES, *runs.FEATURES, *events.FEATURES]
-LIMIT = 3.0
+LIMIT = 4.0
 """A call is stopped after this time [CPU-s]."""
 ROUNDS = 5
 BUDGETS = (1.0, 0.25)
