@@ -17,6 +17,7 @@ import itertools
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 
 from dectool.communicator import Channel, Message, Pending
@@ -84,7 +85,7 @@ class WindowParts:
         self.vacancies: dict[int, _Vacancy] = {}
         self.opened_at: dict[int, float] = {}
         self._places: dict[int, int] = {}
-        self.numbers = itertools.count()
+        self.messages = 0
         self.losses = 0
         self._forget = forget
         self._left = 0
@@ -373,15 +374,16 @@ class SimStore(Store):
     ) -> list[Pending]:
         """Send the value to each destination in turn; each receipt completes on arrival there."""
         kept, window = Message(own(message.buffers), message.layout), self._window
-        numbers = [next(window.numbers) for _ in shares]
+        first = window.messages
+        window.messages += len(shares)
         if window.mass is not None:
             # Recorded together, since another rank may check the mass while these are being sent.
             values = self.decode(kept)
-            for number, (_, remote) in zip(numbers, shares, strict=True):
+            for number, (_, remote) in enumerate(shares, first):
                 window.mass.leave(number, remote, values)
         pending: list[Pending] = [
             self._send_one(kept, dest, remote, number, kept.nbytes + extra)
-            for number, (dest, remote) in zip(numbers, shares, strict=True)
+            for number, (dest, remote) in enumerate(shares, first)
         ]
         window.count()
         return pending
@@ -389,30 +391,42 @@ class SimStore(Store):
     def _send_one(
         self, message: Message, dest: int, remote: Remote, number: int, nbytes: int
     ) -> Receipt:
-        target, source, mass = self._peers[dest], self._ops.rank, self._window.mass
+        target = self._peers[dest]
         receipt = Receipt((target._state.rank, self._state.rank, self._channel), 0.0)
-
-        def come(arrival: float) -> None:
-            if target.gone is not None:
-                lost(*target.gone)
-                return
-            # Messages between the same two ranks on one window never overtake each other.
-            arrival = max(arrival, target._newest.get(source, 0.0))
-            target._newest[source] = arrival
-            target._push(Arriving(arrival, source, number, remote, [message]))
-            self._engine.complete(receipt, None, arrival)
-
-        def lost(words: str, told: float) -> None:
-            if mass is not None:
-                mass.lose(number)
-            target.slots[source].received += 1
-            if target._waiting is not None:  # a fence may wait for this count
-                self._engine.at(told, target._wake(told))
-            self._miss(receipt, words, told)
-
-        dest_rank = target._state.rank
-        self._engine.carry(self._ops.task, dest_rank, nbytes, self._channel, come, lost)
+        come = partial(self._land, target, receipt, number, remote, message)
+        lost = partial(self._lose, target, receipt, number)
+        self._engine.carry(self._ops.task, target._state.rank, nbytes, self._channel, come, lost)
         return receipt
+
+    def _land(
+        self,
+        target: SimStore,
+        receipt: Receipt,
+        number: int,
+        remote: Remote,
+        message: Message,
+        arrival: float,
+    ) -> None:
+        """Hand a write to its target, once the time of its arrival [s] is known."""
+        if target.gone is not None:
+            self._lose(target, receipt, number, *target.gone)
+            return
+        source = self._ops.rank
+        # Messages between the same two ranks on one window never overtake each other.
+        arrival = target._newest[source] = max(arrival, target._newest.get(source, 0.0))
+        target._push(Arriving(arrival, source, number, remote, [message]))
+        self._engine.complete(receipt, None, arrival)
+
+    def _lose(
+        self, target: SimStore, receipt: Receipt, number: int, words: str, told: float
+    ) -> None:
+        """Account for a write that never arrives, as this rank learns at time ``told`` [s]."""
+        if self._window.mass is not None:
+            self._window.mass.lose(number)
+        target.slots[self._ops.rank].received += 1
+        if target._waiting is not None:  # a fence may wait for this count
+            self._engine.at(told, target._wake(told))
+        self._miss(receipt, words, told)
 
     def _miss(self, receipt: Receipt, words: str, told: float) -> None:
         """Complete a receipt with a :class:`Missing`, because no message will arrive."""
@@ -485,16 +499,14 @@ class SimStore(Store):
         engine, rank = self._engine, target._state.rank
         receipt = Receipt((rank, self._state.rank, (*self._channel, *what)), 0.0)
 
-        def lost(words: str, told: float) -> None:
-            self._miss(receipt, words, told)
-
         def come(arrival: float) -> None:
             if target.gone is not None:
-                lost(*target.gone)
+                self._miss(receipt, *target.gone)
             else:
                 schedule = self._at_or_now if self._has_means else engine.at
-                schedule(arrival, lambda: answer(receipt, arrival))
+                schedule(arrival, partial(answer, receipt, arrival))
 
+        lost = partial(self._miss, receipt)
         engine.carry(self._ops.task, rank, 0, self._route(reliable), come, lost, counted)
         return receipt
 
@@ -520,8 +532,8 @@ class SimStore(Store):
             nbytes,
             at,
             self._route(reliable),
-            lambda arrival: engine.complete(receipt, content, arrival),
-            lambda words, told: to._miss(receipt, words, told),
+            partial(engine.complete, receipt, content),
+            partial(to._miss, receipt),
         )
 
     def wait(self, done: Callable[[], bool], sources: Sequence[int]) -> Missing | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, final
@@ -67,9 +66,9 @@ class ExchangeLog:
 
     def add_window(self, graph: Topology, direction: str, peers: Collection[int]) -> None:
         """Note writes to, or reads from, the windows of some peers."""
-        if self.graphs is not None:
+        if self.graphs is not None and not self.graphs.is_settled:
             self.graphs.add(graph, "window")
-        self._count_transfers(set(zip(itertools.repeat(direction), peers)))
+        self._count_transfers({(direction, peer) for peer in peers})
 
     def add_exchange(self) -> None:
         """Note point-to-point messages that one call sends and receives."""

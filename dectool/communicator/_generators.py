@@ -16,8 +16,9 @@ from dectool.communicator import process_seed
 LIBRARIES = ("random", "numpy", "torch")
 
 _MT19937_BYTES = 4 * 625
+_MOST_STATES = 512  # each simulated rank has one, of 5 kB
 _numpy_states: dict[bytes, tuple[Any, ...]] = {}
-"""The latest state of NumPy's global generator, by the memory of its bit generator."""
+"""Recent states of NumPy's global generator, by the memory of its bit generator."""
 
 
 def global_states(libraries: Iterable[str] = LIBRARIES) -> dict[str, Any]:
@@ -33,17 +34,20 @@ def global_states(libraries: Iterable[str] = LIBRARIES) -> dict[str, Any]:
 
 
 def _read_numpy_state() -> tuple[Any, ...]:
-    """Return the state of NumPy's global generator, which is slow unless it is the known one."""
-    bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
+    """Return the state of NumPy's global generator, which is slow unless it is a known one."""
+    find_bits = np.random.get_bit_generator  # type: ignore[attr-defined]
+    with find_bits().lock:  # in a simulation, this installs the generator of the running rank
+        bits = find_bits()
     memory = b""
-    if type(bits) is np.random.MT19937:
+    if isinstance(bits, np.random.MT19937):
         memory = ctypes.string_at(bits.ctypes.state_address, _MT19937_BYTES)
     if (known := _numpy_states.get(memory)) is not None:
         return known
     numpy: Any = np.random.get_state()  # noqa: NPY002 (what users' code draws from)
     _, key, position, has_normal, _ = numpy
     state = (key.tobytes(), *numpy[2:])
-    _numpy_states.clear()
+    if has_normal or len(_numpy_states) >= _MOST_STATES:
+        _numpy_states.clear()
     # A spare normal number is kept elsewhere, so drawing it would not show.
     if not has_normal and memory == key.tobytes() + np.int32(position).tobytes():
         _numpy_states[memory] = state

@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool import sim, topology
+from dectool import algorithms, problems, sim, topology
 from dectool.errors import DeadlockError, WindowError
 from dectool.sim import _window
+from dectool.sim._event_loop import EventLoop
 
 ALPHA, B = 1e-3, 1e6
 NETWORK = sim.AlphaBeta(latency=ALPHA, bandwidth=B)
@@ -331,3 +332,48 @@ def test_an_update_that_is_not_in_place_keeps_the_value():
             return win.update(inplace=False).tolist(), win.value.tolist()
 
     assert dectool.run(program, n=2).values == [([2.0], [4.0])] * 2
+
+
+def poll_and_average(comm):
+    """Read the window often between writes, and return each value with its time."""
+    seen = []
+    with comm.window(np.array([float(comm.rank)]), name="w") as win:
+        for k in range(6):
+            comm.elapse(ALPHA * ((comm.rank + k) % 3))  # ties, also with arrivals
+            with win.lock([comm.rank, peer := (comm.rank + 1) % comm.size]):
+                win.add(win.value / 2, {comm.rank: -1.0, peer: 1.0})
+            win.iadd(np.ones(1), [peer])
+            seen += [(comm.now(), win.value.item()) for _ in range(3)]
+    return seen
+
+
+@pytest.mark.parametrize("latency", [0.0, ALPHA, 0.3 * ALPHA])
+def test_a_rank_that_would_run_next_keeps_running_to_the_same_effect(monkeypatch, latency):
+    options = topology.ring(5), sim.AlphaBeta(latency=latency, bandwidth=math.inf)
+    skips, skip_to = [], EventLoop.skip_to
+    monkeypatch.setattr(EventLoop, "skip_to", lambda *a: skips.append(skip_to(*a)) or skips[-1])
+    skipping = run(poll_and_average, *options)
+    monkeypatch.setattr(EventLoop, "skip_to", lambda *a: False)
+    assert skipping.values == run(poll_and_average, *options).values
+    assert any(skips)
+
+
+class AddToOwnValue(algorithms.Algorithm):
+    asynchronous = True
+    waits = False
+
+    def init(self, comm, x, grad):
+        comm.window(x, name="w")
+        return algorithms.State(x=x)
+
+    def step(self, comm, s, grad):
+        comm.elapse(1.0 if comm.rank == 0 else 100.0)
+        comm.windows["w"].add(np.ones(2), [comm.rank])
+        return algorithms.State(x=comm.windows["w"].value)
+
+
+def test_a_rank_that_runs_alone_stops_for_each_record():
+    problem = problems.Quadratic.random(2, 2, seed=0)
+    options = {"duration": 6.0, "record_interval": 1.5, "metrics": {"own": lambda x: x[0, 0]}}
+    history = dectool.solve(AddToOwnValue(), problem, topology=PAIR, **options)
+    assert list(history["own"]) == [0, 1, 3, 4, 6]

@@ -1,5 +1,6 @@
 """Generators that are seeded together are those that NumPy seeds one by one."""
 
+import hashlib
 import pickle
 
 import numpy as np
@@ -8,6 +9,7 @@ import pytest
 import dectool
 from dectool import algorithms, compression, problems
 from dectool._utils import _seeding
+from dectool.communicator._generators import changed_since, global_states
 from dectool.communicator._random import create_streams, generator
 from dectool.compression._randomk import places_of
 from tests.solving import same_bits
@@ -30,6 +32,30 @@ def test_streams_draw_spawn_and_pickle_as_numpys(seed):
             assert rng.random() == expected.random()
             assert rng.spawn(1)[0].random() == expected.spawn(1)[0].random()
             assert pickle.dumps(rng) == pickle.dumps(expected)
+
+
+@pytest.mark.parametrize("seed", [0, np.int64(7), 2**70 + 1, 2**128])
+@pytest.mark.parametrize("number", [0, np.int64(5), 2**32 - 1, 2**32])
+def test_a_numbered_stream_has_the_key_of_its_rank_purpose_and_number(seed, number):
+    purpose = np.frombuffer(hashlib.sha256(b"noise").digest()[:8], "<u4").tolist()
+    sequence = np.random.SeedSequence(seed, spawn_key=(3, *purpose, number))
+    rng, expected = generator(seed, 3, "noise", number), np.random.default_rng(sequence)
+    assert rng.random() == expected.random()
+    assert rng.spawn(2)[1].random() == expected.spawn(2)[1].random()
+
+
+def test_each_simulated_rank_reads_its_own_global_state():
+    def program(comm):
+        before = global_states(["numpy"])
+        comm.barrier()
+        if comm.rank == 1:
+            np.random.normal()  # noqa: NPY002
+        comm.barrier()
+        return before["numpy"], bool(changed_since(before))
+
+    states, changes = zip(*dectool.run(program, n=3, backend="sim").values, strict=True)
+    assert len(set(states)) == 3
+    assert changes == (False, True, False)
 
 
 def test_random_k_decodes_many_seeds_as_it_does_one():

@@ -77,7 +77,7 @@ class Cell:
 
     def fill(self, into: np.ndarray[Any, Any], source: np.ndarray[Any, Any]) -> None:
         """Copy an array into one of the buffers."""
-        np.copyto(into, source)
+        into[...] = source
 
 
 @final
@@ -163,9 +163,9 @@ def write(cell: Cell, buffers: Sequence[Buffer], factor: float, dtypes: Sequence
 
 def copy(into: Sequence[Any], buffers: Sequence[Buffer]) -> None:
     """Copy buffers to others that belong to no cell."""
-    for target, buffer in zip(into, buffers, strict=True):
+    for k, target in enumerate(into):
         if not isinstance(target, Phantom):
-            target[...] = buffer
+            target[...] = buffers[k]
 
 
 def increase(

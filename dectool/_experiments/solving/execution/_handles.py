@@ -120,7 +120,8 @@ def _has_value(window: Window, x: Any) -> bool:
     if others:
         return False
     value: Any = read_value(window)[0] if is_on_device(first) else first
-    return np.array_equal(value, x)
+    # `array_equal` takes three times as long.
+    return value.shape == x.shape and not np.count_nonzero(value != np.asarray(x))
 
 
 def read_value(window: Window) -> tuple[Any, float]:
