@@ -62,7 +62,7 @@ def largest(x: Array) -> Array:
 
 
 def _clamp(value: Array, x: Array) -> Array:
-    kept = np.minimum(value, np.finfo(x.dtype).max)
+    kept: Array = np.minimum(value, np.finfo(x.dtype).max)
     # A non-finite result is either overflow, which is clipped, or comes from non-finite input.
     if not np.isfinite(value).all():
         kept = np.where(np.isfinite(_largest(x)), kept, np.nan)

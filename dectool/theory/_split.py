@@ -164,7 +164,7 @@ def diagonal_blocks(matrix: Any, turn: BasisChange | None) -> list[tuple[Ints, F
     if turn is not None:
         matrix = turn.into(turn.into(matrix).T).T
     parts = find_blocks(matrix)
-    if sparse.issparse(matrix):
+    if not isinstance(matrix, np.ndarray):
         rows = sparse.csr_array(matrix)
         return [(part, rows[part][:, part].toarray()) for part in parts]
     if len(parts) == 1:

@@ -77,9 +77,10 @@ class LossyRows:
     def account(self) -> Account:
         """The lost messages."""
         account = Account()
-        for link, count, nbytes in zip(self._links, *self._counts[1:].tolist(), strict=False):
+        _, counts, sizes = self._counts.tolist()
+        for (source, dest), count, nbytes in zip(self._links, counts, sizes, strict=False):
             if count:
-                account.lose(*link, LOST_AT_RANDOM, nbytes, count)
+                account.lose(source, dest, LOST_AT_RANDOM, nbytes, count)
         return account
 
     @property

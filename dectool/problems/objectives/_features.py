@@ -90,7 +90,7 @@ def features_of(matrix: Any, order: IndexArray, *, bias: bool) -> Features:
         >>> features_of(np.ones((2, 3)), np.arange(2), bias=True).shape
         (1, 2, 4)
     """
-    if sparse.issparse(matrix):
+    if not isinstance(matrix, np.ndarray):
         rows = freeze(sparse.csr_array(matrix[order], dtype=np.float64))
         if bias:
             rows = sparse.hstack([rows, sparse.csr_array(np.ones((len(order), 1)))], format="csr")
@@ -311,7 +311,7 @@ def scale_rows(rows: Any, factors: FloatArray) -> Any:
         >>> scale_rows(np.ones((2, 1)), np.array([2.0, 3.0])).tolist()
         [[2.0], [3.0]]
     """
-    if not sparse.issparse(rows):
+    if isinstance(rows, np.ndarray):
         return rows * factors[:, None]
     return _with_data(rows, rows.data * np.repeat(factors, np.diff(rows.indptr)))
 

@@ -43,7 +43,7 @@ def solve_ridge(A: Any, t: Floats, w: Floats, l2: float) -> tuple[Floats, float]
         return _solve_iteratively(scale_rows(A, np.sqrt(w)), np.sqrt(w) * t, l2, scale), scale
     if m * d * min(m, d) > _TINY and (x := _solve_normal_equations(A, t, w, l2)) is not None:
         return x, scale
-    B, b = scale_rows(A.toarray() if sparse.issparse(A) else A, np.sqrt(w)), np.sqrt(w) * t
+    B, b = scale_rows(A if isinstance(A, np.ndarray) else A.toarray(), np.sqrt(w)), np.sqrt(w) * t
     ridge = np.sqrt(l2) * np.eye(min(m, d))
     if m < d:  # The solution of least norm is x, followed by the residuals divided by sqrt(l2).
         return np.linalg.lstsq(np.hstack([B, ridge]), b)[0][:d], scale
@@ -58,7 +58,7 @@ def _solve_normal_equations(A: Any, t: Floats, w: Floats, l2: float) -> Floats |
     B, b = A if (root == 1.0).all() else scale_rows(A, root), root * t
     is_wide = B.shape[0] < B.shape[1]
     gram = B @ B.T if is_wide else B.T @ B
-    gram = gram.toarray() if sparse.issparse(gram) else gram
+    gram = gram if isinstance(gram, np.ndarray) else gram.toarray()
     gram[np.diag_indices_from(gram)] += l2
     factor, failed = dpotrf(gram.T, lower=True)
     if failed or not dpocon(factor, np.linalg.norm(gram, 1), "L")[0] > _WELL_CONDITIONED:
