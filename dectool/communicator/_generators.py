@@ -17,8 +17,8 @@ LIBRARIES = ("random", "numpy", "torch")
 
 _MT19937_BYTES = 4 * 625
 _MOST_STATES = 512  # each simulated rank has one, of 5 kB
-_numpy_states: dict[bytes, tuple[Any, ...]] = {}
-"""Recent states of NumPy's global generator, by the memory of its bit generator."""
+_numpy_states: dict[int, tuple[bytes, tuple[Any, ...]]] = {}
+"""The latest memory and state of each bit generator that was NumPy's global one, by its id."""
 
 
 def global_states(libraries: Iterable[str] = LIBRARIES) -> dict[str, Any]:
@@ -41,16 +41,17 @@ def _read_numpy_state() -> tuple[Any, ...]:
     memory = b""
     if isinstance(bits, np.random.MT19937):
         memory = ctypes.string_at(bits.ctypes.state_address, _MT19937_BYTES)
-    if (known := _numpy_states.get(memory)) is not None:
-        return known
+    if (known := _numpy_states.get(id(bits))) is not None and known[0] == memory:
+        return known[1]
+    _numpy_states.pop(id(bits), None)
     numpy: Any = np.random.get_state()  # noqa: NPY002 (what users' code draws from)
     _, key, position, has_normal, _ = numpy
     state = (key.tobytes(), *numpy[2:])
-    if has_normal or len(_numpy_states) >= _MOST_STATES:
+    if len(_numpy_states) >= _MOST_STATES:
         _numpy_states.clear()
     # A spare normal number is kept elsewhere, so drawing it would not show.
     if not has_normal and memory == key.tobytes() + np.int32(position).tobytes():
-        _numpy_states[memory] = state
+        _numpy_states[id(bits)] = memory, state
     return state
 
 
@@ -59,9 +60,9 @@ def set_global_states(states: dict[str, Any]) -> None:
     if "random" in states:
         random.setstate(states["random"])
     if "numpy" in states:
-        if states["numpy"] not in _numpy_states.values():
-            _numpy_states.clear()
         key, *rest = states["numpy"]
+        if rest[1]:  # a spare normal number
+            _numpy_states.clear()
         words: Any = np.frombuffer(key, np.uint32).tolist()  # NumPy reads a list much faster
         np.random.set_state(("MT19937", words, *rest))  # noqa: NPY002
     if "torch" in states:

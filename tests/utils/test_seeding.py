@@ -9,7 +9,7 @@ import pytest
 import dectool
 from dectool import algorithms, compression, problems
 from dectool._utils import _seeding
-from dectool.communicator._generators import changed_since, global_states
+from dectool.communicator._generators import changed_since, global_states, set_global_states
 from dectool.communicator._random import create_streams, generator
 from dectool.compression._randomk import places_of
 from tests.solving import same_bits
@@ -72,3 +72,19 @@ def test_noise_is_that_of_sim():
         dectool.solve(method, problem, steps=3),
         dectool.solve(method, problem, steps=3, backend="sim"),
     )
+
+
+def test_a_spare_normal_number_is_seen_in_a_state_that_was_read_without_one():
+    def draw(count):
+        np.random.seed(0)  # noqa: NPY002
+        np.random.normal(size=count)  # noqa: NPY002
+        return global_states(["numpy"])
+
+    without = draw(2)
+    draw(4)
+    spare = draw(1)
+    assert spare["numpy"][0] == without["numpy"][0]
+    assert spare != without
+    for states in (without, spare, without):
+        set_global_states(states)
+        assert global_states(["numpy"]) == states
