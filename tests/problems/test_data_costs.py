@@ -57,6 +57,16 @@ def test_the_least_squares_optimum_keeps_its_digits(shape, condition, l2, monkey
             assert np.linalg.norm(found - expected) <= allowed * np.linalg.norm(expected)
 
 
+@pytest.mark.parametrize("l2", [0.0, 1e-14, 1e-10, 1e-6])
+@pytest.mark.parametrize("shape", [(10, 20), (20, 10)])
+def test_a_tiny_l2_does_not_magnify_the_rounding_of_dependent_rows(shape, l2):
+    A = 1e3 * create_rows(shape, None)
+    y = np.random.default_rng(1).normal(size=len(A))
+    expected = solve_in_decimals(A, y, np.ones(len(A)), len(A) * l2)
+    found = problems.LeastSquares(A, y, n=2, l2=l2).optimum
+    assert np.linalg.norm(found - expected) <= 1e-12 * np.linalg.norm(expected)
+
+
 def measure_peak(function):
     function()  # imports
     tracemalloc.start()

@@ -101,8 +101,8 @@ class LeastSquares(DataProblem):
         if not reached <= TOLERANCE * scale:
             raise ArgumentError(
                 f"the optimum of {self!r} was not found: the gradient norm is {reached:.3g}, "
-                f"above {TOLERANCE * scale:.3g}. The data is too ill-conditioned: use l2 > 0, and "
-                "standardized data"
+                f"above {TOLERANCE * scale:.3g}. The data is too ill-conditioned: use a larger l2, "
+                "and standardized data"
             )
         return x
 

@@ -44,10 +44,15 @@ def solve_ridge(A: Any, t: Floats, w: Floats, l2: float) -> tuple[Floats, float]
     if m * d * min(m, d) > _TINY and (x := _solve_normal_equations(A, t, w, l2)) is not None:
         return x, scale
     B, b = scale_rows(A if isinstance(A, np.ndarray) else A.toarray(), np.sqrt(w)), np.sqrt(w) * t
-    ridge = np.sqrt(l2) * np.eye(min(m, d))
-    if m < d:  # The solution of least norm is x, followed by the residuals divided by sqrt(l2).
-        return np.linalg.lstsq(np.hstack([B, ridge]), b)[0][:d], scale
-    return np.linalg.lstsq(np.vstack([B, ridge]), np.append(b, np.zeros(d)))[0], scale
+    if m >= d:
+        rows = np.vstack([B, np.sqrt(l2) * np.eye(d)])
+        x, _, _, sigma = np.linalg.lstsq(rows, np.append(b, np.zeros(d)))
+        if not l2 or sigma[-1] ** 2 >= _WELL_CONDITIONED * sigma[0] ** 2:
+            return x, scale
+    U, sigma, Vt = np.linalg.svd(B, full_matrices=False)
+    # A singular value that is only rounding error would be divided by l2.
+    kept = sigma > np.finfo(np.float64).eps * max(m, d) * sigma[0]
+    return ((b @ U)[kept] / (sigma[kept] + l2 / sigma[kept])) @ Vt[kept], scale
 
 
 def _solve_normal_equations(A: Any, t: Floats, w: Floats, l2: float) -> Floats | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -30,6 +32,9 @@ def explain_memory_errors(problem: Any, batch_size: Any) -> Iterator[None]:
     except OutOfMemoryError:
         raise
     except MemoryError as error:
+        # Otherwise the failed run holds its arrays, and a smaller one fails too.
+        traceback.clear_frames(error.__traceback__)
+        gc.collect()
         sizes = "this topology and x0"
         fixes = "fewer ranks or variables, or spread the ranks over hosts with backend='mpi'"
         if isinstance(problem, Problem):
