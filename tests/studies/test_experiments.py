@@ -237,6 +237,12 @@ def test_the_key_follows_a_directory_without_an_init_file(tmp_path, monkeypatch)
     del sys.modules["loose.config"]
 
 
+def fingerprint_as_version_0_5(*args, **options):
+    found = Fingerprint(*args, **options)
+    found.key = found.earlier_key
+    return found
+
+
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_a_run_of_version_0_5_holds_unless_its_workers_missed_a_change(
     tmp_path, monkeypatch, is_changed
@@ -244,7 +250,7 @@ def test_a_run_of_version_0_5_holds_unless_its_workers_missed_a_change(
     with open_session(3) as session:
         session.edit("DAMPING" if is_changed else "nothing")
         with monkeypatch.context() as patch:
-            patch.setattr(_storage, "fingerprint", lambda *args: Fingerprint(*args).earlier_key)
+            patch.setattr(_storage, "Fingerprint", fingerprint_as_version_0_5)
             old = compare(session.methods.Mine(0.01), directory=tmp_path)
         file = tmp_path / old.directory / "result.json"
         content = json.loads(file.read_text().replace("completed", "stored"))
