@@ -7,6 +7,7 @@ import torch
 
 import dectool
 from dectool import fusion, topology
+from dectool.errors import UnsupportedOperation
 
 OVERWRITTEN = "modified by an inplace operation"
 
@@ -98,11 +99,16 @@ def test_copies_have_memory_and_parameters_of_their_own():
     assert other.views[0].tolist() == [3.0, 4.0]
 
 
-def test_an_average_of_what_requires_a_gradient_requires_none():
+def test_an_average_of_what_requires_a_gradient_refuses_a_backward_pass():
     def program(comm):
         weight = torch.full((2,), 1.0 + comm.rank, requires_grad=True)
         means = comm.neighbor_allreduce(weight), comm.allreduce(weight)
+        for mean in means:
+            with pytest.raises(UnsupportedOperation, match="differentiable"):
+                mean.sum().backward()
+        with torch.no_grad():
+            means += comm.neighbor_allreduce(weight), comm.allreduce(weight)
         return [(mean.requires_grad, mean.tolist()) for mean in means]
 
     values = dectool.run(program, backend="sim", topology=topology.complete(2)).values
-    assert values == [[(False, [1.5, 1.5])] * 2] * 2
+    assert values == [[(True, [1.5, 1.5])] * 2 + [(False, [1.5, 1.5])] * 2] * 2

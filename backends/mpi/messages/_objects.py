@@ -91,7 +91,10 @@ def broadcast(comm: MPI.Intracomm, data: bytes | memoryview | None) -> Any:
 
     size = comm.bcast(None if data is None else len(data))
     buffer: Any = np.empty(size, np.uint8) if data is None else data
-    whole = memoryview(buffer)
-    for at in range(0, len(whole), PIECE):
-        comm.Bcast([whole[at : at + PIECE], MPI.BYTE])
+    for piece in _pieces(buffer):
+        comm.Bcast([piece, MPI.BYTE])
     return buffer
+
+
+def _pieces(data: Any) -> list[memoryview]:
+    return [memoryview(data)[at : at + PIECE] for at in range(0, len(data), PIECE)]

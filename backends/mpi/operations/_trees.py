@@ -16,6 +16,7 @@ def value(tree: Tree, terms: Sequence[Array], op: str, dtype: str) -> Array:
     """Reduce one term for each rank in the order of a tree.
 
     Example:
+        >>> import numpy as np
         >>> terms = [np.array([1.0]), np.array([2.0]), np.array([4.0])]
         >>> value(((0, 2), 1), terms, "sum", "float64")
         array([7.])
