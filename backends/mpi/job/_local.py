@@ -15,7 +15,7 @@ import threading
 from contextlib import suppress
 from typing import NoReturn, final
 
-from ._pmi import answer_requests  # noqa: TID252
+from ._pmi import answer_requests  # noqa: TID251, TID252
 
 _FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1)
 """The signals that ``mpiexec`` passes on to the process group of each rank."""
