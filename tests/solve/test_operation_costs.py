@@ -246,3 +246,15 @@ def test_a_step_with_messages_gets_no_advice_that_cannot_vectorize_it():
     reason = solve(pass_on).about["fallback"]
     assert "loops over a different number" in reason
     assert "To vectorize" not in reason
+
+
+def test_a_pairing_that_recurs_keeps_its_own_weights_and_peers():
+    def program(comm):
+        x = np.arange(4.0)[:, None]
+        near, far = np.array([1, 0, 3, 2]), np.array([2, 3, 0, 1])
+        calls = [(near, 0.5, 0.5), (far, 0.5, 0.5), (near, 0.0, 1.0), (near, 0.5, 0.5)]
+        return np.hstack([comm.pair_gossip(x, *call) for call in calls])
+
+    found = np.array(dectool.run(program, 4, backend="stacked").values)
+    expected = [[0.5, 0.5, 2.5, 2.5], [1, 2, 1, 2], [1, 0, 3, 2], [0.5, 0.5, 2.5, 2.5]]
+    np.testing.assert_array_equal(found.reshape(4, 4).T, expected)

@@ -8,6 +8,7 @@ are mixed as pairs of reals; a meta tensor becomes a :class:`Phantom`, a size wi
 
 from __future__ import annotations
 
+import functools
 import math
 import sys
 from collections.abc import Collection
@@ -202,9 +203,15 @@ def _open_numpy(x: np.ndarray[Any, Any], origin: str, lead: int) -> tuple[Buffer
     if not dtype.isnative:
         x = x.astype(dtype.newbyteorder("="))
         dtype = x.dtype
-    leaf = Leaf(origin, dtype.name, x.shape[lead:])
+    leaf = Leaf(origin, _name(dtype), x.shape[lead:])
     flat = _tidy(np.asarray(x).reshape((*x.shape[:lead], math.prod(leaf.shape))))
-    return (flat.view(np.uint16) if dtype.name == BFLOAT16 else flat), leaf
+    return (flat.view(np.uint16) if leaf.dtype == BFLOAT16 else flat), leaf
+
+
+@functools.cache
+def _name(dtype: np.dtype[Any]) -> str:
+    """Return ``dtype.name``, which NumPy computes anew in Python at each access."""
+    return dtype.name
 
 
 def _tidy(x: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
