@@ -55,7 +55,7 @@ export PATH := $(PATH):$(CURDIR)/.etcd/bin
 # are ignored because old releases trigger them in their own dependencies.
 OLDEST := .venv-oldest
 OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py dectool/_io dectool/_utils dectool/_display \
-  dectool/_runtime dectool/_experiments/_compare.py dectool/_experiments/solving dectool/_experiments/_calibrate.py \
+  dectool/_runtime dectool/_frontend/_compare.py dectool/_solve dectool/_frontend/_calibrate.py \
   --deselect dectool/problems/data/_bundled.py::dectool.problems.data._bundled.mnist \
   --ignore dectool/problems/torch $(addprefix --ignore=,$(shell grep -lE '^(import|from) torch' dectool/_utils/*.py dectool/cli/*.py)) \
   tests/cli/test_app.py tests/cli/test_run.py tests/results/test_history.py tests/plotting/test_plotting.py
@@ -80,7 +80,7 @@ LANGUAGE_MODEL = $(BIN)/python -m dectool compare benchmarks/language_model.py:i
 # Every rank imports dectool; cached bytecode saves a third of its start-up time.
 export PYTHONDONTWRITEBYTECODE :=
 FILES := pyproject.toml constraints.txt setup.py \
-  $(wildcard backends/mpi/memory/*.c backends/mpi/memory/*.h dectool/kernels/*.c dectool/kernels/*.h)
+  $(wildcard backends/mpi/memory/*.c backends/mpi/memory/*.h dectool/_kernels/*.c dectool/_kernels/*.h)
 
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
@@ -259,7 +259,7 @@ clean:  ## remove .venv, .venv-openmpi and everything that a target writes
 	rm -rf .venv .venv-openmpi $(UV_ENV) $(OLDEST) $(NEWEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \
 	  demo-output .etcd .slurm
 	rm -rf .coverage .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
-	rm -f backends/mpi/memory/*.so dectool/kernels/*.so
+	rm -f backends/mpi/memory/*.so dectool/_kernels/*.so
 	find backends benchmarks dectool docs examples sim tests -name __pycache__ -prune -exec rm -rf {} +
 
 $(VENV)/bin/python:

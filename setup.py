@@ -13,7 +13,7 @@ FLAGS = ["-O3", "-ffp-contract=off"]
 
 HEADERS = sorted(
     str(path)
-    for folder in ("dectool/kernels", "backends/mpi/memory")
+    for folder in ("dectool/_kernels", "backends/mpi/memory")
     for path in Path(folder).glob("*.h")
 )
 
@@ -29,7 +29,7 @@ class BuildWithThreads(build_ext):
     def build_extension(self, ext: Extension) -> None:
         """Try with threads first."""
         # On macOS, a second OpenMP runtime beside PyTorch's aborts the process.
-        if ext.name != "dectool.kernels._native" or sys.platform == "darwin":
+        if ext.name != "dectool._kernels._native" or sys.platform == "darwin":
             super().build_extension(ext)
             return
         plain = ext.extra_compile_args, ext.extra_link_args
@@ -55,7 +55,7 @@ setup(
             optional=True,
         )
         for name, source in {
-            "dectool.kernels._native": "dectool/kernels/_native.c",
+            "dectool._kernels._native": "dectool/_kernels/_native.c",
             "dectool.backends.mpi.memory._native_buffer": "backends/mpi/memory/_native_buffer.c",
             "dectool.backends.mpi.memory._native_cell": "backends/mpi/memory/_native_cell.c",
             "dectool.backends.mpi.memory._native_rendezvous": (

@@ -18,6 +18,7 @@ def check_out(commit: str) -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as folder:
         archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
         subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-        for extension in ROOT.glob("dectool/kernels/*.so"):
-            shutil.copy(extension, Path(folder, "dectool/kernels"))
+        (kernels,) = Path(folder, "dectool").glob("*kernels")  # it is public before 0.12
+        for extension in ROOT.glob("dectool/_kernels/*.so"):
+            shutil.copy(extension, kernels)
         yield Path(folder)

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 
 from benchmarks._table import Row, compare, interleaved, main
-from dectool import compression, kernels
+from dectool import _kernels as kernels, compression
 
 COUNT = 1 << 24
 REPETITIONS = 9

@@ -79,7 +79,7 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
         old = Path(directory)
         archive = subprocess.check_output(["git", "archive", BASELINE], cwd=ROOT)
         subprocess.run(["tar", "x"], input=archive, cwd=old, check=True)
-        for kernels in (ROOT / "dectool/kernels").glob("*.so"):  # their source is unchanged
+        for kernels in (ROOT / "dectool/_kernels").glob("*.so"):  # their source is unchanged
             shutil.copy(kernels, old / "dectool/kernels")
         runs = []
         for repeat in range(REPEATS):

@@ -22,15 +22,15 @@ if _os.path.isfile(_os.path.join(__path__[0], "sim")):
     __path__.append(_os.path.dirname(__path__[0]))
 
 from dectool import topology
-from dectool._experiments._calibrate import calibrate
-from dectool._experiments._compare import compare
-from dectool._experiments._planner import plan
-from dectool._experiments._study import study
-from dectool._experiments.solving._solve import solve
+from dectool._frontend._calibrate import calibrate
+from dectool._frontend._compare import compare
+from dectool._frontend._planner import plan
 from dectool._runtime._cluster import Cluster
 from dectool._runtime._elastic import Elastic
 from dectool._runtime._init import init
 from dectool._runtime._run import Result, run
+from dectool._solve._solve import solve
+from dectool._studies._study import study
 from dectool._utils._moved import MovedModuleFinder as _MovedModuleFinder
 from dectool.communicator import Communicator, Request, Window
 from dectool.comparison import Comparison
@@ -85,20 +85,8 @@ __all__ = [
     "topology",
 ]
 
-# Earlier paths of modules, which pickles contain. They are registered now, because an import that
-# had to find one would replace the function of the same name, such as dectool.run, by the module.
-_MOVED = {
-    "calibrate": "_experiments._calibrate",
-    "cluster": "_runtime._cluster",
-    "compare": "_experiments._compare",
-    "init": "_runtime._init",
-    "plan": "_experiments._planner",
-    "run": "_runtime._run",
-    "solve": "_experiments.solving._solve",
-}
-_sys.modules.update(
-    {f"dectool.{old}": _sys.modules[f"dectool.{new}"] for old, new in _MOVED.items()}
-)
+# Old pickles of a Result name this module. Importing it would replace the function dectool.run.
+_sys.modules["dectool.run"] = _sys.modules["dectool._runtime._run"]
 _sys.meta_path.append(_MovedModuleFinder())
 
 _LAZY = frozenset(

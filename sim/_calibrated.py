@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from dectool._kernels._casts import is_half
 from dectool.communicator import ByMessages, Channel, Clock, Pending
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, own
 from dectool.communicator.operations import _collectives, _rounds
-from dectool.kernels._casts import is_half
 from dectool.sim.fabric._meetings import CollectiveCall
 
 

@@ -7,10 +7,10 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._kernels._casts import widen
 from dectool.communicator.arrays._packing import Buffer, Layout, Phantom
 from dectool.communicator.windows._cells import Cell, Remote
 from dectool.errors import WindowError
-from dectool.kernels._casts import widen
 
 _ROUNDING = {"float16": 2.0**-10, "bfloat16": 2.0**-7}
 

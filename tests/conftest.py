@@ -202,11 +202,11 @@ def _warm_up(request: pytest.FixtureRequest) -> None:
 @pytest.fixture
 def _long_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let every run count as long enough for the advice to vectorize its step."""
-    monkeypatch.setattr("dectool._experiments.solving.execution._execute._NOTICEABLE", 0.0)
+    monkeypatch.setattr("dectool._solve.execution._execute._NOTICEABLE", 0.0)
 
 
 @pytest.fixture
 def _always_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the ranks go on in groups at a branch, however small these are."""
-    budget = "dectool._experiments.solving.execution._budget.Budget"
+    budget = "dectool._vectorizer._budget.Budget"
     monkeypatch.setattr(f"{budget}._goes_on", lambda *_: True)

@@ -19,7 +19,7 @@ import psutil
 import pytest
 
 SLOW_DOCTESTS = (
-    "dectool/_experiments/_planner.py",
+    "dectool/_frontend/_planner.py",
     "dectool/algorithms/",
     "dectool/problems/torch/_network.py::dectool.problems.torch._network.Network.local_accuracy",
     "dectool/theory/_stability.py::dectool.theory._stability.largest_stable_lr",

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, final
 
 import numpy as np
 
+from dectool._kernels import combine, divide
 from dectool._utils._types import Array
 from dectool.backends.bulk._frames import FRAME
 from dectool.backends.bulk._receiving import Bytes
@@ -23,7 +24,6 @@ from dectool.communicator.arrays._packing import Layout, same_layout
 from dectool.communicator.operations._membership import Reliable
 from dectool.communicator.operations._rounds import Round
 from dectool.errors import ContractError
-from dectool.kernels import combine, divide
 
 if TYPE_CHECKING:
     from dectool.backends.bulk._operations import StreamingOperations

@@ -8,6 +8,7 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
+from dectool._kernels._room import empty_message
 from dectool.backends.bulk._collective import StreamedCollective
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.bulk._streams import SMALLEST, BorrowedMessage
@@ -17,7 +18,6 @@ from dectool.communicator.arrays._packing import Buffer, Layout, Scratch, own
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._collectives import Divided, steps
 from dectool.communicator.operations._rounds import Rounds, rabenseifner, ring
-from dectool.kernels._room import empty_message
 
 
 class StreamingOperations(ByMessages):

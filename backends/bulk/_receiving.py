@@ -16,6 +16,7 @@ from typing import Any, Protocol, final
 
 import numpy as np
 
+from dectool._kernels._room import empty_message
 from dectool.backends.bulk._connection import Connection
 from dectool.backends.bulk._frames import (
     COUNT,
@@ -27,7 +28,6 @@ from dectool.backends.bulk._frames import (
     parse_header,
 )
 from dectool.backends.bulk._sending import Transfer
-from dectool.kernels._room import empty_message
 
 Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 

@@ -22,11 +22,11 @@ from typing import final
 
 import numpy as np
 
+from dectool._kernels._room import clear_message_cache, empty_message
 from dectool.backends.bulk._connection import Address, Connection, dial, inherited
 from dectool.backends.bulk._frames import COUNT, FRAME, HEADER, FrameHeader, count_frames
 from dectool.backends.bulk._listener import Listener, start_thread
 from dectool.communicator.arrays._joined import Joined
-from dectool.kernels._room import clear_message_cache, empty_message
 
 _DISTANT = 2e-3
 """Round trip [s] from which one stream cannot fill a fast link with default kernel settings."""

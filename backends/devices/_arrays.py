@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._kernels._casts import is_half
+from dectool._kernels._room import empty_message
 from dectool._utils._types import Array
 from dectool.backends.devices._device import (
     MOST_TERMS,
@@ -30,8 +32,6 @@ from dectool.communicator.arrays._devices import (
     OnDevice,
     stored_as,
 )
-from dectool.kernels._casts import is_half
-from dectool.kernels._room import empty_message
 
 if TYPE_CHECKING:
     from dectool.backends.devices._mean_plan import MeanPlan

@@ -84,7 +84,7 @@ class DeviceInfo(NamedTuple):
 
 
 class WeightedSum(NamedTuple):
-    """(zero + Σ weight · term) / divisor, rounded as by :func:`dectool.kernels.weighted_sum`."""
+    """(zero + Σ weight · term) / divisor, rounded as by :func:`dectool._kernels.weighted_sum`."""
 
     weights: Sequence[float]
     dtype: str

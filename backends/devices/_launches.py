@@ -1,4 +1,4 @@
-"""The CUDA launch sequence of each kernel; the kernel sources are in `dectool/kernels`."""
+"""The CUDA launch sequence of each kernel; the kernel sources are in `dectool/_kernels`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._kernels import TILE
+from dectool._kernels._casts import is_half
+from dectool._kernels._extension import KINDS
 from dectool.backends.devices._device import (
     MOST_TERMS,
     Convert,
@@ -24,9 +27,6 @@ from dectool.backends.devices._generators import STATE_BYTES, pack_states
 from dectool.communicator.arrays._layout import itemsize
 from dectool.compression import QSGD, Cast, Compressor, MinMax8, ScaledSign, TopK
 from dectool.compression._packing import place_size
-from dectool.kernels import TILE
-from dectool.kernels._casts import is_half
-from dectool.kernels._extension import KINDS
 
 THREADS = 256
 MOST_BLOCKS = 4096

@@ -7,9 +7,9 @@ A vector z is cut into one block for each of n ranks. With ē and the errors onl
 3. *decompress:* the result is C(y) of all blocks, and ē = y - C(y).
 
 Each kernel takes the blocks of all ranks in one launch, by a table of their offsets and sizes
-(``kernels/cuda_batches.h``). Over NCCL, the same tables let adjacent buckets of ``AllReduce`` share
-their launches and transfers (``GroupedMean``). The bits are those of the communicator's loops over
-blocks on the host, which serve any compressor.
+(``_kernels/cuda_batches.h``). Over NCCL, the same tables let adjacent buckets of ``AllReduce``
+share their launches and transfers (``GroupedMean``). The bits are those of the communicator's loops
+over blocks on the host, which serve any compressor.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, final
 
 import numpy as np
 
+from dectool._kernels._casts import is_half
 from dectool.backends.devices._device import (
     Bytes,
     Decode,
@@ -33,7 +34,6 @@ from dectool.backends.devices._generators import STATE_BYTES, pack_states, reser
 from dectool.backends.devices._launches import room_to_encode
 from dectool.backends.devices._packed_launches import pack_sequence
 from dectool.communicator.arrays._layout import itemsize
-from dectool.kernels._casts import is_half
 
 if TYPE_CHECKING:
     from dectool.communicator.arrays._devices import MeanSpec

@@ -13,7 +13,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from dectool import kernels
+from dectool import _kernels as kernels
 from dectool._io._atomic import written_whole
 from dectool.backends._cache import cache_folder
 from dectool.errors import BackendError

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from dectool._kernels._minmax import HEADER, LEVELS, minmax8_parts, minmax8_size
 from dectool.backends.devices._device import (
     Convert,
     Decode,
@@ -22,7 +23,6 @@ from dectool.backends.devices._device import (
     WeightedSum,
 )
 from dectool.compression import Cast, Compressor, MinMax8
-from dectool.kernels._minmax import HEADER, LEVELS, minmax8_parts, minmax8_size
 
 
 def can_compress(compressor: Compressor) -> bool:
@@ -125,7 +125,7 @@ def _chunks(x: Tensor, data: Tensor, block: int | None) -> Iterator[tuple[Tensor
 
 
 class _ChunkScale(NamedTuple):
-    """As in :mod:`dectool.kernels._minmax`; ``valid`` chunks have codes other than zero."""
+    """As in :mod:`dectool._kernels._minmax`; ``valid`` chunks have codes other than zero."""
 
     scale: Tensor
     lower: Tensor
@@ -141,8 +141,8 @@ def _scale(low: Tensor, high: Tensor) -> _ChunkScale:
     width nor its reciprocal overflows.
 
     A value's code is ``round(value * shift * scale) - lower``, clamped to [0, ``LEVELS``]. The
-    constants and the order of operations are those of :mod:`dectool.kernels._minmax`, whose results
-    these must equal bitwise.
+    constants and the order of operations are those of :mod:`dectool._kernels._minmax`, whose
+    results these must equal bitwise.
     """
     exponent = 126 if low.dtype == torch.float32 else 1022
     finite = low.isfinite() & high.isfinite()

@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from dectool import kernels
+from dectool import _kernels as kernels
+from dectool._kernels._casts import narrow, widen
 from dectool.backends.devices._device import (
     Bytes,
     Convert,
@@ -22,7 +23,6 @@ from dectool.backends.devices._generators import unpack_state
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import stored_as
 from dectool.compression import Payload
-from dectool.kernels._casts import narrow, widen
 
 
 @np.errstate(all="ignore")

@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 
 from dectool._io._containers import find_named_tuple
 from dectool._io._json import from_json, to_json
+from dectool._kernels._room import empty_message
 from dectool.backends.bulk._streams import Description, TransferManifest
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
@@ -30,7 +31,6 @@ from dectool.communicator.arrays._bucket import Bucket
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._layout import BUCKET, Layout
 from dectool.errors import ArgumentTypeError
-from dectool.kernels._room import empty_message
 
 PROTOCOL = 4
 """Version of this format and of the messages in it; the workers of a run must agree on it."""

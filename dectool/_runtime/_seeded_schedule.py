@@ -7,9 +7,9 @@ from typing import final
 
 from dectool._user_code._caches import check_caches, hold_caches, holds_caches
 from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._global_generators import seed_globals
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_builtin
-from dectool.communicator._generators import seed_globals
 from dectool.errors import TopologyError
 from dectool.topology import Schedule, Topology
 from dectool.topology._schedule import _CACHED

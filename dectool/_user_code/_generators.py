@@ -19,7 +19,6 @@ import numpy as np
 
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_dectool
-from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 
 _CREATING = {
@@ -159,7 +158,8 @@ def find_creators(reached: list[Any], setup: Any = None) -> list[Any]:
 
 def _draws_seeds(value: Any) -> bool:
     """Return whether a value is a compressor, or its class, whose ``_encode`` uses ``draw``."""
-    if Compressor not in (value if isinstance(value, type) else type(value)).__mro__:
+    bases = (value if isinstance(value, type) else type(value)).__mro__
+    if not any("_encodes_with_draw" in vars(base) for base in bases):
         return False
     parts = find_reachable(value)
     if any(_omits_seed(part.__code__) for part in parts if _CREATING & list_names(part)):

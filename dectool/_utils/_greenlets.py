@@ -15,7 +15,7 @@ from typing import Any
 
 import greenlet
 
-from dectool.kernels._extension import native
+from dectool._kernels._extension import native
 
 _NUMPY_FRAMES = 10
 """Depth of NumPy's stack trace (``MAX_STACKSIZE`` in its ``temp_elide.c``)."""

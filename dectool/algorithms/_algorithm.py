@@ -366,7 +366,7 @@ class Algorithm(abc.ABC):
             >>> algorithms.SSDA.for_problem(q, topology.ring(2), momentum=0.5)
             SSDA(lr=1.0, momentum=0.5)
         """
-        from dectool._experiments.solving.pilot._pilot import build_converging
+        from dectool._solve.pilot._pilot import build_converging
 
         if topology is not None:
             topology = convert_topology(topology)

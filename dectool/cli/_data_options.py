@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Annotated, Any, NamedTuple
 
+from dectool._tables import DELIMITERS
 from dectool.cli._options import make_option
 from dectool.errors import ArgumentError
-from dectool.tables import DELIMITERS
 
 _DELIMITERS = {name: mark for mark, name in DELIMITERS.items()}
 _DELIMITERS |= {"space": " ", "whitespace": " ", "pipe": "|", "\\t": "\t"}

@@ -17,9 +17,9 @@ import typer
 
 import dectool
 from dectool._display._users_traceback import UsersTraceback
-from dectool._experiments._compare_training import compare_training
-from dectool._experiments.studies._arguments import filled
-from dectool._experiments.studies._compare_arguments import CompareArguments
+from dectool._frontend._compare_training import compare_training
+from dectool._studies._arguments import filled
+from dectool._studies._compare_arguments import CompareArguments
 from dectool._utils._text import listing
 from dectool.cli import _probe, _specs as specs, _survey
 from dectool.cli._errors import describe

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 import dectool
-from dectool._experiments._calibrate import check_combination
+from dectool._frontend._calibrate import check_combination
 from dectool._utils._text import format_size
 from dectool.cli import _data_options as data_options, _options as options
 from dectool.cli._job import run_on_cluster

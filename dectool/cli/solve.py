@@ -10,10 +10,10 @@ import typer
 
 import dectool
 from dectool import algorithms
-from dectool._experiments.solving.pilot._pilot import build_converging
 from dectool._runtime._arguments import default_backend
+from dectool._runtime._named import Named, find_named, names_file
 from dectool._runtime._run import DETECTION
-from dectool._user_code._named import Named, find_named, names_file
+from dectool._solve.pilot._pilot import build_converging
 from dectool._utils._text import nearest
 from dectool._utils._units import seconds
 from dectool.cli import (

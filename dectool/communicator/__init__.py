@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from dectool._utils._process_seeds import (
+    process_seed as process_seed,
+    seeded_process as seeded_process,
+    when_imported as when_imported,
+)
 from dectool.communicator._communicator import Communicator
 from dectool.communicator._job import (
     Observation as Observation,
@@ -9,11 +14,6 @@ from dectool.communicator._job import (
     Outcome as Outcome,
     Settings as Settings,
     StopRun as StopRun,
-)
-from dectool.communicator._process_seeds import (
-    process_seed as process_seed,
-    seeded_process as seeded_process,
-    when_imported as when_imported,
 )
 from dectool.communicator._random import (
     entry_for_each as entry_for_each,

@@ -16,8 +16,8 @@ from functools import cache
 from typing import Any
 
 from dectool._utils._patches import FORK_SERVER, LOADER_WORKERS
+from dectool._utils._process_seeds import when_imported
 from dectool._utils._system import USER_SIGNALS
-from dectool.communicator._process_seeds import when_imported
 
 SIGNALS = (signal.SIGTERM, *USER_SIGNALS)
 """The signals that ask a rank to stop."""

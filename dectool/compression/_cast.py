@@ -7,18 +7,18 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._utils._text import nearest
-from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
-from dectool.compression._formats import Array, tiles, unraw, working
-from dectool.errors import ArgumentError, MissingDependencyError
-from dectool.kernels import (
+from dectool._kernels import (
     bfloat16_to_float32,
     float16_to_float32,
     float32_to_bfloat16,
     float32_to_float16,
 )
-from dectool.kernels._room import empty_message
+from dectool._kernels._room import empty_message
+from dectool._utils._text import nearest
+from dectool.compression._compressor import Compressor
+from dectool.compression._draw import RandomSource
+from dectool.compression._formats import Array, tiles, unraw, working
+from dectool.errors import ArgumentError, MissingDependencyError
 
 # Bits of precision including the hidden one, smallest subnormal, and largest finite number.
 _FORMATS = {

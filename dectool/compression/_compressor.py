@@ -267,6 +267,8 @@ class Compressor(abc.ABC):
         word: Name for :func:`get`; "" for the class name in lower case, ``None`` for no name.
     """
 
+    _encodes_with_draw = True  # marks compressors for _user_code, which lies below them
+
     word: ClassVar[str | None] = ""
     needs_reference: ClassVar[bool] = False
     per_tensor: ClassVar[bool] = False

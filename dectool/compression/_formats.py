@@ -6,8 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool.errors import ArgumentTypeError
-from dectool.kernels import (
+from dectool._kernels import (
     TILE as TILE,
     bfloat16_to_float32,
     float16_to_float32,
@@ -15,6 +14,7 @@ from dectool.kernels import (
     float32_to_float16,
     tiles as tiles,
 )
+from dectool.errors import ArgumentTypeError
 
 Array = np.ndarray[Any, Any]
 """A NumPy array of any dtype and shape."""

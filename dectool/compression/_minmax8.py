@@ -7,17 +7,17 @@ from typing import final
 
 import numpy as np
 
-from dectool._utils._checks import check_int
-from dectool.compression._compressor import Compressor
-from dectool.compression._draw import RandomSource
-from dectool.compression._formats import ITEMSIZE, Array, from_bytes
-from dectool.kernels import (
+from dectool._kernels import (
     minmax8_decode,
     minmax8_encode,
     minmax8_parts,
     minmax8_size,
     minmax8_steps,
 )
+from dectool._utils._checks import check_int
+from dectool.compression._compressor import Compressor
+from dectool.compression._draw import RandomSource
+from dectool.compression._formats import ITEMSIZE, Array, from_bytes
 
 
 @final

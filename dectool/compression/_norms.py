@@ -1,6 +1,6 @@
 """Row norms, summed in a fixed order so that results are bitwise independent of other rows.
 
-The order is that of :func:`dectool.kernels.row_sums`, in float64.
+The order is that of :func:`dectool._kernels.row_sums`, in float64.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 import numpy as np
 
 from dectool._device_arrays._placement import is_device_array
+from dectool._kernels import row_sums
 from dectool.compression._formats import Array, tiles
-from dectool.kernels import row_sums
 
 
 def mean_abs(x: Array) -> Array:

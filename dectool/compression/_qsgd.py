@@ -9,6 +9,7 @@ from typing import final
 
 import numpy as np
 
+from dectool._kernels import dequantize_levels, quantize_levels
 from dectool._utils._checks import check_int
 from dectool._utils._text import nearest
 from dectool.compression import _elias, _norms
@@ -23,7 +24,6 @@ from dectool.compression._packing import (
     unpack_from,
 )
 from dectool.errors import ArgumentError
-from dectool.kernels import dequantize_levels, quantize_levels
 
 _NORMS = {"l2": _norms.norm, "max": _norms.largest}
 

@@ -7,12 +7,12 @@ from typing import ClassVar, final
 
 import numpy as np
 
+from dectool._kernels import pack_signs, unpack_signs
 from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import Array, raw, unraw, working
 from dectool.compression._packing import packed_size, padding_is_zero
-from dectool.kernels import pack_signs, unpack_signs
 
 
 @final

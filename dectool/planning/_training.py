@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 
 from dectool import sim
-from dectool._experiments.studies._execution import Execution
-from dectool._experiments.training._function import TrainingFunction
-from dectool._experiments.training._training import RunEnvironment, StrategyEntry, Study
+from dectool._studies._execution import Execution
+from dectool._training_studies._function import TrainingFunction
+from dectool._training_studies._training import RunEnvironment, StrategyEntry, Study
 from dectool._utils._text import duration, format_size
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning import _fitting, _memory

@@ -15,9 +15,9 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from dectool._device_arrays._placement import as_array
+from dectool._kernels import empty
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool.errors import ArgumentError
-from dectool.kernels import empty
 from dectool.problems._arrays import FloatArray, Rows
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import argparse
 import sys
 import time
 
-from dectool import Cluster
+from dectool._runtime._cluster import Cluster
 from dectool._utils._units import seconds
 from dectool.testing import SIM, ClusterRunner, check_random_programs
 

@@ -7,7 +7,8 @@ from typing import Any, Protocol, final
 
 import numpy as np
 
-import dectool
+from dectool._runtime._cluster import Cluster
+from dectool._runtime._run import run
 from dectool.topology import Schedule, Topology
 
 
@@ -76,7 +77,7 @@ class BackendRunner:
         seed: int = 0,
     ) -> Sequence[Any]:
         """Run the program; return its values."""
-        return dectool.run(
+        return run(
             program,
             n,
             backend=self.backend,
@@ -98,7 +99,7 @@ class ClusterRunner:
 
     unsupported: Collection[str] = frozenset()
 
-    def __init__(self, cluster: dectool.Cluster, timeout: float = 5.0) -> None:
+    def __init__(self, cluster: Cluster, timeout: float = 5.0) -> None:
         self.cluster = cluster
         self._timeout = timeout
 

@@ -7,8 +7,8 @@ import unittest
 from functools import partial
 from typing import Any
 
-import dectool
 from dectool import algorithms, problems, topology
+from dectool._solve import _solve
 from dectool.communicator import StopRun
 from dectool.testing._check import check
 from dectool.testing._compare import assert_same_bits
@@ -20,7 +20,7 @@ def _find_backend(runner: Runner) -> dict[str, Any]:
     if isinstance(runner, ClusterRunner):
         return {"backend": runner.cluster, "timeout": runner._timeout}
     if isinstance(runner, BackendRunner):
-        accepted = inspect.signature(dectool.solve).parameters
+        accepted = inspect.signature(_solve.solve).parameters
         options = {name: value for name, value in runner._options.items() if name in accepted}
         return {"backend": runner.backend, **options}
     raise unittest.SkipTest("solve needs a registered backend; check it with BackendRunner(name)")
@@ -30,7 +30,7 @@ def _find_backend(runner: Runner) -> dict[str, Any]:
 def solve_records_and_stops_as_in_the_simulator(runner: Runner) -> None:
     """``Clock.observe`` passes each record to the observer, which may end the run."""
     problem = problems.Quadratic.random(3, 2, seed=1)
-    solve = partial(dectool.solve, algorithms.EXTRA(lr=0.05), problem, topology=topology.path(3))
+    solve = partial(_solve.solve, algorithms.EXTRA(lr=0.05), problem, topology=topology.path(3))
     solve = partial(solve, steps=6, record_every=2, progress=False, device="cpu")
     for stop, steps in ((None, [0, 2, 4, 6]), (lambda record: record["step"] >= 2, [0, 2])):
         try:

@@ -17,7 +17,7 @@ from typing import Any, Literal, final
 
 import numpy as np
 
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count, check_float
 from dectool.algorithms import Algorithm

@@ -18,8 +18,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving.arguments._start import starting_points
 from dectool._runtime._run import run
+from dectool._solve.arguments._start import starting_points
 from dectool._utils._origin import is_builtin
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator

@@ -8,7 +8,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving.arguments._no_problem import stand_in
+from dectool._solve.arguments._no_problem import stand_in
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.history import History
 from dectool.problems import Problem

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._experiments.solving.arguments._start import starting_points
+from dectool._solve.arguments._start import starting_points
 from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count, check_float
 from dectool._utils._origin import is_builtin

@@ -11,8 +11,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._solve import solve
-from dectool._experiments.solving.pilot._unnoticed import hide_effects
+from dectool._solve._solve import solve
+from dectool._solve.pilot._unnoticed import hide_effects
 from dectool.algorithms import Algorithm
 from dectool.history import History
 from dectool.problems import Composite, Problem

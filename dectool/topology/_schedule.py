@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from dectool.communicator._draw_log import DrawLog
+    from dectool._user_code._draw_log import DrawLog
 
 _CACHED = 64
 
@@ -154,7 +154,7 @@ class Schedule(CacheOwner):
 
     @cached_property
     def _draws(self) -> DrawLog:
-        from dectool.communicator._draw_log import DrawLog  # it imports the compressors
+        from dectool._user_code._draw_log import DrawLog  # it imports the compressors
 
         return DrawLog()
 
@@ -183,7 +183,7 @@ class Schedule(CacheOwner):
         return {"make": self._make, "law": vars(self).get("_given_law", self._law)}
 
     def _outlive_changes(self, changes: list[Change]) -> bool:
-        from dectool.communicator._draw_log import find_failure  # it imports the compressors
+        from dectool._user_code._draw_log import find_failure  # it imports the compressors
 
         if not self._cache:
             return super()._outlive_changes(changes)

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Self, cast, final
 
 import numpy as np
 
+from dectool._kernels import empty
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.communicator.operations import Missing
@@ -19,7 +20,6 @@ from dectool.communicator.operations._membership import Ticket
 from dectool.communicator.operations._rounds import Rounds, aligned_blocks
 from dectool.communicator.operations._survivors import Fallible
 from dectool.communicator.windows._cells import Cell, Opening, Store
-from dectool.kernels import empty
 from dectool.sim._calibrated import Calibrated
 from dectool.sim.processes import _values
 from dectool.sim.processes._clock import RemoteClock

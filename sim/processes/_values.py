@@ -7,10 +7,10 @@ from typing import Any, NamedTuple, TypeGuard, final
 
 import numpy as np
 
+from dectool._kernels import combine, empty
 from dectool._utils._types import Array
 from dectool.communicator import Message
 from dectool.communicator.arrays._packing import Buffer
-from dectool.kernels import combine, empty
 from dectool.sim.processes._dataflow import COMBINE, Dataflow, Piece
 from dectool.sim.processes._peer import Reference
 from dectool.sim.processes._shared_file import Block, SharedFile

@@ -13,8 +13,8 @@ import numpy as np
 import scipy.sparse as sp
 
 from dectool._device_arrays._placement import is_device_array
+from dectool._kernels import sparse_product
 from dectool.communicator.arrays._arrays import Buffer, Phantom
-from dectool.kernels import sparse_product
 from dectool.sim.stacked._done import repeat_for_ranks
 
 _Array = np.ndarray[Any, Any]

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import as_strided
 
+from dectool._kernels import combine
 from dectool._utils._types import Ints
 from dectool.communicator.arrays._packing import Phantom
 from dectool.communicator.operations._rounds import Rounds
-from dectool.kernels import combine
 from dectool.sim.stacked._rounds import all_traffic
 
 _KEPT_BYTES = 1 << 26

@@ -10,8 +10,8 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
+from dectool._user_code._global_generators import global_states
 from dectool.algorithms import Algorithm, State
-from dectool.communicator._generators import global_states
 from tests.algorithms import suggestions
 
 pytestmark = pytest.mark.slow

@@ -8,9 +8,9 @@ import pytest
 
 import dectool
 from dectool import problems, topology
-from dectool._experiments.solving.execution import _groups
-from dectool._experiments.studies._groups import _Group
-from dectool._experiments.studies._joint_run import JointRun
+from dectool._studies._groups import _Group
+from dectool._studies._joint_run import JointRun
+from dectool._vectorizer import _groups
 from dectool.algorithms._states import map_leaves
 from dectool.sim import compute, network
 from tests.algorithms import branches, idioms

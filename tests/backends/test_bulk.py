@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings, strategies as st
 
+from dectool._kernels._room import clear_message_cache
 from dectool.backends.bulk._connection import Address, AuthenticationError, dial
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._frames import COUNT, FRAME, HEADER, parse_header
@@ -22,7 +23,6 @@ from dectool.backends.bulk._receiving import Inbox
 from dectool.backends.bulk._sending import Sender
 from dectool.backends.bulk._streams import StreamServer, TransferManifest, claim
 from dectool.communicator.arrays._joined import Joined
-from dectool.kernels._room import clear_message_cache
 
 SECRET = bytes(range(32))
 BOTH = pytest.mark.parametrize("encrypts", [False, True], ids=["plain", "TLS"])

@@ -12,7 +12,7 @@ import pytest
 
 import dectool
 from dectool import sim
-from dectool._user_code import _named
+from dectool._runtime import _named
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError, DataError
 from tests.integrations.launch import DECTOOL, call
 

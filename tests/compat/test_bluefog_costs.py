@@ -77,7 +77,7 @@ def test_a_window_follows_its_tensor_to_other_memory():
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_an_update_allocates_no_copy_of_the_tensor(dtype):
-    pytest.importorskip("dectool.kernels._native")
+    pytest.importorskip("dectool._kernels._native")
 
     def program(comm):
         bf.init()

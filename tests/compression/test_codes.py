@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, strategies as st
 from hypothesis.extra.numpy import arrays
 
-from dectool import compression, kernels
+from dectool import _kernels as kernels, compression
 from dectool.compression import _elias, _lowrank, _norms, _packing
 from dectool.errors import ContractError
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
+from dectool._kernels import _casts, divide
 from dectool.communicator import _communicator
 from dectool.communicator.arrays import _packing as _message
 from dectool.communicator.operations import _group
-from dectool.kernels import _casts, divide
 from tests.conformance.planting import Mutation, instead, replace
 
 

@@ -10,9 +10,9 @@ import pytest
 
 import dectool
 from dectool import sim
+from dectool._kernels import _weighted_sum
 from dectool.communicator.arrays import _packing as _message
 from dectool.communicator.operations import _collectives
-from dectool.kernels import _weighted_sum
 from dectool.sim import stacked
 from dectool.sim.stacked import _by_rows, _on_device, _plan
 from dectool.testing import (

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from dectool._experiments.solving.execution import _pace, _program
+from dectool._solve.execution import _pace, _program
 
 COSTS = ("launches", "waits", "host bytes", "host ms")
 WARMUP = 4

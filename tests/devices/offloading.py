@@ -9,7 +9,7 @@ import numpy as np
 
 import dectool
 from dectool import compression, problems, topology
-from dectool._experiments.solving.execution._execute import _Attempts
+from dectool._solve.execution._execute import _Attempts
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import map_leaves
 from dectool.errors import ArgumentError

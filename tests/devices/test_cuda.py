@@ -14,7 +14,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from dectool import compression, fusion, kernels
+from dectool import _kernels as kernels, compression, fusion
 from dectool.backends.devices import _nccl, _nvrtc, _visibility, claim_gpu
 from dectool.backends.devices._arrays import Arrays
 from dectool.backends.devices._cuda import CudaDevice

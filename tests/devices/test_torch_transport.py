@@ -13,11 +13,11 @@ import torch
 
 import dectool
 from dectool import compression, optim
+from dectool._kernels._casts import widen
 from dectool.backends.devices import _choice, _torch_kernels, _twins, _visibility
 from dectool.backends.devices._device import Convert, Decode, DeviceInfo, Encode, WeightedSum
 from dectool.backends.devices._links import transports
 from dectool.errors import BackendError, ContractError, DeadlockError
-from dectool.kernels._casts import widen
 from dectool.testing import CHECKS, ClusterRunner
 from dectool.testing.strategies import CHECKS as STRATEGY_CHECKS, StrategyCase, builtin_cases
 from tests.clusters import TIMEOUT, import_module, run_check

@@ -43,7 +43,7 @@ TRAINING = tuple(
     f"dectool.{name}"
     for name in (
         *("optim", "integrations", "planning", "compat", "_training", "sim.processes"),
-        *("_experiments.training", "_experiments._compare_training"),
+        *("_training_studies", "_frontend._compare_training"),
     )
 )
 

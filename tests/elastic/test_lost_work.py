@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool._experiments.solving.records._costs import Total
+from dectool._solve.records._costs import Total
 
 
 class Crashing(algorithms.Algorithm):

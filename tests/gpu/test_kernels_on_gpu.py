@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dectool import compression, kernels
+from dectool import _kernels as kernels, compression
 from dectool.backends.devices._device import WeightedSum
 from tests.kernels.test_cuda_bodies import *  # noqa: F403 (all of its tests, with another device)
 from tests.kernels.test_cuda_bodies import check, check_codes, numbers

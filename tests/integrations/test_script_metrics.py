@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import sim
-from dectool._experiments.studies._storage import Reader
+from dectool._studies._storage import Reader
 from dectool.errors import ArgumentError
 from dectool.integrations.script._launch import checked_options
 from dectool.integrations.script.clock._readings import _HARMLESS

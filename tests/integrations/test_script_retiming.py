@@ -10,8 +10,8 @@ import pytest
 
 import dectool
 from dectool import sim
-from dectool._experiments.studies._families import Families
-from dectool._experiments.studies._storage import Reader
+from dectool._studies._families import Families
+from dectool._studies._storage import Reader
 from dectool.integrations.script.clock._flow import find_printed
 from dectool.sim.retiming._bandwidth import slow_down
 from tests.integrations.launch import written

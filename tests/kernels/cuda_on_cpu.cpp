@@ -1,4 +1,4 @@
-/* The CUDA kernels of dectool/kernels as functions of the processor, without a GPU.
+/* The CUDA kernels of dectool/_kernels as functions of the processor, without a GPU.
 
    Every thread of a block is a coroutine; they take turns at each barrier. They switch by _longjmp,
    which unlike swapcontext makes no system call, and so need -U_FORTIFY_SOURCE. */

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dectool import kernels
+from dectool import _kernels as kernels
 from dectool.backends.devices import _driver, _launches, _module
 
 

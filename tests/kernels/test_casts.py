@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from dectool.kernels import bfloat16_to_float32, float32_to_bfloat16
+from dectool._kernels import bfloat16_to_float32, float32_to_bfloat16
 
 ALL = np.arange(65536, dtype=np.uint32).astype(np.uint16)
 

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dectool import kernels
-from dectool.kernels import _extension
+from dectool import _kernels as kernels
+from dectool._kernels import _extension
 
 needs_c = pytest.mark.skipif(_extension.native is None, reason="the C extension was not built")
 
@@ -306,7 +306,7 @@ def test_casts_write_where_they_are_told(half: str) -> None:
 
 SCRIPT = """
 import hashlib, numpy as np
-from dectool import kernels
+from dectool import _kernels as kernels
 x = np.random.default_rng(0).normal(size=(2, 700_001)).astype(np.float32)
 digest = hashlib.sha256()
 for block in (700_001, 1000):

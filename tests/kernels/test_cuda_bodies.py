@@ -11,13 +11,13 @@ from types import ModuleType
 import numpy as np
 import pytest
 
-from dectool import kernels
+from dectool import _kernels as kernels
+from dectool._kernels._casts import narrow, widen
 from dectool.backends.devices._device import Convert, Decode, Encode, WeightedSum
 from dectool.backends.devices._generators import reserve_floats
 from dectool.backends.devices._launches import room_to_encode
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.compression import QSGD, Cast, MinMax8, ScaledSign, TopK
-from dectool.kernels._casts import narrow, widen
 
 SPECIAL = [0.0, -0.0, np.inf, -np.inf, np.nan, 1e-40, -3e38, 65504.0, 65520.0, 2.0**-25]
 FLOATS = ["float64", "float32", "float16", "bfloat16"]

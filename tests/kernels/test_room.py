@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from dectool.kernels import _room
+from dectool._kernels import _room
 
 
 @pytest.fixture

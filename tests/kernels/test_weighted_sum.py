@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import scipy.sparse as sp
 
-from dectool.kernels import (
+from dectool._kernels import (
     _weighted_sum,
     combine,
     divide,

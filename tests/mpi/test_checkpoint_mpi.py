@@ -74,7 +74,7 @@ def test_a_checkpoint_changes_nothing(cluster: dectool.Cluster, tmp_path: Path) 
 @pytest.mark.timed
 def test_writing_takes_none_of_the_recorded_time(cluster: dectool.Cluster, tmp_path: Path) -> None:
     def slow_down(comm: Any) -> None:
-        from dectool._experiments.solving.records._history_writer import HistoryWriter
+        from dectool._solve.records._history_writer import HistoryWriter
 
         save = HistoryWriter.save
 
@@ -86,7 +86,7 @@ def test_writing_takes_none_of_the_recorded_time(cluster: dectool.Cluster, tmp_p
         HistoryWriter.save = slow
 
     def speed_up(comm: Any) -> None:
-        from dectool._experiments.solving.records._history_writer import HistoryWriter
+        from dectool._solve.records._history_writer import HistoryWriter
 
         HistoryWriter.save = HistoryWriter.quick
 

@@ -15,8 +15,8 @@ from torch.utils.data import TensorDataset
 
 import dectool
 from dectool import History, algorithms, metrics, problems
-from dectool._experiments.solving.records._history_writer import HistoryWriter
 from dectool._io import _parts
+from dectool._solve.records._history_writer import HistoryWriter
 from dectool.errors import AdviceWarning, DataError, UnsupportedOperation
 from tests.mpi.test_tasks import job  # noqa: F401 (a fixture)
 from tests.on_processes import Signaled, assert_as_simulated, check_change_of_timed_run, load_own
@@ -290,7 +290,7 @@ def test_a_kill_at_any_file_operation_leaves_a_whole_checkpoint(job, rank, count
 
 HEAVY = """
         import numpy as np, warnings
-        from dectool._experiments.solving.execution import _history_size
+        from dectool._solve.execution import _history_size
         _history_size.find_node_limit = lambda: {limit}
 
         class Grows(algorithms.Algorithm):

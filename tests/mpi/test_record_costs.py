@@ -7,9 +7,9 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems
-from dectool._experiments.solving.arguments._among import Judged
-from dectool._experiments.solving.arguments._record_interval import advise_interval
-from dectool._experiments.solving.records._shard_meter import Measurement, ShardMeter
+from dectool._solve.arguments._among import Judged
+from dectool._solve.arguments._record_interval import advise_interval
+from dectool._solve.records._shard_meter import Measurement, ShardMeter
 
 DIM, RECORDS = 1000, 20
 """One mean is a small message, and those of a block together a large one."""

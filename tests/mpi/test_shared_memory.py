@@ -16,11 +16,11 @@ import pytest
 
 import dectool
 from dectool import topology
+from dectool._kernels import weighted_sum
 from dectool.backends.mpi.memory._rendezvous import open_rendezvous
 from dectool.backends.mpi.memory._shared_buffers import DONE, KINDS, SharedBuffers, native
 from dectool.backends.mpi.memory._shared_memory import MOST_RANKS
 from dectool.errors import ContractError
-from dectool.kernels import weighted_sum
 from dectool.testing import assert_same_bits
 from tests.clusters import TIMEOUT
 

@@ -202,7 +202,7 @@ def test_the_starter_hears_of_its_progress(
     def bar(*arguments: Any, **options: Any) -> Iterator[Any]:
         yield seen.append
 
-    monkeypatch.setattr(sys.modules["dectool._experiments.solving._solve"], "progress_bar", bar)
+    monkeypatch.setattr(sys.modules["dectool._solve._solve"], "progress_bar", bar)
     solve(cluster, steps=40, stop=stop, compute=dectool.sim.Exponential(0.01), progress=True)
     assert seen == sorted(seen)
     assert any(0 < step < 40 for step in seen)

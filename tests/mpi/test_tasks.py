@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from dectool._experiments.studies._storage import lock_directory
+from dectool._studies._storage import lock_directory
 from dectool.backends.mpi.job import _libfabric, _variables
 
 pytestmark = pytest.mark.slow

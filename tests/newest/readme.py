@@ -14,7 +14,7 @@ README = Path(__file__).parent.parent.parent / "README.md"
 
 def test_the_wheel_is_installed_with_its_kernels_and_without_a_framework():
     assert Path(dectool.__file__).resolve().is_relative_to(Path(sys.prefix).resolve())
-    importlib.import_module("dectool.kernels._native")
+    importlib.import_module("dectool._kernels._native")
     assert importlib.util.find_spec("torch") is None
 
 

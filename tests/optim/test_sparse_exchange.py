@@ -8,7 +8,7 @@ import torch
 
 import dectool
 from dectool import optim, sim
-from dectool._experiments.studies._earlier_runs import fingerprint_earlier
+from dectool._studies._earlier_runs import fingerprint_earlier
 from dectool.optim._engine._serialization import identity
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ import pytest
 import setuptools
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCES = sorted([*ROOT.glob("backends/mpi/**/*.c"), *ROOT.glob("dectool/kernels/*.c")])
+SOURCES = sorted([*ROOT.glob("backends/mpi/**/*.c"), *ROOT.glob("dectool/_kernels/*.c")])
 
 needs_compiler = pytest.mark.skipif(shutil.which("gcc") is None, reason="there is no gcc")
 
@@ -74,7 +74,7 @@ def test_vectors_are_chosen_when_loaded_by_glibc_alone(library: str, tmp_path: P
         "{ dectool_weighted_sum(DECTOOL_FLOAT64, out, terms, weights, 2, 9); }\n",
         encoding="utf-8",
     )
-    command = ["gcc", "-O3", "-S", "-o", "-", f"-I{ROOT / 'dectool' / 'kernels'}", str(source)]
+    command = ["gcc", "-O3", "-S", "-o", "-", f"-I{ROOT / 'dectool' / '_kernels'}", str(source)]
     made = subprocess.run(command, check=True, capture_output=True, text=True).stdout
     chosen = "gnu_indirect_function" in made
     assert chosen == (library == "glibc" and "x86_64" in sysconfig.get_platform())

@@ -65,8 +65,8 @@ def test_package_list_is_sorted_and_unique():
 
 def test_the_headers_that_cuda_compiles_are_installed():
     """All that compression.h includes, by the pattern of the package's data."""
-    kernels = ROOT / "dectool" / "kernels"
-    (pattern,) = SETUPTOOLS["package-data"]["dectool.kernels"]
+    kernels = ROOT / "dectool" / "_kernels"
+    (pattern,) = SETUPTOOLS["package-data"]["dectool._kernels"]
     installed = {path.name for path in kernels.glob(pattern)}
     wanted, seen = {"compression.h"}, set()
     while wanted - seen:

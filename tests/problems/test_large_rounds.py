@@ -12,9 +12,9 @@ from torch import nn
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.solving.execution import _equal_copies
-from dectool._experiments.solving.records import _recorder, _records
-from dectool._experiments.solving.records._rows import _PART, LARGE
+from dectool._solve.execution import _equal_copies
+from dectool._solve.records import _recorder, _records
+from dectool._solve.records._rows import _PART, LARGE
 from dectool.errors import AdviceWarning, ArgumentError, DeadlockError
 from dectool.problems.torch.rounds._runner import RoundRunner
 from dectool.sim._scheduler import Scheduler

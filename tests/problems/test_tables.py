@@ -101,7 +101,7 @@ def test_a_byte_order_mark_is_no_part_of_a_name(tmp_path, written, given):
 
 @pytest.mark.parametrize("large", [0, 10**9])
 def test_another_encoding_is_noticed_at_the_end_of_a_file(tmp_path, monkeypatch, large):
-    monkeypatch.setattr("dectool.tables._read._LARGE", large)
+    monkeypatch.setattr("dectool._tables._read._LARGE", large)
     with pytest.raises(DataError, match="encoding="):
         load(tmp_path, "a,y\n" + f"1.5,{'u' * 99}\n" * 4000 + "2.5,кот\n", encoding="cp1251")
 
@@ -260,8 +260,8 @@ def test_large_tables_have_the_same_bits_however_they_are_read(tmp_path, monkeyp
     text = "a,b,c,d,e,y\n" + "".join(
         ",".join(map(repr, map(float, row))) + f",{'uv'[k % 2]}\n" for k, row in enumerate(table)
     )
-    monkeypatch.setattr("dectool.tables._read._LARGE", 0)
-    monkeypatch.setattr("dectool.tables._read._read_by_line", None)
+    monkeypatch.setattr("dectool._tables._read._LARGE", 0)
+    monkeypatch.setattr("dectool._tables._read._read_by_line", None)
     text = text.translate(str.maketrans(",.", marks)).replace("v", '"v, jr."')
     data = load(tmp_path, text)
     assert (table == data.X).all()
@@ -273,13 +273,13 @@ def test_large_tables_have_the_same_bits_however_they_are_read(tmp_path, monkeyp
     "text", ['a, y\n1234, "u"\n0.5, v\n', "a;y\n1.234;u\n0,5;v\n", 'a,y\n"1234,0",u\n"0,5",v\n']
 )
 def test_large_tables_have_the_same_quotes_and_digit_groups(tmp_path, monkeypatch, text):
-    monkeypatch.setattr("dectool.tables._read._LARGE", 0)
+    monkeypatch.setattr("dectool._tables._read._LARGE", 0)
     data = load(tmp_path, text)
     assert (data.X.tolist(), data.classes) == ([[1234], [0.5]], ("u", "v"))
 
 
 def test_the_numeric_label_of_a_large_table_may_come_first(tmp_path, monkeypatch):
-    monkeypatch.setattr("dectool.tables._read._LARGE", 0)
+    monkeypatch.setattr("dectool._tables._read._LARGE", 0)
     data = load(tmp_path, "label,a,b\n0,1.5,2.5\n1,3.5,4.5\n", "label")
     assert (data.X.tolist(), data.y.tolist()) == ([[1.5, 2.5], [3.5, 4.5]], [0, 1])
 
@@ -289,7 +289,7 @@ def test_the_numeric_label_of_a_large_table_may_come_first(tmp_path, monkeypatch
     [("1,2,0,9", "4 values"), ("1,0", "2 values"), ("1,,0", "column 2 is empty"), ("1,x,0", "'x'")],
 )
 def test_large_tables_have_the_same_faults(tmp_path, monkeypatch, line, what):
-    monkeypatch.setattr("dectool.tables._read._LARGE", 0)
+    monkeypatch.setattr("dectool._tables._read._LARGE", 0)
     with pytest.raises(DataError, match=f"line 302: .*{what}"):
         load(tmp_path, "a,b,y\n" + "1.5,2.5,0\n" * 300 + line + "\n" + "1.5,2.5,0\n" * 5)
 

@@ -13,7 +13,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.studies._versions import OLDEST_VALID, parse_release
+from dectool._studies._versions import OLDEST_VALID, parse_release
 from dectool._user_code.hashing._hashing import list_defaults
 
 torch = pytest.importorskip("torch")

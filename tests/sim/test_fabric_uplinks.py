@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from dectool._experiments.studies._earlier_runs import fingerprint_earlier
+from dectool._studies._earlier_runs import fingerprint_earlier
 from dectool.cli._specs import parse_network
 from dectool.errors import ArgumentError, DectoolError
 from dectool.planning._mirror import one_per_group, one_rail

@@ -4,7 +4,7 @@ import numpy as np
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.solving import _run
+from dectool._solve import _run
 from dectool.sim.faults._plan import FaultPlan, draw_loss
 from dectool.sim.stacked import _lossy
 

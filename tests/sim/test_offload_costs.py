@@ -11,8 +11,8 @@ import dectool
 from dectool import problems, topology
 from dectool._batched._values import Batched, stacked
 from dectool._device_arrays import _device, _functions, _mirrors
-from dectool._experiments.solving.execution._vectorize import run_vectorized
-from dectool._experiments.solving.records import _device_meter
+from dectool._solve.records import _device_meter
+from dectool._vectorizer._vectorize import run_vectorized
 from dectool.errors import AdviceWarning, ArgumentError
 from examples.solve_on_gpus import Tracking
 from tests.devices.offloading import ON_GPU

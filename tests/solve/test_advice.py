@@ -10,7 +10,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.solving.records._divergence import describe_rise
+from dectool._solve.records._divergence import describe_rise
 from dectool.algorithms import Algorithm, State
 from dectool.errors import AdviceWarning, ArgumentError
 

@@ -11,7 +11,7 @@ from scipy import sparse
 
 import dectool
 from dectool import algorithms, problems, sim
-from dectool._experiments.solving.records import _meter
+from dectool._solve.records import _meter
 from dectool.metrics import measure
 from tests.solving import same_records
 

@@ -10,8 +10,8 @@ from scipy import stats
 
 import dectool
 from dectool import problems, topology
-from dectool._experiments.solving import _streams
-from dectool._experiments.solving.records import _fields
+from dectool._solve import _streams
+from dectool._solve.records import _fields
 from dectool._user_code._effects import may_draw
 from dectool.algorithms import Algorithm, State
 

@@ -10,7 +10,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, topology
-from dectool._experiments.solving.records import _history_writer
+from dectool._solve.records import _history_writer
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import AlphaBeta, Constant, Exponential
 from tests.solving import ALL, BACKENDS, logistic, same_bits, same_records, solve

@@ -14,8 +14,8 @@ import pytest
 import dectool
 from dectool import algorithms, problems, sim
 from dectool._display._job_log import _JOB_IDS
-from dectool._experiments.solving.arguments._checkpoint_lock import CheckpointLock
 from dectool._io._locks import FileLock
+from dectool._solve.arguments._checkpoint_lock import CheckpointLock
 from dectool.errors import ArgumentError
 
 PROBLEM = problems.Quadratic.random(2, 3, seed=0)

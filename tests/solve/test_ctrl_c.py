@@ -13,8 +13,8 @@ import pytest
 import dectool
 from dectool import algorithms, compression, problems, sim, topology
 from dectool._display import _live_curve
-from dectool._experiments.solving import _run
-from dectool._experiments.solving.execution import _deferred_interrupt
+from dectool._solve import _run
+from dectool._solve.execution import _deferred_interrupt
 from dectool.errors import ArgumentError
 from tests.solving import same_bits, same_records
 

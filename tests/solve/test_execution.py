@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from dectool import algorithms, compression, sim, topology
-from dectool._experiments.solving.execution._execute import PATHS
+from dectool._solve.execution._execute import PATHS
 from dectool.errors import ArgumentError
 from tests.channels import TIMED, N, X, biased, call, identity, noisy, noisy_by_numpy
 from tests.solve.test_channels import solve

@@ -9,7 +9,7 @@ import pytest
 
 import dectool
 from dectool import problems, sim, topology
-from dectool._experiments.solving.execution._budget import FEWEST_ROWS
+from dectool._vectorizer._budget import FEWEST_ROWS
 from dectool.algorithms import Algorithm, State
 from tests.solving import same_bits, same_records
 

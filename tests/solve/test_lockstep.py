@@ -9,7 +9,7 @@ import pytest
 
 import dectool
 from dectool import compression, problems, topology
-from dectool._experiments.solving.execution import _program
+from dectool._solve.execution import _program
 from dectool.algorithms import Algorithm, State
 from dectool.errors import DeadlockError
 from dectool.sim import compute, network

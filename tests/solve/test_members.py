@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import compression, problems, sim, topology
-from dectool._experiments.studies._joint_run import JointRun
+from dectool._studies._joint_run import JointRun
 from dectool.algorithms import Algorithm, State
 from dectool.communicator import _members as members
 from dectool.errors import ContractError

@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool._experiments.solving.arguments import _memory, _record_interval
+from dectool._solve.arguments import _memory, _record_interval
 from dectool.errors import ArgumentError
 
 PROBLEM = problems.Quadratic.random(4, 50, seed=0)

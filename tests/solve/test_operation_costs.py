@@ -10,7 +10,7 @@ import pytest
 import dectool
 from dectool import problems, sim, topology
 from dectool._batched import _ragged, _values
-from dectool._experiments.solving.execution._spot_check import SpotCheck
+from dectool._vectorizer._spot_check import SpotCheck
 from dectool.algorithms import Algorithm, State
 from dectool.sim.stacked import Clocks
 from tests.solving import same_records

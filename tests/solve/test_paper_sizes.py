@@ -12,8 +12,8 @@ from scipy import sparse
 
 import dectool
 from dectool import algorithms, problems, sim, theory, topology
-from dectool._experiments.solving import _run
-from dectool._experiments.solving.arguments import _record_interval
+from dectool._solve import _run
+from dectool._solve.arguments import _record_interval
 from dectool._user_code.hashing._hashing import Hasher, list_parts
 from dectool.algorithms import Algorithm, State
 from dectool.errors import ArgumentError

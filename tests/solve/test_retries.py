@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import problems
-from dectool._experiments.solving.execution._execute import _Attempts
+from dectool._solve.execution._execute import _Attempts
 from dectool.algorithms import Algorithm, State
 
 N = 16

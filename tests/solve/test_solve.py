@@ -228,7 +228,7 @@ def test_progress_bar_reaches_the_end(monkeypatch):
         yield seen.append
 
     # dectool.solve is the function.
-    monkeypatch.setattr(sys.modules["dectool._experiments.solving._solve"], "progress_bar", bar)
+    monkeypatch.setattr(sys.modules["dectool._solve._solve"], "progress_bar", bar)
     solve(progress=True, steps=12, record_every=5)
     assert seen == [(True, "EXTRA", 12), 0, 5, 10, 12]
 

@@ -20,9 +20,9 @@ import pytest
 import dectool
 from dectool import compression, problems, sim, theory, topology
 from dectool._batched._stops import Mismatch
-from dectool._experiments.solving.execution._spot_check import SpotCheck
-from dectool._experiments.solving.execution._tape import Tape
-from dectool._experiments.studies._joint_run import JointRun
+from dectool._studies._joint_run import JointRun
+from dectool._vectorizer._spot_check import SpotCheck
+from dectool._vectorizer._tape import Tape
 from dectool.algorithms import Algorithm, State
 from dectool.errors import AdviceWarning, ArgumentError
 from dectool.theory._stepper import Stepper
@@ -55,7 +55,7 @@ def solve_as_on_sim(scale, n=12, **options):
     """Return the ``about`` of the default backend, whose records must be those of "sim"."""
     found = solve(scale, n, **options)
     with pytest.MonkeyPatch.context() as patch:  # "sim" may run all ranks at once too
-        patch.setattr("dectool._experiments.solving.execution._execute.is_stateless", is_never)
+        patch.setattr("dectool._solve.execution._execute.is_stateless", is_never)
         expected = solve(scale, n, backend="sim", **options)
     assert expected.about["execution"] == "per rank"
     assert found.x.tobytes() == expected.x.tobytes()
@@ -590,7 +590,7 @@ def test_the_generator_of_a_library_that_a_step_imports_is_seeded_for_each_rank(
     pytest.importorskip("torch")
     program = """
     import numpy as np, dectool
-    from dectool._experiments.solving.execution._spot_check import SpotCheck
+    from dectool._vectorizer._spot_check import SpotCheck
     SpotCheck.is_due = lambda *_: False
 
     class Noise(dectool.algorithms.Algorithm):

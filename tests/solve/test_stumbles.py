@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool._experiments.solving.execution import _execute
+from dectool._solve.execution import _execute
 from dectool.algorithms import Algorithm, State
 from dectool.errors import AdviceWarning, ArgumentTypeError
 

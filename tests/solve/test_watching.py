@@ -9,7 +9,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.solving.arguments import _record_interval
+from dectool._solve.arguments import _record_interval
 from dectool.errors import ArgumentError
 
 pytestmark = pytest.mark.usefixtures("no_torch_in_workers")

@@ -17,7 +17,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim
-from dectool._experiments.studies import _cached_files
+from dectool._studies import _cached_files
 from dectool.algorithms import Algorithm, State
 from dectool.errors import AdviceWarning
 

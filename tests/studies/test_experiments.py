@@ -14,9 +14,9 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.studies import _checkpoints, _storage
 from dectool._io._run_directory import RunRecord
 from dectool._runtime._command import describe_call
+from dectool._studies import _checkpoints, _storage
 from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
 from dectool.backends._jobs._pack import pack_code, unpack_code
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError

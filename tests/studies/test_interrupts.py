@@ -7,7 +7,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool._experiments.solving.records import _interrupt
+from dectool._solve.records import _interrupt
 
 PROBLEM = problems.Quadratic.random(4, 2, seed=0)
 TUNE = {algorithms.EXTRA: {"lr": [0.01, 0.02]}}

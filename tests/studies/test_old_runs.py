@@ -8,7 +8,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim
-from dectool._experiments.studies import _versions
+from dectool._studies import _versions
 from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.errors import AdviceWarning
 

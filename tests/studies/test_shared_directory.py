@@ -20,9 +20,9 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
-from dectool._experiments.solving.arguments import _checkpoint_lock
-from dectool._experiments.studies import _batch, _claims, _executor, _payloads, _storage
 from dectool._io._locks import FileLock
+from dectool._solve.arguments import _checkpoint_lock
+from dectool._studies import _batch, _claims, _executor, _payloads, _storage
 
 
 def experiment(method, seed):

@@ -10,7 +10,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems
-from dectool._experiments.studies import _storage
+from dectool._studies import _storage
 from dectool.comparison._run import StoredIterates, peek_x, to_json
 from dectool.errors import AdviceWarning, DataError
 

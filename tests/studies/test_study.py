@@ -16,7 +16,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.studies._execution import Execution, Trial
+from dectool._studies._execution import Execution, Trial
 from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.comparison import Run
 from dectool.errors import ArgumentError, ArgumentTypeError

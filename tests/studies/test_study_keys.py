@@ -14,7 +14,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.studies import _earlier_runs, _execution, _storage, _versions
+from dectool._studies import _earlier_runs, _execution, _storage, _versions
 from dectool._user_code import _modules
 from dectool._user_code.hashing import _hashing
 from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from dectool._experiments.studies._execution import Execution, Trial
-from dectool._experiments.studies._progress import StudyProgress
+from dectool._studies._execution import Execution, Trial
+from dectool._studies._progress import StudyProgress
 from dectool.comparison import Run
 
 

@@ -12,7 +12,8 @@ import pytest
 
 import dectool
 from dectool import algorithms, compression, problems, sim, topology
-from dectool._experiments.studies import _algorithms, _groups, _joint_run, _swept
+from dectool._studies import _algorithms, _groups, _joint_run
+from dectool._vectorizer import _swept
 from dectool.algorithms import Algorithm, State
 
 A = np.random.default_rng(0).normal(size=(42, 6))

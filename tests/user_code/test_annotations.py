@@ -8,8 +8,8 @@ import pytest
 
 import dectool
 from dectool import problems, theory, topology
+from dectool._batched._pure import PureCopy
 from dectool._user_code._effects import is_stateless
-from dectool._user_code._pure import PureCopy
 from dectool._user_code.hashing._fingerprint import fingerprint
 from tests.solving import same_bits
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import dectool
-from dectool._experiments.solving.execution import _attributes
+from dectool._solve.execution import _attributes
 from dectool.errors import AdviceWarning, UnsupportedOperation
 
 NOTEBOOK = """

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 
 import dectool
 from dectool import algorithms, problems, sim, topology
-from dectool._experiments.studies._storage import lock_directory
+from dectool._studies._storage import lock_directory
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.cli import app
 from dectool.errors import BackendError

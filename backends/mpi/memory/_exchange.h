@@ -19,7 +19,7 @@
 #ifndef DECTOOL_EXCHANGE_H
 #define DECTOOL_EXCHANGE_H
 
-#include "../../../dectool/kernels/weighted_sum.h"
+#include "../../../dectool/_kernels/weighted_sum.h"
 #include "_slots.h"
 
 #define MOST_BUFFERS 16

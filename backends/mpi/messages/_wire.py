@@ -16,13 +16,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._kernels import empty
+from dectool._kernels._room import empty_message
 from dectool._utils._types import Bytes
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
 from dectool.communicator.arrays._packing import Layout
-from dectool.kernels import empty
-from dectool.kernels._room import empty_message
 
 FIRST = 1
 DATA = 2

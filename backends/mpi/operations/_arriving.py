@@ -8,11 +8,11 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._kernels._room import empty_message
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._receipts import BackgroundTask, MPIReceipt
 from dectool.communicator import Message, NeighborPlan
 from dectool.communicator.arrays._packing import Layout, average
-from dectool.kernels._room import empty_message
 
 STEP = 1 << 18
 """Bytes that are summed at a time."""

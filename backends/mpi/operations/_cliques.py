@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._kernels import product_in_place
 from dectool._utils._types import Array
 from dectool.backends.mpi.memory._shareable import Shareable
 from dectool.backends.mpi.memory._shared_buffers import describe
 from dectool.backends.mpi.memory._shared_memory import MemoryHandle
 from dectool.communicator import Message
 from dectool.communicator.arrays._packing import Layout, pack
-from dectool.kernels import product_in_place
 
 if TYPE_CHECKING:
     from dectool.backends.mpi.operations._operations import MPIOperations

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._kernels import empty
 from dectool.backends.mpi.memory._rendezvous import ROOM
 from dectool.backends.mpi.messages import _wire
 from dectool.backends.mpi.messages._engine import MPIEngine
@@ -38,7 +39,6 @@ from dectool.communicator.operations._collectives import (
     reduce_rows,
     steps as steps_of,
 )
-from dectool.kernels import empty
 
 if TYPE_CHECKING:
     from dectool.backends.mpi.operations._operations import MPIOperations

@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, final
 
 import numpy as np
 
+from dectool._kernels import empty_like
+from dectool._kernels._room import empty_message
 from dectool.backends.bulk._operations import StreamingOperations, is_large
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.devices._device import DeviceCollective
@@ -39,8 +41,6 @@ from dectool.communicator.operations import Started
 from dectool.communicator.operations._group import PAIR
 from dectool.communicator.operations._rounds import Round, Rounds
 from dectool.communicator.windows._cells import Opening, Store
-from dectool.kernels import empty_like
-from dectool.kernels._room import empty_message
 
 if TYPE_CHECKING:
     from dectool.topology import Topology

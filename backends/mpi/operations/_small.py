@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 
+from dectool._kernels import combine
 from dectool._utils._types import Array
 from dectool.backends.mpi.operations._moves import Moves, Read, Reduction, Rows
 from dectool.backends.mpi.operations._trees import value
 from dectool.communicator.operations._collectives import left_to_right
-from dectool.kernels import combine
 
 _Views = tuple[Array, Array]
 _Shared = Sequence[Sequence[Array]]

@@ -42,8 +42,8 @@ _MISSING = type("_MISSING_TYPE", (), {"__module__": "dataclasses"})()
 """What keys have for ``dataclasses.MISSING``: its form before Python 3.15."""
 
 _PACKAGES_IN_KEYS = {
-    "dectool._experiments._calibrate": "dectool.planning",
-    "dectool._experiments._planner": "dectool.planning",
+    "dectool._frontend._calibrate": "dectool.planning",
+    "dectool._frontend._planner": "dectool.planning",
     "dectool._user_code._modules": "dectool.backends",
 }
 """The packages under which stored keys have the definitions of these modules."""

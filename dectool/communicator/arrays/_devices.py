@@ -136,7 +136,7 @@ class DeviceArrays(abc.ABC):
     ) -> OnDevice:
         """Write (zero + Σ weight · term) / divisor to ``out``, which may be a term; return it.
 
-        The bits are those of :func:`dectool.kernels.weighted_sum`. Terms may be on the host.
+        The bits are those of :func:`dectool._kernels.weighted_sum`. Terms may be on the host.
         """
 
     @abc.abstractmethod

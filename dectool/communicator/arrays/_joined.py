@@ -9,8 +9,8 @@ from typing import final
 
 import numpy as np
 
+from dectool._kernels._room import empty_message
 from dectool._utils._types import Array
-from dectool.kernels._room import empty_message
 
 
 @final

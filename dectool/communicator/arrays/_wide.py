@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from dectool._kernels._casts import is_half, narrow, widen
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
 from dectool.communicator.arrays._devices import is_on_device
 from dectool.communicator.arrays._layout import Layout, is_meta
-from dectool.kernels._casts import is_half, narrow, widen
 
 _SINGLE = "float32"
 _CHOOSING = ("max", "min")

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from dectool import kernels
+from dectool import _kernels as kernels
+from dectool._kernels._room import empty_message
 from dectool.communicator.arrays._joined import Joined
 from dectool.communicator.arrays._layout import share_layout
 from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.communicator.compressed._coded import Coded
-from dectool.kernels._room import empty_message
 
 if TYPE_CHECKING:
     from dectool.compression import Cast, Compressor

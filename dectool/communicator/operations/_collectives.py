@@ -8,6 +8,8 @@ from typing import Any, Protocol, cast
 
 import numpy as np
 
+from dectool._kernels import combine, empty
+from dectool._kernels._casts import is_half
 from dectool._utils._text import nearest
 from dectool.communicator.arrays._devices import SUMMED, device_arrays, is_on_device
 from dectool.communicator.arrays._packing import (
@@ -23,8 +25,6 @@ from dectool.communicator.arrays._wide import narrow_buffers, sum_dtypes, widen_
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._node_rounds import Grid, Placement, grid_of
 from dectool.errors import ArgumentError, ArgumentTypeError
-from dectool.kernels import combine, empty
-from dectool.kernels._casts import is_half
 
 _OPERATORS = ("mean", "sum", "max", "min", "prod")
 

@@ -44,7 +44,7 @@ _PART, _PART_ON_DEVICE = 1 << 18, 1 << 24
 """Number of elements that are processed at a time."""
 
 _TERMS_READ_FIRST = 3
-"""Number of terms that :func:`dectool.kernels.weighted_sum` reads before it writes."""
+"""Number of terms that :func:`dectool._kernels.weighted_sum` reads before it writes."""
 
 
 class Cell:

@@ -19,9 +19,9 @@ from dectool._runtime._arguments import checked_size
 from dectool._runtime._command import describe_script, hash_used
 from dectool._runtime._elastic import Elastic
 from dectool._runtime._init import TIMEOUT
+from dectool._runtime._named import refuse_namesakes
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
-from dectool._user_code._named import refuse_namesakes
 from dectool._utils._checks import check_int
 from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix

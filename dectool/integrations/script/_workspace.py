@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
-from dectool._experiments.studies._storage import MARKER
+from dectool._studies._storage import MARKER
 from dectool._training.replay._file_routes import _real_files
 from dectool._user_code._code import is_user_module
 from dectool._user_code._environment import VariableWatch

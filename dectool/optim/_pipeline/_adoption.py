@@ -8,7 +8,7 @@ from typing import final
 import numpy as np
 import torch
 
-from dectool.kernels._room import Room
+from dectool._kernels._room import Room
 from dectool.optim._params._spans import BucketSpan
 
 _DTYPES = {torch.float32: "float32", torch.float64: "float64"}

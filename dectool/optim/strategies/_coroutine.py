@@ -19,6 +19,7 @@ import greenlet
 import torch
 
 from dectool._device_arrays._placement import current_device, map_arrays, to_host
+from dectool._kernels._room import clear_caches
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._origin import is_builtin
 from dectool._utils._torch_compat import version
@@ -29,7 +30,6 @@ from dectool.algorithms._states import describe_widening
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentTypeError, DectoolError, UnsupportedOperation
-from dectool.kernels._room import clear_caches
 from dectool.optim._params import _flat
 from dectool.optim._params._parameters import same
 from dectool.optim._replica import Replica

@@ -9,7 +9,7 @@ from typing import final
 import torch
 from torch import Tensor
 
-from dectool.kernels import largest_places
+from dectool._kernels import largest_places
 from dectool.optim._params._pieces import PIECE
 
 

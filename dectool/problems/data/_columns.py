@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dectool._io._source import Source
+from dectool._tables import Shape
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, DataError
 from dectool.problems.data._reading import Column, Reading
-from dectool.tables import Shape
 
 _LABELS = frozenset(
     "label labels target targets class y outcome response diagnosis species".split()  # noqa: SIM905

@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dectool import tables
+from dectool import _tables as tables
 from dectool._io._source import FilePath, Source
+from dectool._tables import Shape
 from dectool.errors import ArgumentError, DataError
 from dectool.problems._memory import check_memory
 from dectool.problems.data._columns import (
@@ -25,7 +26,6 @@ from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._names import align_to, simplify_name
 from dectool.problems.data._reading import Reading, tidy_labels
 from dectool.problems.data._unsupported import check_not_json
-from dectool.tables import Shape
 
 
 def load_csv(

@@ -95,7 +95,7 @@ class Loader(CacheOwner):
     )
 
     def __init__(self, function: Callable[[int], Any], seed: int) -> None:
-        from dectool.communicator._draw_log import DrawLog  # it imports the compressors
+        from dectool._user_code._draw_log import DrawLog  # it imports the compressors
 
         self.function = function
         self.seed = seed
@@ -134,7 +134,7 @@ class Loader(CacheOwner):
         return {"function": self.function}
 
     def _outlive_changes(self, changes: list[Change]) -> bool:
-        from dectool.communicator._draw_log import find_failure  # it imports the compressors
+        from dectool._user_code._draw_log import find_failure  # it imports the compressors
 
         shards = self._orphans | self.shards
         ranks = sorted(rank for rank in shards if not is_empty(shards[rank]))
@@ -220,7 +220,7 @@ class Loader(CacheOwner):
     @contextmanager
     def _seed(self, holder: Hashable) -> Iterator[None]:
         """Seed the generators that the function does not create itself, and restore them."""
-        from dectool.communicator._generators import seed_globals  # it imports the compressors
+        from dectool._user_code._global_generators import seed_globals  # it imports the compressors
 
         if self._generators is None:
             from dectool._user_code._generators import OwnGenerators  # it imports all compressors

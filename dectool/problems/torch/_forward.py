@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, final
 
 import torch
 
-from dectool.communicator._generators import changed_since, global_states
+from dectool._user_code._global_generators import changed_since, global_states
 from dectool.errors import ArgumentError
 from dectool.problems.torch._batches import LABEL_KEYS, are_equal, copy_batch, is_pair
 

@@ -9,8 +9,8 @@ from typing import Any, TypeVar, final
 import torch
 
 from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._global_generators import changed_since, global_states, seed_globals
 from dectool._user_code._walk import find_reachable
-from dectool.communicator._generators import changed_since, global_states, seed_globals
 
 _T = TypeVar("_T")
 

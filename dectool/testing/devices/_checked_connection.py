@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._kernels._casts import narrow, widen
 from dectool.backends.devices._device import (
     TRANSFER,
     Bytes,
@@ -19,7 +20,6 @@ from dectool.backends.devices._device import (
 )
 from dectool.communicator.arrays._devices import stored_as
 from dectool.errors import BackendError
-from dectool.kernels._casts import narrow, widen
 
 if TYPE_CHECKING:
     from dectool.testing.devices._checking import CheckingDevice

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from dectool import algorithms
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError, TopologyError

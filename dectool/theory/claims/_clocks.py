@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import scipy.linalg
 
-from dectool._experiments.solving._solve import solve
 from dectool._runtime._run import run
+from dectool._solve._solve import solve
 from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import (
     ADPSGD,

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from dectool import algorithms
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool._utils._checks import check_count, check_positive
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem, Quadratic

@@ -7,7 +7,7 @@ import math
 import numpy as np
 from scipy.special import eval_chebyt, eval_chebyu
 
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool._utils._checks import check_count
 from dectool.algorithms import Algorithm, ChebyshevGossip, Gossip, ShiftRegisterGossip
 from dectool.errors import ArgumentError, TopologyError

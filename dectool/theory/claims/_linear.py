@@ -9,7 +9,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy.linalg
 
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool.algorithms import Algorithm
 from dectool.problems import Problem, Quadratic
 from dectool.theory._arguments import Floats

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy  # it loads its slow submodules at their first use
 
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool._utils._checks import check_positive
 from dectool.algorithms import MSDA, OPAPC, SSDA, Algorithm
 from dectool.errors import ArgumentError, TopologyError

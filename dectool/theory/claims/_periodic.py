@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool._utils._checks import check_count, check_positive
 from dectool.algorithms import ATC, Algorithm, GossipPGA, LocalSGD
 from dectool.errors import ArgumentError, TopologyError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool._utils._checks import check_count
 from dectool.algorithms import PushSum
 from dectool.errors import TopologyError

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from dectool._experiments.solving._solve import solve
 from dectool._runtime._run import run
+from dectool._solve._solve import solve
 from dectool.algorithms import Algorithm, Gossip, State
 from dectool.communicator import Communicator
 from dectool.problems import Averaging, Problem

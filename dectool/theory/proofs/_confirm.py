@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import numpy as np
 
-from dectool._experiments.solving.pilot._unnoticed import hide_effects
+from dectool._solve.pilot._unnoticed import hide_effects
 from dectool.algorithms import Algorithm
 from dectool.errors import UnsupportedOperation
 from dectool.problems import Problem, Quadratic

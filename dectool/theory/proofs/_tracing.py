@@ -18,13 +18,13 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.solving._solve import solve
+from dectool._solve._solve import solve
 from dectool._user_code._code import is_user_module
 from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._global_generators import global_states, set_global_states
 from dectool._utils._scopes import set_variable
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _like, _parts
-from dectool.communicator._generators import global_states, set_global_states
 from dectool.errors import DectoolError
 from dectool.problems import L1, Composite, Quadratic
 from dectool.theory._arguments import Floats

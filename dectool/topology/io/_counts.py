@@ -6,8 +6,8 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from dectool._tables import Record, number
 from dectool.errors import DataError
-from dectool.tables import Record, number
 from dectool.topology.io._listed import number_nodes
 
 _LABEL = re.compile(r"\b(?:nodes|vertices|edges|links|arcs)\b[:=]?|\b[nm] *[:=]", re.IGNORECASE)

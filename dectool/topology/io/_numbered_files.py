@@ -6,8 +6,8 @@ import re
 from collections.abc import Container, Iterator, Sequence
 from typing import Any
 
+from dectool._tables import Record, number
 from dectool.errors import DataError
-from dectool.tables import Record, number
 from dectool.topology.io._listed import Link, Listed, mix_links, number_nodes, rename_nodes
 
 _PAJEK = re.compile(r"^[ \t]*\*vertices\b", re.IGNORECASE | re.MULTILINE)

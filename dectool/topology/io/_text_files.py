@@ -10,8 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool.errors import DataError
-from dectool.tables import (
+from dectool._tables import (
     TRUTHS,
     Record,
     find_delimiter,
@@ -21,7 +20,8 @@ from dectool.tables import (
     preamble,
     records,
 )
-from dectool.tables._lines import SPREADSHEET_ERRORS, is_comment
+from dectool._tables._lines import SPREADSHEET_ERRORS, is_comment
+from dectool.errors import DataError
 from dectool.topology._repair import is_stochastic
 from dectool.topology._validation import as_csr
 from dectool.topology.io._counts import Counted, split_counts

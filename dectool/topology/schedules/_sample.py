@@ -190,7 +190,7 @@ def _list_steps(schedule: Schedule, most: int) -> list[tuple[float, Topology]]:
 def _make_steps(who: str, schedule: Schedule, count: int) -> list[Topology]:
     """Return the first steps, bypassing the schedule's cache, which holds the user's own draws."""
     from dectool._user_code._generators import OwnGenerators
-    from dectool.communicator._generators import seed_globals
+    from dectool._user_code._global_generators import seed_globals
 
     generators = OwnGenerators(schedule._make, _SEED, reseeds=True)
     with seed_globals(_SEED, "sample"), note_files(schedule):

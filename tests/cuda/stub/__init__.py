@@ -31,7 +31,7 @@ def build(folder: Path) -> dict[str, str]:
     """Compile the stub; return the environment in which a process has four GPUs on it."""
     (wheels,) = importlib.util.find_spec("nvidia").submodule_search_locations
     headers = [f"-isystem{Path(wheels, name, 'include')}" for name in ("cu13", "nccl")]
-    headers += [f"-isystem{ROOT / name / 'kernels'}" for name in ("dectool", "tests")]
+    headers += [f"-isystem{ROOT / name}" for name in ("dectool/_kernels", "tests/kernels")]
     sources = sorted(Path(__file__).parent.glob("*.cpp"))
     library, messages = folder / "libcuda-stub.so", folder / "messages"
     # Under this name, it also answers those who load the driver.

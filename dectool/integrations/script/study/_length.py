@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from dectool._experiments.studies._arguments import placeholders
+from dectool._studies._arguments import placeholders
 
 _TOTAL = r"((num|number_of|n|nb|max|total|train|training)_?)*"
 _EPOCHS = re.compile(rf"{_TOTAL}epochs?(_num)?")

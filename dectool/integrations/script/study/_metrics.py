@@ -11,8 +11,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.studies._trial import Outcome
-from dectool._experiments.training._logs import RankLog, curves_of, records_of
+from dectool._studies._trial import Outcome
+from dectool._training_studies._logs import RankLog, curves_of, records_of
 from dectool._utils._columns import KEYS
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError

@@ -18,11 +18,11 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._experiments.studies._arguments import filled, placeholders
-from dectool._experiments.studies._trial import Outcome
-from dectool._experiments.training._loss_scales import FirstLoss
-from dectool._experiments.training._retiming import Stamps, evaluate_tapes, store_timing
-from dectool._experiments.training._training import StrategyEntry, Trainable
+from dectool._studies._arguments import filled, placeholders
+from dectool._studies._trial import Outcome
+from dectool._training_studies._loss_scales import FirstLoss
+from dectool._training_studies._retiming import Stamps, evaluate_tapes, store_timing
+from dectool._training_studies._training import StrategyEntry, Trainable
 from dectool._user_code._files import digest
 from dectool._utils._processes import start_method
 from dectool.backends._jobs._worker_process import record_runtime_warnings

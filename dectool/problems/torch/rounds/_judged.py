@@ -15,8 +15,8 @@ import numpy as np
 import torch
 
 from dectool._device_arrays._placement import to_host
+from dectool._user_code._global_generators import seed_globals
 from dectool.algorithms._states import select
-from dectool.communicator._generators import seed_globals
 from dectool.problems.torch._batches import are_equal
 from dectool.problems.torch._copies import Copies
 from dectool.problems.torch._replica import STATISTICS, Replica

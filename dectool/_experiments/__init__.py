@@ -1,3 +1,0 @@
-"""Experiments: :func:`dectool.solve` and :func:`dectool.compare`."""
-
-__all__: list[str] = []

@@ -1,0 +1,199 @@
+"""Detection of column names, and of titles and units above the data."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
+from typing import NamedTuple
+
+from dectool._tables._cells import is_missing, is_number
+from dectool._tables._lines import Record
+from dectool.errors import DataError
+
+_LONG_COUNT = 6
+"""Number of consecutive integers from which a line is unlikely to be a sample."""
+
+
+class TableHeader(NamedTuple):
+    """The part of a table above its data.
+
+    Attributes:
+        names: Names of the columns, or empty.
+        skip: Number of lines before the first data record.
+        data: The data records.
+        row_names: Whether the first column contains row names and has no header cell.
+    """
+
+    names: tuple[str, ...]
+    skip: int
+    data: list[Record]
+    row_names: bool
+
+
+def width_of(found: Sequence[Record]) -> int:
+    """Return the number of cells per record, ignoring empty cells from trailing delimiters."""
+    counts = Counter(len(cells) for _, cells in found)
+    most = max(counts.values())
+    first = len(found[0][1])
+    width = first if counts[first] == most else max(w for w, c in counts.items() if c == most)
+    while width > 2 and all(not "".join(cells[width - 1 :]).strip() for _, cells in found):
+        width -= 1
+    return width
+
+
+def find_header(
+    name: str,
+    found: list[Record],
+    width: int,
+    comment: Record | None,
+    wanted: bool | None,
+    notes: list[str],
+    search: Callable[[str], Iterable[Record]],
+) -> TableHeader:
+    """Detect the column names and the first data record.
+
+    Args:
+        name: Name of the file, for messages.
+        found: The first records.
+        width: Number of cells in a record.
+        comment: The last comment above the table, split into cells; it may contain the header.
+        wanted: Whether there is a header; ``None`` to detect it.
+        notes: List to which guesses are added.
+        search: Yields the records of the whole file that contain a text.
+
+    Raises:
+        DataError: There are more names than values, or a numeric first line could be either a
+            header or data.
+    """
+    if wanted is False:
+        return TableHeader((), found[0][0] - 1, found, False)
+    found = found[_count_titles(found, width) :]
+    if comment is not None and len(comment[1]) == width and not any(map(is_number, comment[1])):
+        return TableHeader(_tidy(comment[1]), found[0][0] - 1, found, False)
+    line, first = found[0]
+    words = not any(map(is_number, first))
+    if words and len(first) == width - 1 and len(found) > 1 and len(found[1][1]) == width:
+        return TableHeader(("", *_tidy(first)), line, found[1:], True)
+    if words and any(cell.strip() for cell in first[width:]) and len(found) > 1:
+        raise DataError(
+            f"{name}, line {found[1][0]}: {width} values, where line {line} has {len(first)} "
+            "names; every line must have as many values as there are names"
+        )
+    rows = _find_text_rows(found, width)
+    if len(rows) > 1:
+        # The header is the row with the most distinct cells; rows of units or group names have
+        # blanks or repeats.
+        names = max(rows, key=lambda row: len({cell.strip() for cell in row[1]} - {""}))
+        notes.append(f"line {names[0]} is the header")
+        return TableHeader(_tidy(names[1][:width]), rows[-1][0], found[len(rows) :], False)
+    if wanted or _is_header(name, found, width, notes, search):
+        return TableHeader(_tidy(first[:width]), line, found[1:], False)
+    return TableHeader((), line - 1, found, False)
+
+
+def _tidy(cells: Sequence[str]) -> tuple[str, ...]:
+    return tuple(" ".join(cell.split()) for cell in cells)
+
+
+def _count_titles(found: Sequence[Record], width: int) -> int:
+    """Count the title records above the table."""
+    if width < 2:
+        return 0
+    for place, (_, cells) in enumerate(found[:-1]):
+        full = [cell for cell in cells if cell.strip()]
+        short = len(full) == 1 < width - 1 or len(cells) < width - 1 or len(cells) == 1
+        if not short or any(map(is_number, full)):
+            return place
+    return 0
+
+
+def _find_text_rows(found: Sequence[Record], width: int) -> list[Record]:
+    """Return the leading records that have text in otherwise numeric columns."""
+    below = [cells for _, cells in found[2:] if len(cells) >= width]
+    columns = [
+        j
+        for j in range(width)
+        if below and 2 * sum(is_number(cells[j]) for cells in below) > len(below)
+    ]
+    rows = []
+    for line, cells in found:
+        given = [cells[j] for j in columns if j < len(cells) and not is_missing(cells[j])]
+        if not given or any(map(is_number, cells)):
+            break
+        rows.append((line, cells))
+    return rows
+
+
+def _is_header(
+    name: str,
+    found: Sequence[Record],
+    width: int,
+    notes: list[str],
+    search: Callable[[str], Iterable[Record]],
+) -> bool:
+    """Return whether the first record is a header, by comparing its cell types with the rest."""
+    line, first = found[0][0], found[0][1][:width]
+    rest = [cells for _, cells in found[1:] if len(cells) >= width]
+    numbers = [is_number(cell) for cell in first]
+    named = [j for j, cell in enumerate(first) if not numbers[j] and not is_missing(cell)]
+    if not rest:
+        return len(named) == len(first)
+    below = [[cells[j] for cells in rest if not is_missing(cells[j])] for j in range(len(first))]
+    counted = [cell.strip() for j, cell in enumerate(first) if numbers[j]]
+    counting = counts(counted)
+    numbered = counting and len(counted) > 1 and counted[0] in ("0", "1")
+    fractions = any(not cell.strip().isdigit() for column in below for cell in column)
+    if any(below[j] and all(map(is_number, below[j])) for j in named):
+        # A header may contain numbers, such as years next to a text name; otherwise this is a data
+        # row with a malformed number.
+        return not counted or numbered or (counting and (fractions or len(first) > 3))
+    if not counted:
+        # In text columns, a header cell is a string that does not recur in the data.
+        return len(named) > 0 and not any(first[j] in below[j] for j in named)
+    if not numbered:
+        return False
+    if counted[0] == "1" and (not named or len(rest) == 1):
+        # "1,2,3" is an ordinary sample, and in two samples of two classes no name can recur.
+        if fractions and len(counted) >= _LONG_COUNT:
+            raise _ambiguous(name, line, first)
+        return False
+    if named:
+        for j in named:
+            word = first[j].strip()
+            # A rare class may recur only far below the first records.
+            later = (cells for at, cells in chain(found, search(word)) if at > line)
+            if not below[j] or any(j < len(cells) and cells[j].strip() == word for cells in later):
+                return False
+        # The name may also be a class with one sample, or the sample's own name.
+        has_classes = any(len(set(below[j])) < len(below[j]) for j in named)
+        if counted[0] == "1" and not (has_classes and len(counted) >= _LONG_COUNT):
+            raise _ambiguous(name, line, first)
+    elif len(first) < 3:
+        return False
+    elif not fractions and len(first) < _LONG_COUNT:
+        raise _ambiguous(name, line, first)
+    notes.append(f"line {line} is the header, with numeric column names")
+    return True
+
+
+def _ambiguous(name: str, line: int, cells: Sequence[str]) -> DataError:
+    shown = ", ".join(cells[:_LONG_COUNT]) + (", ..." if len(cells) > _LONG_COUNT else "")
+    return DataError(
+        f"{name}, line {line}: {shown} may be a header or data; specify which with "
+        "header=True or header=False (--header yes or no)"
+    )
+
+
+def counts(cells: Sequence[str]) -> bool:
+    """Return whether cells are consecutive integers.
+
+    Example:
+        >>> counts(["3", "4", "5"]), counts(["1", "3"])
+        (True, False)
+    """
+    texts = [cell.strip().removesuffix(".0") for cell in cells]
+    if not texts or not all(text.isdigit() and text.isascii() for text in texts):
+        return False
+    values = list(map(int, texts))
+    return values == list(range(values[0], values[0] + len(values)))

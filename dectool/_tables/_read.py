@@ -1,0 +1,190 @@
+"""Reading of table columns: in bulk if no cell needs special parsing, otherwise line by line."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+import os
+import unicodedata
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dectool._io._source import Source
+from dectool._tables._cells import column, is_missing, number
+from dectool._tables._lines import records
+from dectool._tables._shape import Shape
+from dectool.errors import DataError
+
+_BLOCK = 4096
+_LARGE = 4_000_000
+"""File size [byte] from which a table is read in bulk."""
+_SWAPPED_MARKS = str.maketrans(",.", ".,")
+
+
+class Columns(NamedTuple):
+    """The values of a table.
+
+    Attributes:
+        numbers: Numeric columns, (records, columns); NaN for missing values.
+        texts: Text columns, in order; "" for missing values.
+    """
+
+    numbers: NDArray[np.float64]
+    texts: list[list[str]]
+
+
+def read(
+    source: Source, shape: Shape, numbers: Sequence[int], texts: Sequence[int], *, gaps: bool
+) -> Columns:
+    """Read selected columns of a table.
+
+    Args:
+        source: The file.
+        shape: Format of the table.
+        numbers: Indices of the numeric columns.
+        texts: Indices of the text columns to return.
+        gaps: Whether values may be missing.
+
+    Raises:
+        DataError: A line has too many or too few cells, a cell is not a number, or a value is
+            missing. The message gives the file, the line, the offending value and the fix.
+    """
+    if _size(source) >= _LARGE and shape.delimiter != " " and len(texts) <= 1:
+        columns = _read_in_bulk(source, shape, numbers, texts)
+        if columns is not None:
+            return columns
+    return _read_by_line(source, shape, numbers, texts, gaps)
+
+
+def _size(source: Source) -> int:
+    return os.path.getsize(source.plain) if source.plain else _LARGE
+
+
+def _read_in_bulk(
+    source: Source, shape: Shape, numbers: Sequence[int], texts: Sequence[int]
+) -> Columns | None:
+    """Read with NumPy; ``None`` if a cell needs the line-by-line parser."""
+    # NumPy knows only the decimal point, so commas and points are swapped, and back in names.
+    swap = _SWAPPED_MARKS if shape.decimal == "," else {}
+    names: dict[str, int] = {}
+
+    @functools.cache
+    def code(cell: str) -> float:
+        name = unicodedata.normalize("NFC", cell.translate(swap).strip())
+        if is_missing(name) or name.startswith('"'):  # NumPy keeps quotes that follow a space
+            raise ValueError(name)
+        return float(names.setdefault(name, len(names)))
+
+    # With usecols, NumPy would not check the width of each line; len accepts any cell.
+    converters: dict[Any, Any] = dict.fromkeys(set(range(shape.width)) - set(numbers), len)
+    converters.update(dict.fromkeys(texts, code))
+    with source.text() as stream:
+        try:
+            table = np.loadtxt(
+                (line.translate(swap) for line in stream) if swap else stream,
+                delimiter=shape.delimiter.translate(swap),
+                skiprows=shape.skip,
+                ndmin=2,
+                comments=None,
+                quotechar='"',
+                converters=converters,
+            )
+        except UnicodeError:
+            raise
+        except ValueError:
+            return None
+    if not np.isfinite(table).all():
+        return None
+    known = list(names)
+    named = [[known[int(value)] for value in table[:, place]] for place in texts]
+    in_order = list(numbers) == list(range(table.shape[1]))  # then no copy is needed
+    return Columns(table if in_order else table[:, list(numbers)], named)
+
+
+def _read_by_line(
+    source: Source, shape: Shape, numbers: Sequence[int], texts: Sequence[int], gaps: bool
+) -> Columns:
+    blocks: list[NDArray[np.float64]] = []
+    named: list[list[str]] = [[] for _ in texts]
+    known: dict[str, str] = {}
+    with source.text() as stream:
+        lines = itertools.islice(stream, shape.skip, None)
+        found = records(lines, shape.delimiter, source.name, shape.skip)
+        while block := list(itertools.islice(found, _BLOCK)):
+            for line, cells in block:
+                _check_width(source, shape, line, cells)
+            faults: list[tuple[int, int, str, str]] = []
+            blocks.append(_parse_numbers(shape, block, numbers, gaps, faults))
+            for place, words in zip(texts, named, strict=True):
+                for line, cells in block:
+                    word = unicodedata.normalize("NFC", cells[place].strip())
+                    if is_missing(word):
+                        if not gaps:
+                            faults.append((line, place, word, "which is not a valid name"))
+                        word = ""
+                    words.append(known.setdefault(word, word))
+            if faults:
+                raise _cell_error(source, shape, *min(faults))
+    return Columns(np.concatenate(blocks), named)
+
+
+def _check_width(source: Source, shape: Shape, line: int, cells: list[str]) -> None:
+    count = len(cells)
+    if count < shape.width or (count > shape.width and "".join(cells[shape.width :]).strip()):
+        raise DataError(
+            f"{source.name}, line {line}: {count} values, where the first line has {shape.width}; "
+            "every line must have as many values as the first"
+        )
+
+
+def _parse_numbers(
+    shape: Shape,
+    block: list[tuple[int, list[str]]],
+    numbers: Sequence[int],
+    gaps: bool,
+    faults: list[tuple[int, int, str, str]],
+) -> NDArray[np.float64]:
+    """Parse the numeric columns of a block; add the first error of each column to ``faults``."""
+    table = np.empty((len(block), len(numbers)))
+    for k, place in enumerate(numbers):
+        unit = shape.units[place]
+        cells = [
+            record[place] if unit is None else unit.strip(record[place]) for _, record in block
+        ]
+        plain = column(cells, shape.decimal)
+        if plain is not None:
+            table[:, k] = plain
+            continue
+        for row, cell in enumerate(cells):
+            value = number(cell, shape.decimal)
+            if value is None and gaps and is_missing(cell):
+                value = math.nan
+            elif value is None or not math.isfinite(value):
+                faults.append((block[row][0], place, cell.strip(), _describe_invalid(cell)))
+                break
+            table[row, k] = value
+    return table
+
+
+def _describe_invalid(cell: str) -> str:
+    try:
+        finite = math.isfinite(float(cell))
+    except ValueError:
+        finite = True
+    return "which is not a number" if finite else "which is not finite"
+
+
+def _cell_error(
+    source: Source, shape: Shape, line: int, place: int, cell: str, why: str
+) -> DataError:
+    what = f"contains {cell!r}, {why}" if cell else "is empty"
+    fix = "write a finite number there, or remove the line"
+    if is_missing(cell):
+        fix += "; missing='drop' (--gaps drop) drops such lines"
+    elif number(cell, "," if shape.decimal == "." else ".") is not None:
+        fix += f"; the decimal mark of the other values is {shape.decimal!r}"
+    return DataError(f"{source.name}, line {line}: column {place + 1} {what}; {fix}")

@@ -1,0 +1,158 @@
+"""Detection of a table's format: delimiter, decimal mark, header, and columns without data."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from dectool._io._source import Source
+from dectool._tables._cells import TRUTHS, Unit, is_missing, marks, number, unit_of
+from dectool._tables._header import counts, find_header, width_of
+from dectool._tables._lines import (
+    COMPARED,
+    find_delimiter,
+    preamble,
+    read_head,
+    records,
+    search_records,
+)
+from dectool.errors import ArgumentError, DataError
+
+_INDEX_NAMES = frozenset(["index", "id", "no", "no.", "nr", "row", "row_id", "rowid", "rownames"])
+_COUNTED = 5
+"""Minimum number of records for an unnamed column of consecutive integers to count as an index."""
+
+
+@dataclass(frozen=True)
+class Shape:
+    """Format of a table.
+
+    Attributes:
+        delimiter: Character between cells; " " for any number of spaces and tabs.
+        decimal: Decimal mark, "." or ",".
+        skip: Number of lines before the first data record.
+        names: Names of the columns, or empty.
+        width: Number of cells in a record.
+        kinds: Kind of each column: "number", "truth", "text" or "empty".
+        units: Prefix and suffix of the numbers of each column, such as "$" or "cm".
+        index: Position of the row index column, if there is one.
+        notes: Descriptions of what was guessed.
+    """
+
+    delimiter: str
+    decimal: str
+    skip: int
+    names: tuple[str, ...]
+    width: int
+    kinds: tuple[str, ...]
+    units: tuple[Unit | None, ...]
+    index: int | None
+    notes: tuple[str, ...]
+
+    def column(self, place: int) -> str:
+        """Return the name of a column for messages."""
+        name = self.names[place] if self.names else ""
+        return f"column {place + 1} ({name})" if name else f"column {place + 1}"
+
+
+def shape(
+    source: Source,
+    *,
+    delimiter: str | None = None,
+    decimal: str | None = None,
+    header: bool | None = None,
+) -> Shape:
+    """Detect the format of a table; arguments that are not None override the detection.
+
+    Raises:
+        DataError: The file is empty, or its numbers are ambiguous.
+        ArgumentError: An argument has an invalid value.
+    """
+    if delimiter is not None and len(delimiter) != 1:
+        raise ArgumentError(f"delimiter={delimiter!r} must be one character, such as ';'")
+    if decimal not in (None, ".", ","):
+        raise ArgumentError(f"decimal={decimal!r} must be '.' or ','")
+    lines = read_head(source)
+    above = preamble(lines)
+    lines = lines[above.lines :]
+    delimiter = delimiter or above.delimiter or find_delimiter(lines, source.name)
+    found = list(itertools.islice(records(lines, delimiter, source.name, above.lines), COMPARED))
+    if not found:
+        raise DataError(f"{source.name} is empty; it must contain one sample per line")
+    width = width_of(found)
+    comment = above.comment
+    if comment is not None:
+        comment = next(records(comment[1], delimiter, source.name, comment[0] - 1), None)
+    notes: list[str] = []
+    search = partial(search_records, source, delimiter)
+    top = find_header(source.name, found, width, comment, header, notes, search)
+    if not top.data:
+        raise DataError(
+            f"{source.name} contains a header only; it must contain one sample per line"
+        )
+    columns = [[cells[j] for _, cells in top.data if j < len(cells)] for j in range(width)]
+    units = tuple(map(unit_of, columns))
+    for place, unit in enumerate(units):
+        if unit is not None:
+            columns[place] = [unit.strip(cell) for cell in columns[place]]
+    decimal = decimal or _detect_decimal(source.name, columns, delimiter)
+    return Shape(
+        delimiter,
+        decimal,
+        top.skip,
+        top.names,
+        width,
+        tuple(_detect_kind(column, decimal) for column in columns),
+        units,
+        0 if top.row_names else _detect_index(top.names, columns, notes),
+        tuple(notes),
+    )
+
+
+def _detect_decimal(name: str, columns: Sequence[Sequence[str]], delimiter: str) -> str:
+    point, comma, either = marks(cell for column in columns for cell in column)
+    if comma is not None and point is None:
+        return ","
+    if either is not None and point is None and comma is None and delimiter != ",":
+        raise DataError(
+            f"{name}: {either!r} may be {either.replace(',', '.')} or {either.replace(',', '')}, "
+            "and no other number resolves the ambiguity; specify which with decimal=',' or "
+            "decimal='.' (--decimal)"
+        )
+    return "."
+
+
+def _detect_kind(column: Sequence[str], decimal: str) -> str:
+    given = [cell for cell in column if not is_missing(cell)]
+    if not given:
+        return "number" if any(cell.strip() for cell in column) else "empty"
+    numbers = sum(number(cell, decimal) is not None for cell in given)
+    if 2 * numbers >= len(given):
+        return "number"
+    return "truth" if all(cell.strip().lower() in TRUTHS for cell in given) else "text"
+
+
+def _detect_index(
+    names: Sequence[str], columns: Sequence[Sequence[str]], notes: list[str]
+) -> int | None:
+    """Return the position of the row index column, or None."""
+    if len(columns) < 3:
+        return None
+    for place, column in enumerate(columns):
+        cells = [cell.strip().removesuffix(".0") for cell in column]
+        if len(set(cells)) < len(cells):
+            continue
+        name = names[place].lower() if names else None
+        if place == 0 and name is not None and (not name or name.startswith("unnamed: 0")):
+            return place
+        numbers = name in _INDEX_NAMES and all(cell.isdigit() for cell in cells)
+        if numbers or (name is not None and name.endswith("id") and counts(cells)):
+            notes.append(f"column {place + 1} ({names[place]}) is a row index and is ignored")
+            return place
+        unnamed = place == 0 and name is None and len(cells) >= _COUNTED
+        if unnamed and cells[0] in ("0", "1") and counts(cells):
+            notes.append("column 1 is a row index and is ignored")
+            return place
+    return None

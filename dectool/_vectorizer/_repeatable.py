@@ -1,0 +1,177 @@
+"""Decides whether a further call of a user's code can be hidden, and hides it.
+
+Prints and warnings are muted, and changes to lists, attributes and variables are undone. Code that
+may do anything else, such as log, write a file or advance an iterator, is not called again.
+"""
+
+from __future__ import annotations
+
+import array
+import io
+import re
+import sys
+import threading
+import warnings
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from functools import lru_cache
+from types import CodeType, ModuleType
+from typing import Any, cast, final
+
+import numpy as np
+
+from dectool._batched._values import Batched
+from dectool._user_code._code import (
+    globals_in,
+    is_user_module,
+    is_written,
+    list_codes,
+    list_instructions,
+    names_in,
+)
+from dectool._user_code._effects import find_data
+from dectool._user_code._undo import prepare_undo
+from dectool._utils._optional import is_tensor
+
+_PACKAGES = frozenset({
+    "__future__", "abc", "argparse", "array", "bisect", "builtins", "cmath", "collections",
+    "contextlib", "copy", "dataclasses", "decimal", "dectool", "enum", "fractions", "functools",
+    "heapq", "inspect", "itertools", "json", "math", "networkx", "numbers", "numpy",
+    "operator", "pickle", "re", "scipy", "sklearn", "statistics", "string", "struct", "sys",
+    "torch", "types", "typing", "warnings", "weakref", "zlib",
+})  # fmt: skip
+"""Packages whose functions have no lasting effect, unless ``_EFFECTS`` matches their names."""
+_EFFECTS = re.compile(
+    r"save(z|z_compressed|txt|mat|_npz)?|dump|dump_\w+_file|(mm|hb_)?write(lines|_\w+)?|\w*Writer|"
+    r"(open_)?memmap|open|(to|from_|netcdf_)file|export|draw_networkx\w*|fetch_\w+|hub|"
+    r"distributed|modules|stdin|__std\w+__"
+)
+_KEYWORDS = frozenset({"checkpoint", "disp", "iprint"})
+"""The options with which a solver writes a file, or prints from native code."""
+_BUILTINS = frozenset({"__import__", "breakpoint", "eval", "exec", "globals", "input"})
+"""The built-in functions whose effects are unknown."""
+_HIDDEN_STATE = (
+    io.IOBase, Iterator, array.array, bytearray, memoryview, np.memmap, Batched,
+    np.random.BitGenerator, np.random.RandomState, np.random.SeedSequence,
+)  # fmt: skip
+"""What :func:`prepare_undo` cannot restore."""
+_OF_THE_RUN = (
+    "dectool._solve.",
+    "dectool._studies.",
+    "dectool._vectorizer.",
+    "dectool.communicator.",
+    "dectool.problems._oracle",
+)
+"""The modules of a run's communicator and oracle, which would really send and count."""
+_MOST_BYTES = 1 << 23
+"""Size of the data that is copied around each repeated call."""
+
+
+def may_repeat(reached: list[Any], changeable: list[Any]) -> bool:
+    """Return whether :func:`hide_effects` hides all that a call of some code does.
+
+    Args:
+        reached: The objects that the code refers to.
+        changeable: Those that it may change.
+    """
+    codes = [value.__code__ for value in reached if is_written(value)]
+    names = {name for code in codes for name in names_in(code)}
+    # Neither the gradients of parameters nor the order of a set can be restored.
+    if "backward" in names and any(is_tensor(one) and one.requires_grad for one in changeable):
+        return False
+    # A call such as np.add.at writes even to a read-only array, of which no copy is made.
+    has_ufunc = np.ufunc in map(type, (*reached, *map(vars(np).get, names)))
+    if "at" in names and has_ufunc and np.ndarray in map(type, reached):
+        return False
+    if "pop" in names and set in map(type, changeable):
+        return False
+    imports = {name for code in codes for name in _list_imports(code)}
+    if any(map(_names_effect, codes)) or not all(map(_is_known, imports)):
+        return False
+    return all(map(_is_restorable, reached)) and count_changeable(changeable) <= _MOST_BYTES
+
+
+def is_constant(reached: list[Any]) -> bool:
+    """Return whether the code with these objects can change none of them."""
+    data = find_data(reached)
+    return data is not None and not (data.writes_items and any(map(_is_changeable, data.values)))
+
+
+def _is_changeable(value: Any) -> bool:
+    return type(value) is not np.ndarray or value.flags.writeable
+
+
+def count_changeable(reached: list[Any]) -> int:
+    """Return the size of the containers and writable arrays among some objects [byte]."""
+    arrays = (value for value in reached if type(value) is np.ndarray and value.flags.writeable)
+    items = sum(len(value) for value in reached if type(value) in (deque, dict, list, set))
+    return 64 * items + sum(int(value.nbytes) for value in (*arrays, *filter(is_tensor, reached)))
+
+
+@lru_cache(1024)
+def _list_imports(code: CodeType) -> list[str]:
+    steps = (step for part in list_codes(code) for step in list_instructions(part))
+    return [step.argval for step in steps if step.opname == "IMPORT_NAME"]
+
+
+@lru_cache(1024)
+def _names_effect(code: CodeType) -> bool:
+    constants = [value for part in list_codes(code) for value in part.co_consts]
+    texts = [value for value in constants if type(value) is str]
+    keywords = [word for value in constants if type(value) is tuple for word in value]
+    if _BUILTINS.intersection(globals_in(code)) or _KEYWORDS.intersection([*texts, *keywords]):
+        return True
+    return any(map(_EFFECTS.fullmatch, (*names_in(code), *texts)))
+
+
+def _is_known(module: str) -> bool:
+    return module.partition(".")[0].lstrip("_") in _PACKAGES or is_user_module(module)
+
+
+def _is_restorable(value: Any) -> bool:
+    kind = type(value)
+    if kind in (bool, dict, float, int, list, str, tuple, np.ndarray) or value is None:
+        return True
+    if issubclass(kind, _HIDDEN_STATE) or hasattr(kind, "cache_info"):
+        return False
+    if is_tensor(value):
+        return bool(value.is_contiguous())
+    if kind is ModuleType:
+        return _is_known(value.__name__) and not _EFFECTS.fullmatch(value.__name__.split(".")[-1])
+    is_function = callable(value) and isinstance(getattr(value, "__name__", None), str)
+    module = getattr(value if is_function else kind, "__module__", None) or "builtins"
+    if is_function:
+        return is_user_module(module) or (
+            _is_known(module) and not _EFFECTS.fullmatch(value.__name__)
+        )
+    is_stream = kind.__name__ == "Generator" and kind is not np.random.Generator
+    return _is_known(module) and not (is_stream or module.startswith(_OF_THE_RUN))
+
+
+@final
+class _Muted:
+    """A stream that drops what the creating thread writes."""
+
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+        self._thread = threading.get_ident()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def write(self, text: str) -> Any:
+        return len(text) if threading.get_ident() == self._thread else self._stream.write(text)
+
+
+@contextmanager
+def hide_effects(changeable: list[Any]) -> Iterator[None]:
+    """Mute the prints and warnings of a block, and undo its changes to some objects."""
+    with ExitStack() as stack:
+        stack.callback(prepare_undo(changeable))
+        stack.enter_context(redirect_stdout(cast(Any, _Muted(sys.stdout))))
+        stack.enter_context(redirect_stderr(cast(Any, _Muted(sys.stderr))))
+        # A change of the filters would let Python show earlier warnings again.
+        stack.callback(setattr, warnings, "showwarning", warnings.showwarning)
+        warnings.showwarning = lambda *args, **options: None
+        yield
