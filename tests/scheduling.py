@@ -10,7 +10,16 @@ from xdist.scheduler import LoadFileScheduling
 
 _EARLY = tuple(
     f"tests/{folder}/"
-    for folder in ("integrations", "optim", "docs", "examples", "display", "solve", "studies")
+    for folder in (
+        "integrations",
+        "optim",
+        "docs",
+        "examples",
+        "display",
+        "solve",
+        "studies",
+        "training_studies",
+    )
 )
 """The places with the slowest files."""
 

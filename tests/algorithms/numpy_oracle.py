@@ -16,7 +16,7 @@ from dectool._device_arrays._device import ArrayDevice
 from dectool._device_arrays._placement import is_device_array, to_host
 from dectool.algorithms._states import map_leaves
 from dectool.problems.objectives._on_device import evaluate_on
-from tests.algorithms import idioms
+from tests.vectorizer import idioms
 
 RANKS = 2
 CHECK = "\n        check(locals())\n        "

@@ -10,8 +10,8 @@ import torch
 
 from dectool._device_arrays import _indexing, _mirrors
 from dectool._device_arrays._device import ArrayDevice
-from tests.algorithms import idioms
 from tests.algorithms.numpy_oracle import check_source, write_generated, write_single
+from tests.vectorizer import idioms
 
 
 def lines(*templates):

@@ -15,12 +15,13 @@ from benchmarks import device_solve
 from dectool import algorithms, optim, problems, topology
 from dectool.errors import ArgumentError
 from examples.solve_on_gpus import Tracking, create_problem
-from tests.algorithms import idioms, numpy_oracle
+from tests.algorithms import numpy_oracle
 from tests.cuda import step_costs
 from tests.cuda.checks import checked, read_counters
 from tests.devices import solves
 from tests.devices.programs import train, trainer, values
 from tests.solving import ALL as SYNCHRONOUS
+from tests.vectorizer import idioms
 
 pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 

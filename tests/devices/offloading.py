@@ -13,7 +13,7 @@ from dectool._solve.execution._execute import _Attempts
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import map_leaves
 from dectool.errors import ArgumentError
-from tests.algorithms import idioms
+from tests.vectorizer import idioms
 
 ON_GPU = {"device": "cuda", "offload": False}
 KERNELS = ["topk:0.1", "sign", "minmax8", "cast:float16", "cast:bfloat16", "qsgd:4"]

@@ -19,7 +19,7 @@ from tests.integrations.launch import written
 pytest.importorskip("torch")
 from dectool.integrations.script.study._metrics import Metrics
 from dectool.integrations.script.study._study import ScriptRunner
-from tests.studies.test_retiming import SYNCHRONOUS, assert_same, list_networks
+from tests.training_studies.test_retiming import SYNCHRONOUS, assert_same, list_networks
 
 compare = functools.partial(dectool.compare, processes=1)
 

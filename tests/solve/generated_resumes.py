@@ -15,8 +15,8 @@ import numpy as np
 
 import dectool
 from dectool import problems, sim, topology
-from tests.algorithms.idioms import build
 from tests.solve.unlisted_values import count_resumed
+from tests.vectorizer.idioms import build
 
 N = 8
 STEPS = 9

@@ -9,7 +9,7 @@ import re
 
 import numpy as np
 
-from tests.algorithms.idioms import build
+from tests.vectorizer.idioms import build
 
 ARMS = 3
 

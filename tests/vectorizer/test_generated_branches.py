@@ -13,9 +13,9 @@ from dectool._studies._joint_run import JointRun
 from dectool._vectorizer import _groups
 from dectool.algorithms._states import map_leaves
 from dectool.sim import compute, network
-from tests.algorithms import branches, idioms
-from tests.algorithms.test_generated_steps import to_bytes
 from tests.solving import same_records
+from tests.vectorizer import branches, idioms
+from tests.vectorizer.test_generated_steps import to_bytes
 
 pytestmark = pytest.mark.usefixtures("_always_groups")
 

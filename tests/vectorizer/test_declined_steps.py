@@ -16,9 +16,9 @@ import pytest
 import dectool
 from dectool import problems, theory, topology
 from dectool.errors import AdviceWarning
-from tests.algorithms.idioms import build
 from tests.devices.offloading import ON_GPU
 from tests.solving import same_bits
+from tests.vectorizer.idioms import build
 
 N = 24
 X = np.random.default_rng(0).normal(size=(N, 2))

@@ -8,8 +8,8 @@ import pytest
 import dectool
 from dectool import problems, topology
 from dectool.algorithms._states import ByRank, map_leaves
-from tests.algorithms.idioms import generate, write
 from tests.solving import same_records
+from tests.vectorizer.idioms import generate, write
 
 GROUP = 20
 

@@ -14,9 +14,9 @@ import pytest
 import dectool
 from dectool import problems, sim, topology
 from dectool.algorithms._states import map_leaves
-from tests.algorithms.idioms import build
-from tests.algorithms.test_generated_steps import to_bytes
 from tests.solving import same_records
+from tests.vectorizer.idioms import build
+from tests.vectorizer.test_generated_steps import to_bytes
 
 GROUP = 20
 

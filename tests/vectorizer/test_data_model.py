@@ -26,7 +26,7 @@ import pytest
 import dectool
 from dectool import topology
 from dectool.algorithms._states import ByRank
-from tests.algorithms.idioms import build
+from tests.vectorizer.idioms import build
 
 pytestmark = pytest.mark.usefixtures("_always_groups")
 
