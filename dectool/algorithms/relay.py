@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, ClassVar, final
+from typing import Any, ClassVar, NamedTuple, final
 
 import numpy as np
 
@@ -107,6 +107,20 @@ class RelaySGD(Algorithm):
         return State(x=x, m=m, c=c)
 
 
+class Relayed(NamedTuple):
+    """An average, and the messages received for it; stored states may hold this name.
+
+    Attributes:
+        x: The average.
+        m: Sums received, one row per neighbor.
+        c: Number of values in each sum.
+    """
+
+    x: Any
+    m: Any
+    c: Any
+
+
 def relay_average(size: int, u: Any, m: Any, c: Any) -> Any:
     """Return the average of the rank's own ``u`` and the sums received."""
     return (u * (size - total(c)) + total(m)) / size
@@ -128,10 +142,9 @@ def _init_messages(comm: Communicator, x: Any) -> tuple[Any, Any]:
     return edges.by_rank(m), edges.by_rank(c)
 
 
-def _relay(comm: Communicator, u: Any, m: Any, c: Any) -> tuple[Any, Any, Any]:
-    """Return the average, the sums received (a row per neighbor), and their numbers of values."""
+def _relay(comm: Communicator, u: Any, m: Any, c: Any) -> Relayed:
     edges = InEdges(comm)
     out_m = np.atleast_2d(u + total(m))[edges.owners] - edges.of_ranks(m)
     out_c = np.atleast_2d(1.0 + total(c))[edges.owners] - edges.of_ranks(c)
     new_m, new_c = map(edges.by_rank, comm.neighbor_alltoall((out_m, out_c)))
-    return relay_average(comm.size, u, new_m, new_c), new_m, new_c
+    return Relayed(relay_average(comm.size, u, new_m, new_c), new_m, new_c)

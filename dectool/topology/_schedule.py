@@ -30,6 +30,7 @@ from dectool._user_code._caches import (
     remembered,
     supersede,
 )
+from dectool._user_code._draw_log import DrawLog, find_failure
 from dectool._user_code._walk import find_reachable
 from dectool._utils._checks import check_index
 from dectool._utils._origin import is_builtin
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-    from dectool._user_code._draw_log import DrawLog
 
 _CACHED = 64
 
@@ -154,8 +154,6 @@ class Schedule(CacheOwner):
 
     @cached_property
     def _draws(self) -> DrawLog:
-        from dectool._user_code._draw_log import DrawLog  # it imports the compressors
-
         return DrawLog()
 
     @cached_property
@@ -183,8 +181,6 @@ class Schedule(CacheOwner):
         return {"make": self._make, "law": vars(self).get("_given_law", self._law)}
 
     def _outlive_changes(self, changes: list[Change]) -> bool:
-        from dectool._user_code._draw_log import find_failure  # it imports the compressors
-
         if not self._cache:
             return super()._outlive_changes(changes)
         trial = partial(find_failure, "make", self._make_step, sorted(self._cache))

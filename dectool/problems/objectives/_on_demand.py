@@ -6,7 +6,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Si
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,10 @@ from dectool._user_code._caches import (
     follows_edits,
     has_lost_source,
 )
+from dectool._user_code._draw_log import DrawLog, find_failure
 from dectool._user_code._files import ReadFiles
+from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._global_generators import seed_globals
 from dectool._user_code._inputs import Change
 from dectool._utils._scopes import set_variable
 from dectool.errors import ArgumentError
@@ -26,9 +29,6 @@ from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems.data._names import Names, align, find_names, unite
 from dectool.problems.objectives._overlap import Sketch, check_overlap, sketch_samples
-
-if TYPE_CHECKING:
-    from dectool._user_code._generators import OwnGenerators
 
 NO_SAMPLES = "the function that loads the shards returns no samples for any rank"
 
@@ -95,8 +95,6 @@ class Loader(CacheOwner):
     )
 
     def __init__(self, function: Callable[[int], Any], seed: int) -> None:
-        from dectool._user_code._draw_log import DrawLog  # it imports the compressors
-
         self.function = function
         self.seed = seed
         self.shards: dict[int, Any] = {}
@@ -134,8 +132,6 @@ class Loader(CacheOwner):
         return {"function": self.function}
 
     def _outlive_changes(self, changes: list[Change]) -> bool:
-        from dectool._user_code._draw_log import find_failure  # it imports the compressors
-
         shards = self._orphans | self.shards
         ranks = sorted(rank for rank in shards if not is_empty(shards[rank]))
         trial = partial(find_failure, "data", self.function, ranks, is_empty)
@@ -220,11 +216,7 @@ class Loader(CacheOwner):
     @contextmanager
     def _seed(self, holder: Hashable) -> Iterator[None]:
         """Seed the generators that the function does not create itself, and restore them."""
-        from dectool._user_code._global_generators import seed_globals  # it imports the compressors
-
         if self._generators is None:
-            from dectool._user_code._generators import OwnGenerators  # it imports all compressors
-
             self._generators = OwnGenerators(self.function, self.seed)
         try:
             self._generators.turn(holder)

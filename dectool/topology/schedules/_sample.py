@@ -11,6 +11,8 @@ from typing import Any, final
 import numpy as np
 
 from dectool._user_code._caches import check_caches, holds_caches, note_files
+from dectool._user_code._generators import OwnGenerators
+from dectool._user_code._global_generators import seed_globals
 from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._edges import Floats, Ints
@@ -189,9 +191,6 @@ def _list_steps(schedule: Schedule, most: int) -> list[tuple[float, Topology]]:
 
 def _make_steps(who: str, schedule: Schedule, count: int) -> list[Topology]:
     """Return the first steps, bypassing the schedule's cache, which holds the user's own draws."""
-    from dectool._user_code._generators import OwnGenerators
-    from dectool._user_code._global_generators import seed_globals
-
     generators = OwnGenerators(schedule._make, _SEED, reseeds=True)
     with seed_globals(_SEED, "sample"), note_files(schedule):
         generators.turn("sample")
