@@ -73,6 +73,8 @@ CUDA_TESTS := tests/cuda tests/package/test_torch_compat.py tests/package/test_t
     test_every_public_name_of_pytorch_is_served_or_excluded \
     test_torchvision_trains_on_the_virtual_gpu) \
   tests/integrations/test_launchers.py::test_torch_distributed_gives_the_results_of_gloo_and_takes_virtual_time
+# The environment for benchmarks on the CUDA stub, which needs Linux.
+STUB := $(if $(filter Linux,$(shell uname -s)),$(CUDA)/.tests)
 WINE_ENV := .venv-wine
 LANGUAGE_MODEL = $(BIN)/python -m dectool compare benchmarks/language_model.py:iid -n 4 --compute constant:10ms --control \
   --strategy ddp --strategy ddp:compressor=minmax8 --strategy awc@one_peer_exponential \
@@ -85,7 +87,7 @@ FILES := pyproject.toml constraints.txt setup.py \
 .DEFAULT_GOAL := help
 # Two targets must not install into one environment at a time.
 .NOTPARALLEL:
-.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows tiers bytecode etcd slurm resolve oldest newest oldest-torch newest-torch lint docs notebooks pages bench gpu clean
+.PHONY: help demo demo-training test test-slow test-all test-parallel test-timed test-manual test-cuda test-windows tiers bytecode etcd slurm resolve oldest newest oldest-torch newest-torch lint docs notebooks pages bench bench-all gpu clean
 
 help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-9s %s\n", $$1, $$2}' Makefile
@@ -179,26 +181,47 @@ notebooks: $(VENV)/.dev  ## execute the notebooks and store their outputs; NOTEB
 pages: $(VENV)/.dev  ## store the manual's figures and generated tables; PAGES=docs/plots.md selects some
 	OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m docs._ext.refresh_pages $(PAGES)
 
-bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
+# gpu_model, which the manual cites too, needs a file of measurements that is not in the repository.
+bench: $(VENV)/.dev $(STUB)  ## the benchmarks that the manual cites, against baselines on the same machine
 	$(BIN)/python -m benchmarks.survey
-	$(BIN)/python -m benchmarks.simulation
-	$(BIN)/python -m benchmarks.fabric
-	$(BIN)/python -m benchmarks.shards
-	$(BIN)/python -m benchmarks.stacked
+	$(BIN)/python -m benchmarks.paper_sizes
 	$(BIN)/python -m benchmarks.natural_steps
-	$(BIN)/python -m benchmarks.operations
+	$(BIN)/python -m benchmarks.asynchronous
 	$(BIN)/python -m benchmarks.own_methods
-	$(BIN)/python -m benchmarks.own_loops
 	$(BIN)/python -m benchmarks.imperfect
 	$(BIN)/python -m benchmarks.unrolled
 	$(BIN)/python -m benchmarks.derivatives_hvp
-	$(BIN)/python -m benchmarks.paper_sizes
-	$(BIN)/python -m benchmarks.asynchronous
-	$(BIN)/python -m benchmarks.asynchronous_mpi
+	$(BIN)/python -m benchmarks.stacked
+	$(BIN)/python -m benchmarks.simulation
+	$(BIN)/python -m benchmarks.fabric
+	$(BIN)/python -m benchmarks.local_epochs
+	$(BIN)/python -m benchmarks.cluster_memory
+	$(BIN)/python -m benchmarks.cluster memory
+	$(BIN)/python -m benchmarks.records
+	$(BIN)/python -m benchmarks.predictions
+	$(BIN)/python -m benchmarks.random_graphs
 	$(BIN)/python -m benchmarks.proofs
+	$(BIN)/python -m benchmarks.bounds
+	$(BIN)/python -m benchmarks.own_memory
+	$(BIN)/python -m benchmarks.paired
+	$(BIN)/python -m benchmarks.training_hosts
+	$(BIN)/python -m benchmarks.training
+	$(LANGUAGE_MODEL) --network ethernet:100Mbps --steps 720 --equal time
+	$(LANGUAGE_MODEL) --network ethernet:100Gbps --steps 3000 --equal steps
+	$(BIN)/python -m benchmarks.calibration
+	$(BIN)/python -m benchmarks.reproductions
+	$(BIN)/python -m benchmarks.fidelity
+	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.host_time)
+
+# training_steps needs such a file too. files includes sparse.
+bench-all: bench etcd  ## those, and all other benchmarks
+	$(BIN)/python -m benchmarks.shards
+	$(BIN)/python -m benchmarks.operations
+	$(BIN)/python -m benchmarks.own_loops
+	$(BIN)/python -m benchmarks.asynchronous_mpi
 	$(BIN)/python -m benchmarks.saved_proofs
 	$(BIN)/python -m benchmarks.networks
-	$(BIN)/python -m benchmarks.local_epochs
+	$(BIN)/python -m benchmarks.resnet
 	$(BIN)/python -m benchmarks.lora
 	$(BIN)/python -m benchmarks.compression
 	$(BIN)/python -m benchmarks.mpi
@@ -208,13 +231,8 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.compat
 	$(BIN)/python -m benchmarks.stragglers
 	$(BIN)/python -m benchmarks.churn
-	$(BIN)/python -m benchmarks.cluster memory
 	$(BIN)/python -m benchmarks.cluster time
-	$(BIN)/python -m benchmarks.records
 	$(BIN)/python -m benchmarks.hosts
-	$(BIN)/python -m benchmarks.training
-	$(BIN)/python -m benchmarks.paired
-	$(BIN)/python -m benchmarks.training_hosts
 	$(BIN)/python -m benchmarks.bulk
 	$(BIN)/python -m benchmarks.elastic
 	$(BIN)/python -m benchmarks.failures
@@ -229,24 +247,19 @@ bench: $(VENV)/.dev etcd  ## benchmarks, against baselines on the same machine
 	$(BIN)/python -m benchmarks.script_startup --mpi
 	$(BIN)/python -m benchmarks.script_cores
 	$(BIN)/python -m benchmarks.script_cores --memory
-	$(BIN)/python -m benchmarks.update_cost
 	$(BIN)/python -m benchmarks.memory
-	$(BIN)/python -m benchmarks.own_memory
 	$(BIN)/python -m benchmarks.rehearsal
 	$(BIN)/python -m benchmarks.bandwidths
 	$(BIN)/python -m benchmarks.planning
-	$(BIN)/python -m benchmarks.reproductions
 	$(BIN)/python -m benchmarks.verdicts
-	$(BIN)/python -m benchmarks.predictions
 	$(BIN)/python -m benchmarks.predictions --oracle
+	$(BIN)/python -m benchmarks.random_graphs coverage
 	$(BIN)/python -m benchmarks.switching
 	$(BIN)/python -m benchmarks.study_hosts
 	$(BIN)/python -m benchmarks.job_array
-	$(LANGUAGE_MODEL) --network ethernet:100Mbps --steps 720 --equal time
-	$(LANGUAGE_MODEL) --network ethernet:100Gbps --steps 3000 --equal steps
 	$(BIN)/python -m benchmarks.files
-	$(BIN)/python -m benchmarks.calibration
-	$(BIN)/python -m benchmarks.fidelity
+	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.device_solve)
+	$(if $(STUB),$(CUDA)/bin/python -m benchmarks.offload)
 
 # Installs nothing: the packages must match the machine's GPU driver.
 gpu:  ## tests and measurements on a GPU, in the current Python environment

@@ -30,10 +30,6 @@ kept = read(sys.argv[1])
 print(time.perf_counter() - start, peak() - before)
 """
 _OURS = "import numpy, {library}; from dectool import problems", "return problems.load_data(path)"
-_ALONE = (
-    "import numpy; from dectool import problems, tables; tables._read.find_spec = lambda _: None",
-    "return problems.load_data(path)",
-)
 _PANDAS = (
     "import pandas",
     "f = pandas.read_csv(path); return f.iloc[:, :-1].to_numpy(), f.iloc[:, -1].to_numpy()",
@@ -78,18 +74,12 @@ def _cost(how: tuple[str, str], path: Path) -> tuple[float, float]:
     return seconds, memory
 
 
-def _beside(
-    name: str,
-    ours: tuple[str, str],
-    rival: tuple[str, str],
-    path: Path,
-    ratio_at_most: float | None = 2.0,
-) -> list[Row]:
+def _beside(name: str, ours: tuple[str, str], rival: tuple[str, str], path: Path) -> list[Row]:
     found = [(_cost(ours, path), _cost(rival, path)) for _ in range(3)]
     times = [median(pair[k][0] for pair in found) for k in range(2)]
     memory = [median(pair[k][1] for pair in found) for k in range(2)]
     return [
-        compare(f"{name}, seconds", *times, ratio_at_most=ratio_at_most),
+        compare(f"{name}, seconds", *times, ratio_at_most=2.0),
         compare(f"{name}, MiB", *memory, ratio_at_most=1.5),
     ]
 
@@ -108,7 +98,6 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
             by_pandas = (_OURS[0].format(library="pandas"), _OURS[1])
             by_sklearn = (_OURS[0].format(library="sklearn.datasets"), _OURS[1])
             rows += _beside(f"table of {megabytes} MB; pandas", by_pandas, _PANDAS, table)
-            rows += _beside("the same without pandas; pandas", _ALONE, _PANDAS, table, None)
             rows += _beside(f"libsvm, {megabytes} MB; scikit-learn", by_sklearn, _SKLEARN, sparse)
     sparse_rows, notes = measure_sparse(tell)
     notes.append(f"Tables have {_COLUMNS} numbers of 17 digits and a label in each line.")
