@@ -1,3 +1,16 @@
-"""What runs on real processes share: starting workers, shipping programs, failures and traces."""
+"""What runs on real processes share: starting workers, shipping programs, failures and traces.
+
+- ``_pack``: how a user's code reaches a child. What a script defines is pickled by value. The
+  worker imports other modules, and receives the values that the script has changed in them.
+- ``_manifest``: checks that the worker has the same code.
+- ``_workers``: assigns jobs to worker processes. ``_worker_handles`` starts and ends one, and
+  ``_worker_process`` runs in it.
+- ``_probe``: ranks whose step counts differ prove a deadlock by passing a token. The simulator
+  needs no proof: it has a deadlock when no event is left.
+
+``_utils/_processes`` defines how a child starts, dies with its parent, exits and is killed, and
+says who creates each kind. A signal stops a run through ``communicator/_supervision`` in the
+launcher, and ``communicator/_stop`` in each rank.
+"""
 
 __all__: list[str] = []

@@ -9,6 +9,7 @@ is a *member*. A *generation* is one start of the program on all workers; its fi
 - ``_conversation``: the packets between two workers, in order through outages of their link.
 - ``_store``, ``_etcd``: signed write-once keys, in a file, a ``TCPStore`` or etcd.
 - ``_peers``, ``_mesh``, ``_mailbox``: peers, packets, and the rules for when a message is missing.
+  ``_peers`` draws the phases of a worker.
   ``_stalls`` tells when a worker can only be woken by a message, for the proof of a deadlock.
 - ``_rendezvous``: how a worker finds the others, and founds or joins a generation; it founds none
   while members answer a ``_roll_call``.

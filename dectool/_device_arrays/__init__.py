@@ -19,6 +19,15 @@ These are the differences from NumPy that a user's code can meet:
   as ``np.sqrt(k)`` that turns float32 iterates into float64; write ``float(np.sqrt(k))``. ``solve``
   gives its warnings at its end, or after a minute.
 
+An algorithm's step gets a ``DeviceArray``, in ``solve`` and in training. The implementations on the
+device use the Array API of PyTorch. Objectives run on the same arrays, so each is written once.
+While a step runs, the communicator returns such arrays, and uploads the NumPy arrays that it is
+given.
+
+With ``offload=False``, a ``DeviceArray`` with a rank axis is both the rows of ``Batched`` and the
+buffer of "stacked". Only the product with W and the collectives differ from the host's
+(``sim/stacked/_on_device``).
+
 The modules are:
 
 - ``_placement``: what other packages call. It does not import PyTorch.

@@ -1,4 +1,8 @@
-"""Fault injection for testing fault tolerance: the fault classes and their engine."""
+"""Fault injection for testing fault tolerance: the fault classes and their engine.
+
+The store of write-once keys, in which survivors agree on a collective, never fails and takes no
+time. During a ``Partition``, the listed ranks cannot reach it.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """Runs a strategy on a set of parameters, for both wrappers; start reading at ``_step``.
 
+A strategy is an update rule plus state, and it declares the kind of each state field. This engine
+handles every other event of a training loop, for all strategies. ``DistributedOptimizer`` gives it
+the parameters of an optimizer, and ``DistributedDataParallel`` those of a module.
+
 The parts of ``optim``:
 
 - ``_strategy``, ``_replica``: the contract of a strategy, and the operations that it is written in.

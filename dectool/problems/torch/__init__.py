@@ -1,5 +1,8 @@
 """PyTorch models and datasets as problems.
 
+The gradient of a model is a function of the parameters, the minibatch and a seed, so backends and
+checkpoints need no state for it.
+
 The general form is a loop's (``_loop``): a working copy, which shares the frozen weights, takes an
 ordinary pass for each rank (``_replica``). ``_checks`` compares it with the user's own model. Pairs
 with a mean loss stay in two tensors (``_pairs``), and share one traced ``vmap`` (``_copies``) if
