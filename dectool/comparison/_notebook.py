@@ -12,6 +12,7 @@ from dectool._display._html import find_varying, format_entry, panel, picture_of
 from dectool._utils._columns import KEYS
 from dectool._utils._text import listing
 from dectool.comparison._run import REACHED, Run
+from dectool.comparison._tuning import Tuning
 from dectool.history import ended_by
 
 if TYPE_CHECKING:
@@ -48,15 +49,21 @@ def html(comparison: Comparison) -> str:
         tables = "".join(one.to_html() for one in [grid, *grid.tabulate_accuracies()])
         return panel(title, tables, notes=grid.list_notes())
     failed = [run for run in comparison.runs if run.status in _FAILED]
-    drawn = type(comparison)(
-        [run for run in comparison.runs if run.status not in _FAILED], comparison.about
-    )
-    ended = drawn.groups()
-    groups = {key: runs for key, runs in comparison.groups().items() if key in ended}
+    # The best setting is chosen among all runs, since a diverged seed counts against it.
+    tuning = comparison._tune(comparison._column() if len(failed) < len(comparison) else None)
+    listed = list(comparison.groups().values())
+    most = _MOST_ROWS if len(listed) <= _MOST_ROWS else max(1, _MOST_ROWS // len(tuning.best))
+    groups = {
+        runs[0].key: runs
+        for runs in (tuning.list_leading(most) if tuning.has_choice else listed)
+        if any(run.status not in _FAILED for run in runs)
+    }
     columns: dict[str, list[Any]] = {
         name: [key[i] for key in groups] for i, name in enumerate(KEYS)
     }
     columns["settings"] = [", ".join(key[len(KEYS) :]) for key in groups]
+    if tuning.has_choice:
+        columns |= _tabulate_rule(tuning, list(groups.values()))
     for name, head in (_SHOWN | {name: name for name in comparison._own_metrics()}).items():
         is_minor = name in ("objective", "grad_norm") and comparison._column() == "distance"
         if is_minor and name not in comparison._replaced:
@@ -68,7 +75,8 @@ def html(comparison: Comparison) -> str:
     table = table_of(
         names, len(groups), lambda i: [columns[name][i] for name in names], whole=_MOST_ROWS
     )
-    notes = []
+    cut = f", at most {most} of each method" if len(listed) > _MOST_ROWS else ""
+    notes = [f"the best settings first{cut}; to_pandas() has all runs"] if tuning.has_choice else []
     seeds = len({run.seed for run in comparison.runs})
     costs = [head for name, head in _SHOWN.items() if name in REACHED and head in (*names, *same)]
     if costs:
@@ -82,13 +90,23 @@ def html(comparison: Comparison) -> str:
         shared = (f"{name} {format_entry(name, value)}" for name, value in same.items())
         notes.append(f"all runs: {', '.join(shared)}")
     notes += _reasons(failed)
-    # The best setting is chosen among all runs, since a diverged seed counts against it.
-    tuning = comparison._tune(comparison._column() if groups else None)
     notes += [*tuning.describe_rule(), *tuning.describe_edges()]
     best = [run for group in tuning.best for run in group]
     shown = type(comparison)([run for run in best if run.status not in _FAILED], comparison.about)
     picture = picture_of(lambda ax: shown.plot(ax=ax), title) if groups else ""
     return panel(title, table if groups else "", notes=notes, picture=picture)
+
+
+def _tabulate_rule(tuning: Tuning, groups: Sequence[Sequence[Run]]) -> dict[str, list[float]]:
+    """Return the columns that rank settings: the cost to the target, and the final metric."""
+    columns: dict[str, list[float]] = {}
+    for row, runs in enumerate(groups):
+        if tuning.reaches(runs):
+            target = tuning.get_target(runs[0])
+            column = columns.setdefault(f"{target.unit} to {target}", [math.nan] * len(groups))
+            column[row] = tuning.average_cost(runs)
+    finals = [_mean(runs, tuning.metric) for runs in groups]
+    return columns | {_SHOWN.get(tuning.metric, tuning.metric): finals}
 
 
 def _mean(runs: Sequence[Run], column: str) -> float:

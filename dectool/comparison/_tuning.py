@@ -220,6 +220,13 @@ class Tuning:
 
         return min([best, *(group for group in groups if len(group) == len(best))], key=sum_costs)
 
+    def list_leading(self, count: int) -> Iterator[list[Run]]:
+        """Yield the ``count`` best settings of each method in each column, the best first."""
+        for cell in self._cells.values():
+            left = group_by(cell, lambda run: run.key)
+            for _ in range(min(count, len(left))):
+                yield left.pop(self.choose([run for runs in left.values() for run in runs])[0].key)
+
     def _count_lost(self, group: Sequence[Run]) -> float:
         """Return the fraction of the runs that have diverged or failed."""
         return 1 - len(select_finite(list_finals(group, self.metric))) / len(group)
@@ -235,7 +242,11 @@ class Tuning:
 
     def reaches(self, group: Sequence[Run]) -> bool:
         """Return whether most seeds of a setting reach the target."""
-        return _score_costs(group, self.get_target(group[0]))[1] < math.inf
+        return self.average_cost(group) < math.inf
+
+    def average_cost(self, group: Sequence[Run]) -> float:
+        """Return the mean cost of a setting to its target; infinite unless most seeds reach it."""
+        return _score_costs(group, self.get_target(group[0]))[1]
 
     # -- notes -----------------------------------------------------------------------------------
 

@@ -168,6 +168,34 @@ def test_a_comparison() -> None:
     assert "diverged: wild on ring" in page.text
 
 
+def test_a_diverged_run_shows_the_rank_of_its_warning() -> None:
+    # Rank 2 overflows first, when the distances of all ranks are infinite.
+    steep = problems.Quadratic(h=np.array([[1.0], [1.0], [1e3], [1.0]]), b=np.ones((4, 1)))
+    with pytest.warns(RuntimeWarning, match=r"x of rank 2 at step \d+ is not finite"):
+        run = dectool.solve(algorithms.DGD(lr=9.0), steep, topology=RING, steps=400)
+    assert "x of rank 2 is not finite" in Page(run).text
+
+
+def falling(algorithm: str, lr: int) -> Run:
+    """Return a run whose distance shrinks the faster, the closer ``lr`` is to 6.1."""
+    records = history(31, distance=10.0 ** (-np.arange(31) / (1 + abs(lr - 6.1)) * 1.15)).records
+    return Run(
+        algorithm, "T", "ideal", "none", 0, "completed", records=records, settings={"lr": lr}
+    )
+
+
+@pytest.mark.parametrize(("values", "rows"), [(9, 9), (12, 10)])
+def test_a_sweep_shows_its_best_settings_and_what_ranks_them(values: int, rows: int) -> None:
+    runs = [falling(algorithm, lr) for algorithm in "AB" for lr in range(values)]
+    head, *body = Page(Comparison(runs, {"problem": "P"})).rows
+    order = sorted(range(values), key=lambda lr: abs(lr - 6.1))[:rows]
+    assert [row[:2] for row in body] == [[name, f"lr={lr}"] for name in "AB" for lr in order]
+    assert head[2:4] == ["steps to distance 1e-10", "distance"]
+    assert [body[0][2], body[-1][2]] == ["10", "–"]
+    finals = [falling("A", lr).row()["distance"] for lr in order]
+    assert [float(row[3]) for row in body[:rows]] == pytest.approx(finals, rel=0.01, abs=0)
+
+
 def test_a_comparison_in_which_all_failed_or_nothing_ran() -> None:
     runs = [Run(f"A{i}", "T", "ideal", "none", 0, "refused", f"reason {i}") for i in range(40)]
     page = Page(Comparison(runs, {"problem": "P"}))
