@@ -66,8 +66,11 @@ class LiveCurve:
         # A layout engine, formulas and minor ticks would take most of the time.
         figure = Figure(figsize=(5.0, 2.6))
         figure.set_layout_engine("none")
-        axes = figure.add_axes((0.18, 0.2, 0.78, 0.75))
+        axes = figure.add_axes((0.24, 0.2, 0.66, 0.7))
         axes.set(xlabel="time [s]" if self._x == "time" else self._x, ylabel=y.replace("_", " "))
+        # Few ticks leave room for numbers that are written in full.
+        axes.locator_params(axis="x", nbins=3, steps=[1, 2, 5, 10], integer=self._x == "step")
+        axes.xaxis.set_major_formatter("{x:,.10g}")
         axes.plot([], [])
         return axes
 
@@ -80,7 +83,10 @@ class LiveCurve:
         axes.relim()
         is_wide = 0.0 < 100.0 * values.min() < values.max()
         axes.set_yscale("log" if is_wide else "linear")
-        axes.yaxis.set_major_formatter("{x:.4g}")
+        if is_wide:
+            axes.yaxis.set_major_formatter("{x:.4g}")
+        else:  # a factor and an offset above the axis keep the labels short and distinct
+            axes.ticklabel_format(axis="y", scilimits=(-2, 4))
         axes.minorticks_off()
         axes.autoscale_view()
         content = io.BytesIO()

@@ -1,5 +1,7 @@
 """Trajectories, means over seeds, and formulas in labels."""
 
+from itertools import combinations
+
 import numpy as np
 import pytest
 from matplotlib.figure import Figure
@@ -94,3 +96,34 @@ def test_a_live_curve_starts_late_and_takes_a_fiftieth_of_the_time(monkeypatch):
     steps, values = curve._axes.lines[0].get_data()
     assert len(steps) <= 1000
     np.testing.assert_allclose(values, 0.99**steps)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("x", "along", "values"),
+    [
+        ("step", (0, 20_000), (1.0, 1e-9)),
+        ("step", (0, 10**7), (1e90, 1e-200)),
+        ("step", (10**6, 10**6 + 20), (1.234e-5, 1.1e-5)),
+        ("step", (0, 1), (3.0, 3.0)),
+        ("time", (0.0, 1.75e-4), (0.69315, 0.69314)),
+        ("time", (0.0, 175_000.0), (-123_456.7, -123_456.9)),
+        ("time", (3600.0, 3600.01), (-0.012345, -0.012385)),
+    ],
+)
+def test_the_labels_of_a_live_curve_are_distinct_and_apart(monkeypatch, x, along, values):
+    monkeypatch.setattr(_live_curve, "_DELAY", 0.0)
+    monkeypatch.setattr("IPython.display.display", lambda picture, **options: None)
+    curve = _live_curve.LiveCurve(x)
+    for position, value in zip(along, values, strict=True):
+        curve.add({x: position, "consensus_error": value}, "consensus_error")
+    axes, texts = curve._axes, []
+    for axis in (axes.xaxis, axes.yaxis):
+        low, high = axis.get_view_interval()
+        ticks = zip(axis.get_ticklocs(), axis.get_ticklabels(), strict=True)
+        labels = [label for position, label in ticks if low <= position <= high]
+        assert len({label.get_text() for label in labels}) == len(labels) >= 2
+        texts += [*labels, axis.label, axis.offsetText]
+    boxes = [text.get_window_extent() for text in texts if text.get_text()]
+    assert not any(a.padded(2).overlaps(b) for a, b in combinations(boxes, 2))
+    assert all(axes.figure.bbox.count_contains(box.corners()) == 4 for box in boxes)
