@@ -33,6 +33,8 @@ class Rendering:
         if origin is not None:
             lines += origin.lines
         lines.reverse()
+        if isinstance(error, KeyboardInterrupt):  # nothing has failed in a library
+            lines = [line for line in lines if not _foreign(line)]
         # What a library did with it comes after the line of the user.
         first = next((i for i, line in enumerate(lines) if not _foreign(line)), 0)
         order = [lines[first], *lines[:first], *lines[first + 1 :]] if lines else []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import pickle
 import traceback
+from concurrent.futures import Future
 from concurrent.futures.process import _RemoteTraceback
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 
 import dectool
 from dectool import algorithms, problems, topology
+from dectool._display import _ipython_errors
 from dectool._display._users_traceback import UsersTraceback
 from dectool.backends._jobs._failure import error_of, failure_of
 from dectool.errors import ContractError
@@ -75,6 +77,20 @@ def test_a_wrong_call_is_shown_where_the_user_made_it() -> None:
     with pytest.raises(ContractError) as caught:
         dectool.run(program, topology=RING)
     assert functions(caught.value)[1:] == ["program"]
+
+
+@pytest.mark.parametrize("kind", [ValueError, KeyboardInterrupt])
+def test_a_notebook_blames_a_library_for_an_error_but_not_for_an_interrupt(
+    kind: type[BaseException], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_ipython_errors, "_file", str)
+    future: Future[None] = Future()
+    future.set_exception(kind())
+    with pytest.raises(kind) as caught:
+        future.result()
+    lines = _ipython_errors.Rendering(caught.value)()
+    assert lines[1] == "    future.result()"
+    assert any("which failed in" in line for line in lines) == (kind is ValueError)
 
 
 def test_a_function_that_solve_and_compare_call() -> None:
