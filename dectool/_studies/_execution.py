@@ -41,6 +41,7 @@ class Execution:
 
     ``joins_job`` is whether its runs use the tasks of a launcher; ``None`` if only they can tell.
     ``shares_runs`` is whether other processes may make its runs too, which then write no files.
+    ``name`` is the label of its progress bar.
     """
 
     processes: int | None = None
@@ -49,6 +50,7 @@ class Execution:
     directory: str | os.PathLike[str] | None = None
     joins_job: bool | None = False
     shares_runs: bool = False
+    name: str = "compare"
     _shared: StudyProgress | None = field(default=None, repr=False, compare=False)
     _models: dict[str, Outcome] = field(default_factory=dict, repr=False, compare=False)
     _said: set[str] = field(default_factory=set, repr=False, compare=False)
@@ -70,7 +72,7 @@ class Execution:
         if self._shared is not None:
             yield self
             return
-        with closing(StudyProgress(self.progress)) as progress:
+        with closing(StudyProgress(self.progress, name=self.name)) as progress:
             yield replace(self, _shared=progress)
 
     def expect(self, count: int) -> None:
@@ -169,7 +171,9 @@ class Execution:
         with ExitStack() as stack:
             progress = self._shared
             if progress is None or self.progress is False:
-                progress = stack.enter_context(closing(StudyProgress(self.progress)))
+                progress = stack.enter_context(
+                    closing(StudyProgress(self.progress, name=self.name))
+                )
             batch = Batch(trials, places, progress, finish, failed, made)
             batch.load(found)
             stack.enter_context(UsersTraceback())

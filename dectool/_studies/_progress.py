@@ -21,9 +21,13 @@ class StudyProgress:
     Args:
         show: Whether to report; ``None``: on an interactive terminal and in a notebook.
         clock: Returns the time [s].
+        name: The label of the bar.
     """
 
-    def __init__(self, show: bool | None, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, show: bool | None, clock: Callable[[], float] = time.monotonic, *, name: str
+    ) -> None:
+        self._name = name
         self._is_interactive = sys.stderr.isatty() or _in_notebook()
         self._show = self._is_interactive if show is None else show
         self._clock = clock
@@ -60,7 +64,7 @@ class StudyProgress:
         """Add a batch of runs, some of which are stored."""
         self._planned = self._done + count
         if self._advance is None and self._is_interactive:
-            bar = progress_bar(self._show, "compare", self._total, unit="runs")
+            bar = progress_bar(self._show, self._name, self._total, unit="runs")
             self._advance = self._stack.enter_context(bar)
         self.add_stored(stored)
 

@@ -47,7 +47,7 @@ def steps_to(
     entries = [
         StrategyEntry(name, one.strategy, {}, one.topology) for name, one in candidates.items()
     ]
-    execution = Execution(processes=1, progress=progress)
+    execution = Execution(processes=1, progress=progress, name="plan")
     study = Study(
         TrainingFunction(train), entries, range(seeds), execution, ["loss"], keep_going=False
     )
