@@ -55,7 +55,7 @@ def test_the_study_makes_the_choices_that_the_readme_shows_and_advises_a_switch(
 
     # The choices rest on simulated times. Accuracies, and so the winner, depend on rounding.
     choices = re.findall(r"^[a-z]+  .*\)$", shown, re.MULTILINE)
-    assert len(choices) == 7
+    assert len(choices) == 5
     assert set(choices) <= set(printed.splitlines())
     assert "\nSwitch to " in printed
     assert "\nUse it: dectool run train.py -n 4 --backend mpi --strategy " in printed

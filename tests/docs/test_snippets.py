@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -57,6 +59,29 @@ def test_the_research_examples_of_the_readme_load_no_training_module(tmp_path):
     loaded = printed.splitlines()[-1].split()
     assert {"dectool.theory.proofs", "dectool.backends.mpi"} <= set(loaded)
     assert [name for name in loaded if name == "torch" or name.startswith(TRAINING)] == []
+
+
+def list_installed(extras: list[str]) -> set[str]:
+    """Return the packages that dectool's extras require, also through other extras."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    packages = set()
+    for extra in extras:
+        for requirement in project["optional-dependencies"][extra]:
+            name, nested = re.match(r"([\w-]+)(?:\[(.+?)\])?", requirement).groups()
+            packages |= list_installed(nested.split(",")) if name == "dectool" else {name}
+    return packages
+
+
+def test_an_install_line_above_each_block_of_the_readme_covers_its_imports():
+    # A reader runs the first install line, and may then skip to any section.
+    first, *sections = (ROOT / "README.md").read_text(encoding="utf-8").split("\n## ")
+    install_line = re.compile(r'pip install "\.\[([\w,]+)\]"')
+    for section in [first, *sections]:
+        for block in reader.snippets(section):
+            above = "\n".join([first, *section.splitlines()[: block.line]])
+            extras = ",".join(install_line.findall(above)).split(",")
+            imported = set(re.findall(r"^(?:import|from) (\w+)", block.code, re.MULTILINE))
+            assert imported - sys.stdlib_module_names - {"dectool"} <= list_installed(extras)
 
 
 def test_a_block_inherits_no_future_import():
