@@ -184,6 +184,11 @@ class BatchedCalls:
         grad: Their oracle: a :class:`SubsetOracle` for groups, or else the one that a rank sees.
         steps: Number of steps, at most.
         algorithm_of: Returns a row's plain algorithm in the present step, if the rows differ.
+        keeps_states: Whether each call gets the state that the last one has returned.
+
+    Attributes:
+        comm: The communicator that the code sees.
+        spot: The spot check of the calls.
     """
 
     def __init__(
@@ -195,10 +200,12 @@ class BatchedCalls:
         grad: SubsetOracle | VectorizedOracle,
         steps: int,
         algorithm_of: Callable[[int], Algorithm] | None = None,
+        *,
+        keeps_states: bool = True,
     ) -> None:
         reached = find_reachable(algorithm)
         outer = {*map(id, reached)}
-        self._spot = SpotCheck(algorithm, comm, steps)
+        self.spot = SpotCheck(algorithm, comm, steps, keeps_states=keeps_states)
         self._algorithm_of = algorithm_of
         self._on_check = plan.on_check
         self._held = plan.held
@@ -206,7 +213,7 @@ class BatchedCalls:
         self._has_tables = plan.has_tables
         self._algorithm_at = algorithm_at
         (self._rows,) = comm._operations.lead
-        self._comm = VectorizedCommunicator(comm, outer, shares=plan.shares)
+        self.comm = VectorizedCommunicator(comm, outer, shares=plan.shares)
         self._grad = grad
         self._data = None
         self._groups = None
@@ -220,18 +227,18 @@ class BatchedCalls:
             services = Services(comm, grad, self._data, outer, batches_draws=plan.converts)
             budget = Budget(self._rows, steps)
             self._groups = Groups(
-                services, self._data, plan.held, budget, self._spot, divides_lookups=plan.is_last
+                services, self._data, plan.held, budget, self.spot, divides_lookups=plan.is_last
             )
 
     def close(self) -> None:
         """End the greenlets of the groups, and free the states of the spot check."""
-        self._spot.close()
+        self.spot.close()
         if self._groups is not None:
             self._groups.close()
 
     def forget(self, is_idle: Any) -> None:
         """Note the mask of the rows whose last results were dropped."""
-        self._spot.forget(is_idle)
+        self.spot.forget(is_idle)
 
     def load(self, states: Sequence[Any]) -> Any:
         """Return the state of the groups, given that of each rank."""
@@ -243,14 +250,14 @@ class BatchedCalls:
         try:
             if self._before_call is not None:
                 self._before_call()
-            call = partial(self._check, k) if self._spot.is_due(k) else self._call
+            call = partial(self._check, k) if self.spot.is_due(k) else self._call
             if self._held is None:
                 return call(self._algorithm_at(k), name, value)
             return self._held.call(call, self._algorithm_at(k), name, value)
         except NotVectorized as stop:
             is_cured_by_rows = stop.cure != "groups" and type(stop) is not Mismatch
-            stop.may_need_rows = self._comm._has_shared and is_cured_by_rows
-            stop.calls = self._spot.calls
+            stop.may_need_rows = self.comm._has_shared and is_cured_by_rows
+            stop.calls = self.spot.calls
             stop.evaluations = self._count_evaluations() - self._earlier_evaluations
             raise
 
@@ -261,31 +268,31 @@ class BatchedCalls:
 
     def _check(self, k: int, algorithm: Algorithm, name: str, value: Any) -> Any:
         call = partial(self._call, algorithm, name, value)
-        state = self._spot.check(call, self._algorithm_of or (lambda row: algorithm), k, name)
-        if self._spot.has_checked and self._on_check is not None:
+        state = self.spot.check(call, self._algorithm_of or (lambda row: algorithm), k, name)
+        if self.spot.has_checked and self._on_check is not None:
             self._on_check()
         return state
 
     def _call(self, algorithm: Algorithm, name: str, value: Any) -> Any:
         if self._groups is not None:
             return self._groups.run(algorithm, name, value)
-        method = self._spot.record(getattr(algorithm, name))
+        method = self.spot.record(getattr(algorithm, name))
         if self._data is None:
-            return run_vectorized(method, self._rows, self._comm, value, self._grad)
+            return run_vectorized(method, self._rows, self.comm, value, self._grad)
         token = TALLY.set(None if self._held is None else Tally())
         try:
             with self._data.batch(algorithm, self._rows):
-                state = run_vectorized(method, self._rows, self._comm, value, self._grad)
+                state = run_vectorized(method, self._rows, self.comm, value, self._grad)
         finally:
             TALLY.reset(token)
-        if self._has_tables and has_table(state):
+        if self._has_tables and _has_table(state):
             raise NotVectorized("keeps a container that other variables refer to")
         return state
 
 
-def has_table(value: Any) -> bool:
+def _has_table(value: Any) -> bool:
     """Return whether a state keeps the stand-in of a container."""
     if type(value) is Batched or type(value) is np.ndarray:
         return False
     parts = _parts(value)
-    return isinstance(value, Table) or (parts is not None and any(map(has_table, parts[1])))
+    return isinstance(value, Table) or (parts is not None and any(map(_has_table, parts[1])))

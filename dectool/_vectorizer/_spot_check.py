@@ -103,6 +103,10 @@ class SpotCheck:
 
     def is_due(self, k: int) -> bool:
         """Count a call of step k, and return whether to check it."""
+        if not self._keeps_states:  # the caller revisits steps, and repeats a call for a new role
+            if self.has_unchecked_roles:
+                return True
+            k = self.calls
         self.calls += 1
         if not (self._is_on and (self.calls <= FIRST_CALLS or k in _LATER_STEPS)):
             return False
