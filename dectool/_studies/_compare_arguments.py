@@ -12,7 +12,6 @@ from dectool._studies._arguments import (
     named,
 )
 from dectool._utils._text import nearest
-from dectool.comparison import Comparison as Comparison
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology.io._argument import convert_topology
 

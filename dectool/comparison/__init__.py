@@ -1,8 +1,7 @@
 """Result of :func:`dectool.compare`: its runs, their ranking, figures and a report."""
 
-from dectool._utils._columns import KEYS as KEYS
 from dectool.comparison._comparison import Comparison
-from dectool.comparison._run import REACHED as REACHED, Run
+from dectool.comparison._run import Run
 from dectool.comparison.verdict._ranking import Ranking, Standing
 
 __all__ = ["Comparison", "Ranking", "Run", "Standing"]

@@ -14,7 +14,9 @@ from scipy import stats
 
 import dectool
 from dectool import Comparison, algorithms, problems, topology
-from dectool.comparison import KEYS, REACHED, Run
+from dectool._utils._columns import KEYS
+from dectool.comparison import Run
+from dectool.comparison._run import REACHED
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError, DataError
 from dectool.metrics import COLUMNS
 from dectool.sim import AlphaBeta, Constant, Exponential
