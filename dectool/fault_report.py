@@ -14,7 +14,13 @@ _MOST_LINKS = 24
 
 
 class RankEvent(NamedTuple):
-    """What happened to a rank at a time [s]: "crash", "left out", "restart", "join" or "rejoin"."""
+    """A change in the membership of a run.
+
+    Attributes:
+        rank: The rank that left or joined.
+        kind: "crash", "left out", "restart", "join" or "rejoin".
+        time: Time since the run began [s].
+    """
 
     rank: int
     kind: str
@@ -22,7 +28,15 @@ class RankEvent(NamedTuple):
 
 
 class LostMessages(NamedTuple):
-    """Number and bytes of the messages lost on one link for one reason."""
+    """The messages that were lost on one link for one reason.
+
+    Attributes:
+        source: The sending rank.
+        dest: The rank that they were sent to.
+        reason: Why they were lost, such as "link down" or "receiver crashed".
+        messages: Their number.
+        bytes: Their total payload [byte].
+    """
 
     source: int
     dest: int
@@ -32,7 +46,13 @@ class LostMessages(NamedTuple):
 
 
 class SlowRank(NamedTuple):
-    """Extra compute time [s] of a straggler, and the number of computations affected."""
+    """The delay of a straggler.
+
+    Attributes:
+        rank: The rank that was slow.
+        seconds: Its extra compute time in all [s].
+        computations: Number of computations that were slowed down.
+    """
 
     rank: int
     seconds: float
@@ -40,9 +60,15 @@ class SlowRank(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """A time in which a real rank took no part; ``stop`` is ``None`` if it never returned.
+    """A period in which a rank of the elastic backend took no part in the run.
 
-    Times are in seconds since the run began, and steps are those that it had completed.
+    Attributes:
+        rank: The rank that was away.
+        cause: What happened to it, such as "was killed by SIGKILL".
+        start: When it left, since the run began [s].
+        stop: When it returned [s]; ``None`` if it never did.
+        start_step: Number of completed steps when it left.
+        stop_step: That number when it returned; ``None`` if it never did.
     """
 
     rank: int

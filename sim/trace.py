@@ -29,11 +29,16 @@ _DRAWN = 20_000
 
 
 class Span(NamedTuple):
-    """An activity of one rank, from ``start`` to ``end`` [s].
+    """An activity of one rank in a :class:`~dectool.sim.Trace`.
 
-    ``kind`` is "compute", "compress", "decompress", "wait" (the program is blocked), or
-    "background" (a non-blocking operation is in flight). In a simulation, "compute" is
-    ``comm.computing()`` and ``comm.elapse``; on "mpi" it is all time between waits.
+    Attributes:
+        rank: The rank.
+        kind: "compute", "compress", "decompress", "wait" (the program is blocked), or
+            "background" (a non-blocking operation is in flight). In a simulation, "compute" is
+            ``comm.computing()`` and ``comm.elapse``; on "mpi" it is all time between waits.
+        start: When it began [s].
+        end: When it ended [s].
+        label: Its name in a chart, such as that of the operation.
     """
 
     rank: int
@@ -44,7 +49,16 @@ class Span(NamedTuple):
 
 
 class MessageRecord(NamedTuple):
-    """A message of ``nbytes`` bytes, from the start of sending to its arrival [s]."""
+    """A message in a :class:`~dectool.sim.Trace`.
+
+    Attributes:
+        source: The sending rank.
+        dest: The receiving rank.
+        nbytes: Its size [byte].
+        start: When the sending began [s].
+        arrival: When it arrived [s].
+        operation: Name of the operation that sent it.
+    """
 
     source: int
     dest: int
@@ -55,7 +69,15 @@ class MessageRecord(NamedTuple):
 
 
 class WindowUse(NamedTuple):
-    """A use, at ``time`` [s], of a window slot that ``source`` had sent ``age`` seconds before."""
+    """A use of a neighbor's value in a window, in a :class:`~dectool.sim.Trace`.
+
+    Attributes:
+        rank: The rank that used the value.
+        source: The neighbor that had sent it.
+        time: When it was used [s].
+        age: Time since it was sent [s].
+        window: Name of the window.
+    """
 
     rank: int
     source: int

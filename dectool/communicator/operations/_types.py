@@ -19,7 +19,10 @@ Channel = tuple[Any, ...]
 
 
 class Pending:
-    """A message or background operation that a rank can wait for; created by a backend."""
+    """A receipt for a message or background operation, which a rank can wait for.
+
+    A backend defines a subclass with whatever it needs; dectool only passes the objects back to it.
+    """
 
     __slots__ = ()
 
