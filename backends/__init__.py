@@ -5,6 +5,6 @@ if __name__ == "backends":
         "import dectool.backends, not backends: otherwise every class is defined twice"
     )
 
-from dectool.backends._table import ABILITIES, Backend, backend_of, names, register, unregister
+from dectool.backends._table import names, register, unregister
 
-__all__ = ["ABILITIES", "Backend", "backend_of", "names", "register", "unregister"]
+__all__ = ["names", "register", "unregister"]

@@ -203,7 +203,7 @@ register(
 )
 register(
     "mpi",
-    "dectool.backends.mpi:run_mpi",
+    "dectool.backends.mpi.job._launch:run_mpi",
     offers=("trace", "windows", "processes", "cluster"),
     why={
         "network": "is a simulation model, but backend 'mpi' uses the real network",

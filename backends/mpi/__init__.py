@@ -5,8 +5,4 @@ of one node run a collective in shared memory, a *rendezvous*, with the same res
 messages.
 """
 
-from dectool.backends.mpi.job._launch import run_mpi
-from dectool.backends.mpi.job._processes import Processes
-from dectool.backends.mpi.job._variables import inside_job
-
-__all__ = ["Processes", "inside_job", "run_mpi"]
+__all__: list[str] = []

@@ -28,7 +28,7 @@ from dectool._utils._optional import require
 from dectool._utils._system import require_posix
 from dectool._utils._text import listing
 from dectool.backends._table import check_system
-from dectool.comparison import Comparison as Comparison
+from dectool.comparison import Comparison
 from dectool.comparison.verdict._ranking import check_margin
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -184,7 +184,7 @@ def _train(
     from dectool._training_studies._assumptions import list_assumptions, list_premises
     from dectool._training_studies._function import TrainingFunction
     from dectool._training_studies._training import RunEnvironment
-    from dectool.backends import backend_of
+    from dectool.backends._table import backend_of
 
     backend, target = backend_of(settings["backend"]).name, judging["target"]
     check_system(backend)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dectool._utils._checks import check_int, check_seconds
-from dectool.backends import backend_of
+from dectool.backends._table import backend_of
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.fault_report import FaultReport
 from dectool.topology import Schedule, Topology

@@ -12,19 +12,19 @@ from dectool._display._users_traceback import UsersTraceback
 from dectool._runtime._arguments import (
     checked_variables,
 )
-from dectool._runtime._pool import STALL_TIMEOUT as STALL_TIMEOUT, TIMEOUT as TIMEOUT, BaseCluster
+from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import Result, run
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool._utils._scopes import set_attribute
 from dectool._utils._system import require_posix
-from dectool.backends import backend_of
 from dectool.backends._hosts import check_slots, checked_hosts, checked_launcher, slots_of
+from dectool.backends._table import backend_of
 from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, BackendError
 
 if TYPE_CHECKING:
-    from dectool.backends.mpi import Processes
+    from dectool.backends.mpi.job._processes import Processes
 
 
 @final
@@ -180,7 +180,8 @@ class Cluster(BaseCluster):
     def _ensure_started(self) -> Processes:
         require("mpi4py", extra="mpi", purpose="backend 'mpi'")
         require("cloudpickle", extra="mpi", purpose="backend 'mpi'")
-        from dectool.backends.mpi import Processes, inside_job
+        from dectool.backends.mpi.job._processes import Processes
+        from dectool.backends.mpi.job._variables import inside_job
 
         if inside_job():
             raise BackendError(

@@ -65,7 +65,7 @@ from dectool._utils._tasks import count_tasks
 from dectool.algorithms import Algorithm, TorchAlgorithm, check_needs
 from dectool.algorithms._field_order import check_field_order
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
-from dectool.metrics import _list_replaced, _select_measured, _takes_state, check_metrics
+from dectool.metrics import _check_metrics, _list_replaced, _select_measured, _takes_state
 from dectool.problems import Network, Problem
 from dectool.problems._samplers import check_sampler
 from dectool.problems.objectives._absent import NoProblem
@@ -158,7 +158,7 @@ class Request:
     def _check_measures(self) -> None:
         """Check what is recorded, of which ranks, and when the run stops."""
         options = self.options
-        self.metrics = check_metrics(options.metrics)
+        self.metrics = _check_metrics(options.metrics)
         on_record: object = options.on_record
         if not (on_record is None or callable(on_record)):
             raise ArgumentTypeError(

@@ -58,13 +58,12 @@ from dectool._utils._checks import check_int, check_seconds
 from dectool._utils._origin import is_builtin
 from dectool._utils._text import nearest
 from dectool._utils._warnings import warn
-from dectool.backends import backend_of
-from dectool.backends._table import check_system
+from dectool.backends._table import backend_of, check_system
 from dectool.communicator import seeded_process
 from dectool.comparison import Comparison, Run
 from dectool.comparison._tuning import OWN_TOLERANCE, TOLERANCE
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
-from dectool.metrics import _select_measured, check_metrics
+from dectool.metrics import _check_metrics, _select_measured
 from dectool.problems import Problem
 from dectool.problems._samplers import PHILOX, SAMPLERS, check_sampler
 from dectool.problems.objectives._absent import NoProblem
@@ -248,7 +247,7 @@ def _check_options(
         if options["record_every"] is None:
             options["record_every"] = usual_interval(problem, steps)
         check_numbers(problem, steps, options["record_every"], options["batch_size"])
-    metrics = check_metrics(
+    metrics = _check_metrics(
         options.get("metrics"), taken=[*Run("", "", "", "", 0, "").row(), *sweep]
     )
     measured = _select_measured(problem, metrics)

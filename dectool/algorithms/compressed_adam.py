@@ -12,7 +12,7 @@ from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._compressed import CompressedAlgorithm, Compression
 from dectool.algorithms._needs import Needs
 from dectool.algorithms._two_phases import first_errors, mean_with_feedback
-from dectool.algorithms.compressed_gradients import byte_mean
+from dectool.algorithms.compressed_gradients import _byte_mean
 from dectool.communicator import Communicator
 from dectool.compression import Compressor
 
@@ -183,6 +183,6 @@ class QAdam(_Adam):
         else:
             m = self.beta1 * m + (1 - self.beta1) * grad(s.x)
             C = cast("Compressor", self.compressor)
-            m = byte_mean(comm, m, C, self.hierarchical, t)
+            m = _byte_mean(comm, m, C, self.hierarchical, t)
         scale = np.sqrt(v) / (1 - self.beta2**t) ** 0.5 + self.epsilon
         return State(x=s.x - self.lr / (1 - self.beta1**t) * m / scale, m=m, v=v, t=t)

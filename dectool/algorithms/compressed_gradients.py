@@ -273,11 +273,11 @@ class ByteGrad(CompressedAlgorithm):
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Take a step along the quantized mean gradient."""
         C = cast("Compressor", self.compressor)
-        mean = byte_mean(comm, grad(s.x), C, self.hierarchical, s.t)
+        mean = _byte_mean(comm, grad(s.x), C, self.hierarchical, s.t)
         return State(x=s.x - self.lr * mean, t=s.t + 1)
 
 
-def byte_mean(
+def _byte_mean(
     comm: Communicator, v: Any, compressor: Compressor, hierarchical: bool, number: int
 ) -> Any:
     """Return the mean over ranks, compressed before and after averaging, as BAGUA does.

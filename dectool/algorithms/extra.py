@@ -11,6 +11,8 @@ from dectool.algorithms._needs import STATIC_ABOVE_MINUS_ONE, Needs
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 
+__all__ = ["EXTRA"]
+
 
 @dataclass(frozen=True)
 class KeptGradient(Algorithm):

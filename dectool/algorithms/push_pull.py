@@ -23,6 +23,8 @@ from dectool.errors import ArgumentError, TopologyError
 from dectool.topology import Schedule, Topology
 from dectool.topology.io._one_graph import convert_step
 
+__all__ = ["AB", "ATCPushPull", "PushPull"]
+
 
 @dataclass(frozen=True)
 class TwoMatrices(Algorithm):

@@ -13,6 +13,8 @@ from dectool.algorithms._edges import InEdges
 from dectool.algorithms._needs import Needs
 from dectool.communicator import Communicator
 
+__all__ = ["RelaySGD", "RelaySum"]
+
 TREE = Needs("any", time_varying=False, tree=True)
 
 
@@ -121,7 +123,7 @@ class Relayed(NamedTuple):
     c: Any
 
 
-def relay_average(size: int, u: Any, m: Any, c: Any) -> Any:
+def _relay_average(size: int, u: Any, m: Any, c: Any) -> Any:
     """Return the average of the rank's own ``u`` and the sums received."""
     return (u * (size - total(c)) + total(m)) / size
 
@@ -147,4 +149,4 @@ def _relay(comm: Communicator, u: Any, m: Any, c: Any) -> Relayed:
     out_m = np.atleast_2d(u + total(m))[edges.owners] - edges.of_ranks(m)
     out_c = np.atleast_2d(1.0 + total(c))[edges.owners] - edges.of_ranks(c)
     new_m, new_c = map(edges.by_rank, comm.neighbor_alltoall((out_m, out_c)))
-    return Relayed(relay_average(comm.size, u, new_m, new_c), new_m, new_c)
+    return Relayed(_relay_average(comm.size, u, new_m, new_c), new_m, new_c)

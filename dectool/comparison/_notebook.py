@@ -13,7 +13,7 @@ from dectool._utils._columns import KEYS
 from dectool._utils._text import listing
 from dectool.comparison._run import REACHED, Run
 from dectool.comparison._tuning import Tuning
-from dectool.history import ended_by
+from dectool.history import _ended_by
 
 if TYPE_CHECKING:
     from dectool.comparison._comparison import Comparison
@@ -125,7 +125,7 @@ def _reasons(failed: Sequence[Run]) -> list[str]:
     """Return a line for each reason for which runs were refused or diverged, with these runs."""
     by_reason: dict[tuple[str, str], list[Run]] = {}
     for run in failed:
-        reason = run.error or (ended_by(run.records) if run.records else "no record")
+        reason = run.error or (_ended_by(run.records) if run.records else "no record")
         by_reason.setdefault((run.status, reason), []).append(run)
     lines = []
     for (status, reason), runs in by_reason.items():

@@ -38,7 +38,7 @@ from dectool.optim._pipeline._deferred import DeferredAverage
 from dectool.optim._pipeline._gradients import GradientBuckets
 from dectool.optim._pipeline._mean import MeanOptions
 from dectool.optim._pipeline._state import Pipeline
-from dectool.optim.flops import ready_at
+from dectool.optim.flops import _ready_at
 from dectool.topology import Schedule, Topology
 
 _strategy_windows: weakref.WeakSet[Window] = weakref.WeakSet()
@@ -111,7 +111,7 @@ class Replica:
         reported = _ambient.script is not None and _ambient.script.optimizers is not None
         self.timing = Timing(comm, reported=reported)
         self.names = names
-        self._about = (names, flops)  # the arguments from which ready_at estimates gradient times
+        self._about = (names, flops)  # the arguments from which _ready_at estimates gradient times
         self.watch_gradients()
         self.auto_bytes = _spans.auto_bytes(self.x.nbytes)
         self.spans = _spans.split_evenly(self.x, self.auto_bytes)  # the buckets to send
@@ -321,7 +321,7 @@ class Replica:
 
     def expect_gradients(self, order: Sequence[int]) -> None:
         """Estimate when gradients are ready, from their order in a backward pass."""
-        shares = ready_at([self.trained[i] for i in reversed(order)], *self._about)
+        shares = _ready_at([self.trained[i] for i in reversed(order)], *self._about)
         self.passes.ready_at = [share for _, share in sorted(zip(order[::-1], shares, strict=True))]
 
     # -- the optimizer and its gradients ---------------------------------------------------------

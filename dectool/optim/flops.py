@@ -21,6 +21,8 @@ from dectool._utils._work import Operator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim._data import _rng
 
+__all__ = ["count_flops"]  # Work and Profile keep their names for users' pickles
+
 FORWARD = 1 / 3
 """Fraction of a step's FLOPs in the forward pass: a layer's backward pass has two products."""
 
@@ -130,11 +132,11 @@ def count_flops(model: torch.nn.Module, *inputs: Any, **keyword_inputs: Any) -> 
     autocast_devices = [kind for kind in ("cuda", "cpu") if torch.is_autocast_enabled(kind)]
     # A second run lists the operators, from which a simulated GPU estimates the time.
     half = torch.get_autocast_dtype(autocast_devices[0]) if autocast_devices else None
-    work.operators = profile(model, batch, half).operators
+    work.operators = _profile(model, batch, half).operators
     return work
 
 
-def profile(
+def _profile(
     model: torch.nn.Module,
     batch: Any,
     half: torch.dtype | None,
@@ -316,7 +318,7 @@ def _backward_roots(output: Any) -> list[torch.Tensor]:
     return []
 
 
-def ready_at(
+def _ready_at(
     trained: Sequence[torch.nn.Parameter],
     names: Mapping[torch.nn.Parameter, str],
     flops: float | Work | None,
@@ -328,7 +330,7 @@ def ready_at(
 
     Example:
         >>> layers = [torch.nn.Parameter(torch.empty(size)) for size in (10, 20, 10)]
-        >>> [round(share, 3) for share in ready_at(layers, {}, None)]
+        >>> [round(share, 3) for share in _ready_at(layers, {}, None)]
         [1.0, 0.833, 0.5]
     """
     measured: Mapping[str, float] = getattr(flops, "ready", {})

@@ -20,7 +20,7 @@ from dectool._training._tensors import map_tensors
 from dectool._training._torch_compat import unwrap_compiled
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
-from dectool.optim.flops import Profile, profile, ready_at
+from dectool.optim.flops import Profile, _profile, _ready_at
 from dectool.planning import _configs
 from dectool.planning._architectures import ARCHITECTURES
 from dectool.planning._recipe import Passes
@@ -112,7 +112,7 @@ class ModelSpec:
             done: 0, and the cost of the profile's operators up to each.
         """
         sizes = [torch.empty(one.shape, device="meta") for one in self.tensors]
-        shares = ready_at(sizes, {}, None)  # type: ignore[arg-type]
+        shares = _ready_at(sizes, {}, None)  # type: ignore[arg-type]
         if self.profile is None or not done[-1]:
             return shares
         return [done[self.profile.ready.get(one.name, -1)] / done[-1] for one in self.tensors]
@@ -321,7 +321,7 @@ def _of_module(module: torch.nn.Module, inputs: Any, passes: Passes) -> ModelSpe
     else:
         batch = tuple(inputs) if isinstance(inputs, (tuple, list)) else (inputs,), {}
     try:
-        recorded = profile(
+        recorded = _profile(
             module,
             batch,
             *((None, half) if passes.gathered and half else (half, dtype)),

@@ -13,7 +13,8 @@ import pytest
 import dectool
 from dectool import backends, sim, topology
 from dectool.communicator import NeighborPlan, Operations, Outcome
-from dectool.communicator.operations import FOR_SPEED, ByMessages
+from dectool.communicator.operations import ByMessages
+from dectool.communicator.operations._by_messages import FOR_SPEED
 from dectool.communicator.operations._group import GroupMember
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError, UnsupportedOperation
 from dectool.testing import CHECKS, BackendRunner

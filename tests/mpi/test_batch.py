@@ -12,8 +12,8 @@ import pytest
 
 import dectool
 from dectool.backends._hosts import Host
-from dectool.backends.mpi import inside_job
 from dectool.backends.mpi.job import _batch, _command, _processes, _variables
+from dectool.backends.mpi.job._variables import inside_job
 from dectool.errors import BackendError
 
 pytest.importorskip("mpi4py", reason="needs the extra mpi: pip install '.[mpi]'")

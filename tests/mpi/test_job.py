@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import dectool
-from dectool.backends.mpi import Processes
 from dectool.backends.mpi.job import _variables
+from dectool.backends.mpi.job._processes import Processes
 from dectool.communicator import Settings
 
 pytestmark = pytest.mark.slow
@@ -186,7 +186,7 @@ def test_ranks_can_use_the_large_modules_of_numpy(tmp_path: Path) -> None:
 @pytest.mark.nightly
 def test_importing_dectool_does_not_start_mpi() -> None:
     code = (
-        "import sys, dectool, dectool.backends.mpi, dectool.testing\n"
+        "import sys, dectool, dectool.backends.mpi.job._launch, dectool.testing\n"
         "print('mpi4py' in sys.modules, 'mpi4py.MPI' in sys.modules)"
     )
     assert run(sys.executable, "-c", code).stdout == "False False\n"

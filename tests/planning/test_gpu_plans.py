@@ -17,7 +17,7 @@ torch = pytest.importorskip("torch", reason="needs the extra torch")
 optim = dectool.optim
 
 from dectool.optim._parsing import parse_strategy as parse  # noqa: E402
-from dectool.optim.flops import profile  # noqa: E402
+from dectool.optim.flops import _profile  # noqa: E402
 from dectool.planning._candidates import Candidate  # noqa: E402
 
 IDEAL: dict[str, Any] = {"memory_efficiency": 1, "launch": 0, "interference": 0, "jitter": 0}
@@ -60,7 +60,7 @@ def test_only_the_last_of_several_passes_overlaps():
 
 def test_autocast_and_fused_attention_on_meta_tensors():
     model = torch.nn.TransformerEncoderLayer(64, 4, 256, batch_first=True, device="meta")
-    found = [profile(model, ((torch.empty(1, n, 64),), {}), torch.bfloat16) for n in (512, 1024)]
+    found = [_profile(model, ((torch.empty(1, n, 64),), {}), torch.bfloat16) for n in (512, 1024)]
     assert {op.dtype for op in found[0].operators if op.flops} == {"bfloat16"}
     assert found[1].activations < 2 * found[0].activations  # no matrix of scores
     forward = sum(op.flops for op in found[0].operators[: found[0].forward])

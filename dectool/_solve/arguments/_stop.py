@@ -11,7 +11,7 @@ from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.metrics import (
     KNOWN,
-    check_known,
+    _check_known,
 )
 from dectool.problems import Problem
 
@@ -60,4 +60,4 @@ def check_limits(
                 f"{what} contains {name!r}, which is not a metric; {nearest(str(name), known)}"
             )
     if problem is not None:
-        check_known(problem, {name: limits[name] for name in limits if name not in metrics}, what)
+        _check_known(problem, {name: limits[name] for name in limits if name not in metrics}, what)

@@ -35,10 +35,10 @@ from dectool.metrics import (
     Metrics,
     _average_rows,
     _is_of_mean,
+    _measure_own,
     _norms,
     _takes_state,
     _widen,
-    measure_own,
 )
 from dectool.problems import Problem
 from dectool.problems.torch._judging import use_model
@@ -426,9 +426,9 @@ class Records:
             record = dict.fromkeys(self.metrics, math.nan)
             if x is not None:
                 X = x if isinstance(x, Rows) else x.reshape(shape)
-                record |= measure_own(of_iterates, X, judged.mask)
+                record |= _measure_own(of_iterates, X, judged.mask)
             if of_mean:
-                record |= measure_own(of_mean, to_host(mean).reshape(shape))
+                record |= _measure_own(of_mean, to_host(mean).reshape(shape))
             return record
 
         token = metric_device.set(None if self.device is None else self.device.open)

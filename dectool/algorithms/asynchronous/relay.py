@@ -10,7 +10,7 @@ import numpy as np
 from dectool.algorithms._algorithm import Gradient, State, StepSize
 from dectool.algorithms._needs import Needs
 from dectool.algorithms.asynchronous._one_sided import WindowAlgorithm
-from dectool.algorithms.relay import TREE, relay_average, total
+from dectool.algorithms.relay import TREE, _relay_average, total
 from dectool.communicator import Communicator, Window
 
 
@@ -117,4 +117,4 @@ def _average_and_relay(comm: Communicator, window: Window, u: Any) -> Any:
     m, c = (np.stack(each) for each in zip(*heard, strict=True))
     for e, j in enumerate(near):
         window.iput((u + total(m) - m[e], 1.0 + total(c) - c[e]), dst_weights=[j])
-    return relay_average(comm.size, u, m, c)
+    return _relay_average(comm.size, u, m, c)

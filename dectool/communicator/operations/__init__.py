@@ -13,20 +13,10 @@ detection of failures.
 
 from __future__ import annotations
 
-from dectool.communicator.operations._by_messages import FOR_SPEED, ByMessages
-from dectool.communicator.operations._missing import Missing
-from dectool.communicator.operations._operations import Operations
+from dectool.communicator.operations._by_messages import ByMessages
+from dectool.communicator.operations._missing import Missing as Missing
+from dectool.communicator.operations._operations import Operations as Operations
 from dectool.communicator.operations._plans import NeighborPlan
 from dectool.communicator.operations._types import Channel, Clock, Pending, Started
 
-__all__ = [
-    "FOR_SPEED",
-    "ByMessages",
-    "Channel",
-    "Clock",
-    "Missing",
-    "NeighborPlan",
-    "Operations",
-    "Pending",
-    "Started",
-]
+__all__ = ["ByMessages", "Channel", "Clock", "NeighborPlan", "Pending", "Started"]

@@ -62,7 +62,7 @@ def test_averaging_that_is_not_complete_is_seen(monkeypatch):
 
 def test_a_wrong_count_of_late_values_is_seen(monkeypatch):
     monkeypatch.setattr(
-        relay, "relay_average", lambda size, u, m, c: (u + relay.total(m)) / (1 + relay.total(c))
+        relay, "_relay_average", lambda size, u, m, c: (u + relay.total(m)) / (1 + relay.total(c))
     )
     assert not claims.relayed_gradients_arrive_late().verdict
 
