@@ -75,7 +75,7 @@ def html(comparison: Comparison) -> str:
     table = table_of(
         names, len(groups), lambda i: [columns[name][i] for name in names], whole=_MOST_ROWS
     )
-    cut = f", at most {most} of each method" if len(listed) > _MOST_ROWS else ""
+    cut = f", at most {most} per combination" if len(listed) > _MOST_ROWS else ""
     notes = [f"the best settings first{cut}; to_pandas() has all runs"] if tuning.has_choice else []
     seeds = len({run.seed for run in comparison.runs})
     costs = [head for name, head in _SHOWN.items() if name in REACHED and head in (*names, *same)]
@@ -89,10 +89,9 @@ def html(comparison: Comparison) -> str:
     if same:
         shared = (f"{name} {format_entry(name, value)}" for name, value in same.items())
         notes.append(f"all runs: {', '.join(shared)}")
-    notes += _reasons(failed)
-    notes += [*tuning.describe_rule(), *tuning.describe_edges()]
-    best = [run for group in tuning.best for run in group]
-    shown = type(comparison)([run for run in best if run.status not in _FAILED], comparison.about)
+    notes += [*_reasons(failed), *tuning.describe_rule(), *tuning.describe_edges()]
+    best = [run for group in tuning.best for run in group if run.status not in _FAILED]
+    shown = type(comparison)(best, comparison.about)
     picture = picture_of(lambda ax: shown.plot(ax=ax), title) if groups else ""
     return panel(title, table if groups else "", notes=notes, picture=picture)
 
@@ -111,8 +110,7 @@ def _tabulate_rule(tuning: Tuning, groups: Sequence[Sequence[Run]]) -> dict[str,
 
 def _mean(runs: Sequence[Run], column: str) -> float:
     """Return the mean of a column; NaN if a run has no number there, as in a summary."""
-    values = [run.row().get(column, math.nan) for run in runs]
-    return values[0] if len(values) == 1 else float(np.mean(values))
+    return float(np.mean([run.row().get(column, math.nan) for run in runs]))
 
 
 def _name(run: Run) -> str:
