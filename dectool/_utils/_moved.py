@@ -84,6 +84,8 @@ CURRENT_PATHS = {
 } | {
     "dectool.cluster": "dectool._runtime._cluster",
     "dectool.communicator._generators": "dectool._user_code._global_generators",
+    "dectool.compression._compose": "dectool.compression._sparsifier",
+    "dectool.compression._payload": "dectool.compression._compressor",
 }
 
 

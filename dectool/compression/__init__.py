@@ -42,10 +42,6 @@ COMPRESSORS.update(
     }
 )
 
-# Pickles of earlier releases name the modules that defined these two classes.
-sys.modules[f"{__name__}._compose"] = sys.modules[Compose.__module__]
-sys.modules[f"{__name__}._payload"] = sys.modules[Payload.__module__]
-
 __all__ = [
     "COMPRESSORS",
     "EF21",
