@@ -6,7 +6,6 @@ creates a compressor from a specification string such as ``"topk:0.01"``. Every 
 here is registered with it.
 """
 
-import sys
 from inspect import isabstract
 
 from dectool.compression._blocktopk import BlockTopK
