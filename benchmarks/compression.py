@@ -94,15 +94,9 @@ def _compressor(name: str, x: np.ndarray, copy: Callable[[], object]) -> list[Ro
 
 def _kernels(x: np.ndarray, copy: Callable[[], object]) -> list[Row]:
     """Time the kernels that write into reused arrays."""
-    total, halves, rows = np.zeros_like(x), np.empty(COUNT, np.uint16), x[None]
-    candidates: dict[str, Callable[[], object]] = {}
-    for block, text in ((COUNT, "one chunk"), (2048, "chunks of 2048")):
-        data = kernels.minmax8_encode(rows, block, "float32")
-        candidates[f"dequantize and add, {text}"] = lambda data=data, block=block: (
-            kernels.minmax8_add(data, total[None], block, "float32", 0.5)
-        )
+    total, halves = np.zeros_like(x), np.empty(COUNT, np.uint16)
     short = halves.view(np.float16)
-    candidates |= {
+    candidates: dict[str, Callable[[], object]] = {
         "float32 to float16": lambda: kernels.float32_to_float16(x, short),
         "float16 to float32": lambda: kernels.float16_to_float32(short, total),
         "float32 to bfloat16": lambda: kernels.float32_to_bfloat16(x, halves),

@@ -165,11 +165,6 @@ class StreamServer:
                 self._inboxes[name] = Inbox(self._limit)
             return self._inboxes[name]
 
-    def count_frames(self) -> int:
-        """Return the frames that have been received."""
-        inboxes = [*self._inboxes.values()]
-        return sum(stream.count for inbox in inboxes for stream in [*inbox.streams.values()])
-
     def _serve(self, connection: Connection, hello: dict[str, Any]) -> None:
         self.find_inbox(str(hello["from"])).serve(connection, hello["index"])
 

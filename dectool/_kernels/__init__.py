@@ -18,7 +18,6 @@ from dectool._kernels._levels import (
     quantize_levels,
 )
 from dectool._kernels._minmax import (
-    minmax8_add,
     minmax8_decode,
     minmax8_encode,
     minmax8_parts,
@@ -53,7 +52,6 @@ __all__ = [
     "float32_to_float16",
     "largest_places",
     "magnitudes",
-    "minmax8_add",
     "minmax8_decode",
     "minmax8_encode",
     "minmax8_parts",

@@ -83,38 +83,12 @@ def minmax8_decode(data: Array, count: int, block: int, dtype: str) -> Array:
     """
     out = empty((len(data), count), np.float64 if dtype == "float64" else np.float32)
     if _extension.native is None:
-        _decode_by_numpy(data, out, block, dtype, None)
+        _decode_by_numpy(data, out, block, dtype)
     else:
         _extension.native.minmax_decode(
             KINDS[dtype], contiguous(data), out, len(data), count, block, None
         )
     return out
-
-
-def minmax8_add(data: Array, total: Array, block: int, dtype: str, weight: float) -> None:
-    """Add ``weight`` times the decoded numbers to ``total``, without a temporary array.
-
-    The weight is rounded to the dtype of ``total``, and each product before it is added.
-
-    Args:
-        data: Shape (n, bytes).
-        total: Shape (n, count), contiguous, float64 for float64 and float32 for all else; changed.
-        block: Numbers in a chunk.
-        dtype: Dtype of the numbers in the headers.
-        weight: Factor on the decoded numbers.
-    """
-    n, count = total.shape
-    if not total.flags.c_contiguous or (total.dtype == np.float64) != (dtype == "float64"):
-        raise TypeError(
-            "total must be contiguous, with dtype float64 for float64 inputs and float32 otherwise"
-        )
-    if _extension.native is None:
-        _decode_by_numpy(data, total, block, dtype, weight)
-    else:
-        real_kind(total)
-        _extension.native.minmax_decode(
-            KINDS[dtype], contiguous(data), total, n, count, block, float(weight)
-        )
 
 
 def minmax8_steps(x: Array) -> Array:
@@ -216,7 +190,7 @@ def _encode_by_numpy(x: Array, out: Array, block: int, dtype: str) -> None:
             sent[r, c, : raw.shape[1]] = raw.reshape(*target.shape[:2], -1)
 
 
-def _decode_by_numpy(data: Array, out: Array, block: int, dtype: str, weight: float | None) -> None:
+def _decode_by_numpy(data: Array, out: Array, block: int, dtype: str) -> None:
     n, at = len(data), 0
     stored = np.dtype("<u2") if dtype == "bfloat16" else np.dtype(dtype).newbyteorder("<")
     for start, stop, b in minmax8_parts(out.shape[1], block):
@@ -230,7 +204,7 @@ def _decode_by_numpy(data: Array, out: Array, block: int, dtype: str, weight: fl
             low, high = header[:, :1], header[:, 1:]
             target = x[r, c]
             codes = sent[r, c, HEADER : HEADER + b].reshape(-1, b)
-            _dequantize(codes, _scales(low, high), low, target, weight)
+            _dequantize(codes, _scales(low, high), low, target)
         if not np.may_share_memory(x, out):
             out[:, start:stop] = x.reshape(n, -1)
 
@@ -252,8 +226,8 @@ def _quantize(x: Array, by: _Scale, codes: Array) -> None:
         codes[rows, columns] = level
 
 
-def _dequantize(codes: Array, by: _Scale, low: Array, out: Array, weight: float | None) -> None:
-    """Write the decoded numbers to ``out``, or add ``weight`` times them."""
+def _dequantize(codes: Array, by: _Scale, low: Array, out: Array) -> None:
+    """Write the decoded numbers to ``out``."""
     target = out.reshape(-1, out.shape[-1])
     plain = bool(((by.shift == 1) & ~by.constant).all())
     largest = np.finfo(out.dtype).max
@@ -266,10 +240,6 @@ def _dequantize(codes: Array, by: _Scale, low: Array, out: Array, weight: float 
             np.clip(t, -largest * np.minimum(shift, 1), largest * np.minimum(shift, 1), out=t)
             t /= shift
             np.copyto(t, low[rows], where=by.constant[rows])
-        if weight is None:
-            target[rows, columns] = t
-        else:
-            t *= out.dtype.type(weight)
-            target[rows, columns] += t
+        target[rows, columns] = t
     if not np.may_share_memory(target, out):
         out[...] = target.reshape(out.shape)

@@ -56,3 +56,9 @@ def report(comm):
     addresses = list_addresses()
     comm.barrier()
     return addresses
+
+
+def count_received_frames(server) -> int:
+    """Return the number of frames that a ``StreamServer`` has received from all peers."""
+    inboxes = [*server._inboxes.values()]
+    return sum(stream.count for inbox in inboxes for stream in [*inbox.streams.values()])

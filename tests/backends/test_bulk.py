@@ -23,6 +23,7 @@ from dectool.backends.bulk._receiving import Inbox
 from dectool.backends.bulk._sending import Sender
 from dectool.backends.bulk._streams import StreamServer, TransferManifest, claim
 from dectool.communicator.arrays._joined import Joined
+from tests.backends.listeners import count_received_frames
 
 SECRET = bytes(range(32))
 BOTH = pytest.mark.parametrize("encrypts", [False, True], ids=["plain", "TLS"])
@@ -178,10 +179,10 @@ def test_frames_without_a_header_are_stored_only_up_to_the_limit():
         first, second = (pair.send(draw_bytes(2 * FRAME, seed)) for seed in (0, 1))
         finish(first)
         time.sleep(0.1)
-        assert pair.peer.count_frames() == 2
+        assert count_received_frames(pair.peer) == 2
         pair.inbox.claim(first.number, 2 * FRAME)
         finish(second)
-        assert pair.peer.count_frames() == 4
+        assert count_received_frames(pair.peer) == 4
 
 
 @pytest.mark.slow

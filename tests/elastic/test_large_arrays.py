@@ -13,6 +13,7 @@ import dectool
 from dectool import compression, optim, topology
 from dectool.backends.bulk import _collective
 from dectool.errors import ContractError
+from tests.backends.listeners import count_received_frames
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +26,11 @@ def digest(x):
 
 
 def count_frames(comm):
-    return comm._operations.mailbox.links.streams.count_frames() if comm.backend == "elastic" else 1
+    return (
+        count_received_frames(comm._operations.mailbox.links.streams)
+        if comm.backend == "elastic"
+        else 1
+    )
 
 
 def operate(comm):

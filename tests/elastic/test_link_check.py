@@ -16,6 +16,7 @@ from dectool.backends.elastic import _link_services as services, _run_reader
 from dectool.backends.elastic._link_check import check_links
 from dectool.backends.elastic._options import parse_join
 from dectool.backends.elastic._store import RUN, Keys, host_store
+from tests.backends.listeners import count_received_frames
 from tests.elastic.commands import TOKEN, await_status, have_states, invoke, invoke_json
 
 pytestmark = pytest.mark.slow
@@ -157,11 +158,11 @@ def test_a_missing_store_and_bad_options_name_the_fix(join, port, monkeypatch):
 def test_a_measurement_is_bounded_and_can_be_repeated(ends, small):
     own, back, other, address = ends
     for _ in range(2):
-        before = own.count_frames(), other.count_frames()
+        before = count_received_frames(own), count_received_frames(other)
         services.measure_link(address, own, back, None)
         # 128 KiB to begin with, and the last frame of each transfer may be short.
-        assert 2 <= own.count_frames() - before[0] <= 32
-        assert 2 <= other.count_frames() - before[1] <= 32
+        assert 2 <= count_received_frames(own) - before[0] <= 32
+        assert 2 <= count_received_frames(other) - before[1] <= 32
     with services.call(address, CREDENTIALS, "measure", 60.0) as connection:
         assert connection.read_json() == 3
         for request in ([None, 1, 0.0], "name", {"number": 0, "size": (4 << 20) + 1}):

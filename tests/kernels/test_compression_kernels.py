@@ -112,8 +112,9 @@ def test_minmax_has_the_bytes_of_the_twin(
                 by_numpy(monkeypatch, kernels.minmax8_decode, data, count, block, dtype),
             )
             total, twin = (rows_of(kind, 3, count, "normal") for _ in range(2))
-            kernels.minmax8_add(data, total, block, dtype, -0.3)
-            by_numpy(monkeypatch, kernels.minmax8_add, data, twin, block, dtype, -0.3)
+            add_decoded(data, total, block, dtype, -0.3)
+            with np.errstate(all="ignore"):
+                twin += -0.3 * kernels.minmax8_decode(data, count, block, dtype)
             assert_bits(total, twin)
 
 
@@ -136,24 +137,22 @@ def test_headers_hold_halves(dtype: str, monkeypatch: pytest.MonkeyPatch) -> Non
         )
 
 
-@pytest.mark.usefixtures("path")
+@needs_c
 def test_adding_is_decoding_and_then_adding() -> None:
     x = rows_of(np.float32, 2, 70_000, "normal")
     for block in (70_000, 1000):
         data = kernels.minmax8_encode(x, block, "float32")
         total = rows_of(np.float32, 2, 70_000, "outlier")
         expected = total + np.float32(0.3) * kernels.minmax8_decode(data, 70_000, block, "float32")
-        kernels.minmax8_add(data, total, block, "float32", 0.3)
+        add_decoded(data, total, block, "float32", 0.3)
         assert_bits(total, expected)
 
 
-@pytest.mark.usefixtures("path")
-def test_a_total_of_another_type_is_refused() -> None:
-    x = rows_of(np.float32, 2, 100, "normal")
-    data = kernels.minmax8_encode(x, 100, "float32")
-    for total in (np.zeros((2, 100)), np.zeros((100, 2), np.float32).T):
-        with pytest.raises(TypeError, match="contiguous"):
-            kernels.minmax8_add(data, total, 100, "float32", 1.0)
+def add_decoded(data, total, block: int, dtype: str, weight: float) -> None:
+    """Add ``weight`` times the decoded numbers to ``total``, with the C kernel."""
+    _extension.native.minmax_decode(
+        _extension.KINDS[dtype], data, total, *total.shape, block, weight
+    )
 
 
 @pytest.mark.slow
@@ -313,8 +312,6 @@ for block in (700_001, 1000):
     data = kernels.minmax8_encode(x, block, "float32")
     digest.update(data)
     digest.update(kernels.minmax8_decode(data, 700_001, block, "float32"))
-    kernels.minmax8_add(data, total := x.copy(), block, "float32", 0.3)
-    digest.update(total)
 data, sums = kernels.pack_signs(x, np.ones((2, 1)), 4)
 data[:, :4] = 0
 digest.update(data)
