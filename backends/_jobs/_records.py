@@ -89,6 +89,10 @@ class WallClock(Clock):
         """Return the seconds since the run began."""
         return time.perf_counter() - self.start if self._paused_at is None else self._paused_at
 
+    @property
+    def bytes_sent(self) -> int:
+        return self.sent[1]
+
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Stop the clock for a block."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, final
 
@@ -101,6 +102,13 @@ class TraceRecorder:
     def arrived(self, channel: Channel, *sources: int) -> None:
         """Record that one message from each source is complete now."""
         self.arrivals.append((sources, channel, perf_counter()))
+
+    def record_ages(
+        self, ages: Mapping[int, float], world: Callable[[int], int], window: Any
+    ) -> None:
+        """Record the use of a window's slots, given their ages [s] by rank in its communicator."""
+        now = perf_counter()
+        self.uses += [(world(j), now, age, window) for j, age in ages.items() if age < math.inf]
 
     def record_transfer(
         self, source: int, dest: int, nbytes: int, start: float, channel: Channel

@@ -89,8 +89,7 @@ class Admission:
         self.last_unpaused_step = -2  # below every step, including -1
         # By rank: the `start` of its latest admitted workers, each with its ticket, which has the
         # numbers of that worker's first collectives.
-        self.tickets: defaultdict[int, deque[tuple[int, Ticket]]]
-        self.tickets = defaultdict(lambda: deque(maxlen=8))
+        self.tickets = defaultdict[int, deque[tuple[int, Ticket]]](lambda: deque(maxlen=8))
         self.get_position: Callable[[], int | None] = lambda: None
         # As a joiner: the numbers of its requests, and the ranks that may send it their state.
         self._requests = itertools.count()

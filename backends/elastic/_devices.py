@@ -21,6 +21,7 @@ from dectool._io._json import from_json, to_json
 from dectool.backends.devices import Links
 from dectool.backends.devices._device import DeviceCollective
 from dectool.communicator import Message, Pending
+from dectool.communicator.arrays._devices import are_on_device
 from dectool.communicator.arrays._packing import Layout, Scratch, same_layout
 
 if TYPE_CHECKING:
@@ -76,14 +77,17 @@ def run_collective(
     buffers: Sequence[Any],
     layout: Layout,
 ) -> Sequence[Any] | None:
-    """Return the results of a collective on the devices; ``None`` if ranks share a GPU.
+    """Return the results of a collective on the devices, or ``None`` if it cannot run there.
 
     ``name`` identifies the operation, such as "allreduce(mean)", and ``layout`` describes the
-    arrays in ``buffers``. After ``None``, the caller runs the collective on the host instead.
+    arrays in ``buffers``. The result is ``None`` if these are on the host or ranks share a GPU;
+    the caller then runs the collective on the host.
 
     Raises:
         ContractError: Ranks have passed different arrays, which NCCL would not notice.
     """
+    if not are_on_device(buffers):
+        return None
     session = ops.worker.devices
     ranks = _WorkerRanks(ops)
     n = ops.size

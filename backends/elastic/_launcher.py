@@ -46,8 +46,9 @@ from dectool.backends.elastic._errors import LeftBehindError
 from dectool.backends.elastic._events import VERDICTS, EventLog, LogEntry, logger
 from dectool.backends.elastic._rendezvous import (
     await_endings,
-    name_ending,
+    read_ending,
     serve_remaining,
+    write_ending,
 )
 from dectool.backends.elastic._store import Keys
 from dectool.communicator import Outcome, Settings
@@ -385,10 +386,10 @@ class Launcher:
         while not self._has_ended.wait(self._options.collective_timeout):
             with suppress(BackendError, OSError):
                 for rank in [*self._processes]:
-                    # The key has the rank and the start number of the current worker; one attempt.
-                    ending = self._keys.get(name_ending(rank, self._read_progress(rank)[0]), 0.0)
+                    # By the rank and the start number of the current worker; one attempt.
+                    ending = read_ending(self._keys, rank, self._read_progress(rank)[0], 0.0)
                     if ending is not None:
-                        event = LogEntry(*ending)._replace(time=time.time())  # by this clock
+                        event = ending._replace(time=time.time())  # by this clock
                         self._actions.put(functools.partial(self._handle_event, event))
 
     def _record_exit(self, process: ChildProcess, reader: threading.Thread, code: int) -> None:
@@ -406,8 +407,7 @@ class Launcher:
                     process.rank, start, "crash", time.time(), steps, describe_exit(code)
                 )
                 # A peer's record may have been first. Keep its cause, with this machine's time.
-                recorded = self._keys.setdefault(name_ending(process.rank, start), event, 0.0)
-                event = LogEntry(*recorded)._replace(time=event.time)
+                event = write_ending(self._keys, event)._replace(time=event.time)
         reader.join(GRACE)  # a child that has left the worker's group may keep the connection open
         handled = threading.Event()
         self._actions.put(handled.set)

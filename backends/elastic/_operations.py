@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, cast, final
 
+from dectool._utils._scopes import set_attribute
 from dectool.backends._jobs._probe import is_programs_thread
 from dectool.backends._jobs._records import Alarm, WallClock
 from dectool.backends._jobs._report import deadlock
@@ -104,28 +105,22 @@ class ElasticClock(WallClock):
     def ringing(self, alarm: Alarm) -> Iterator[None]:
         """Ring in the waits of a block."""
         mailbox = self._worker.mailbox
-        self.alarm = alarm
         mailbox.before_count = alarm.hold_costs
         mailbox.on_wait = self._ring_in_wait
-        try:
+        with set_attribute(self, "alarm", alarm):
             yield
-        finally:
-            self.alarm = None
 
     def ring(self, missing: Callable[[], Sequence[WorkerReceipt]] = tuple) -> None:
         """Take the records that are due; ``missing`` returns what the program waits for."""
         if self.alarm is None or self._is_ringing or not is_programs_thread():
             return
-        self._is_ringing = True
-        try:
+        with set_attribute(self, "_is_ringing", True):
             self._note_wait(missing)
             self.alarm.take_records()
             if self.alarm.is_over:
                 self._worker.mailbox.block(lambda: self.has_stopped, timeout=math.inf)
             if self.has_stopped:
                 raise StopRun
-        finally:
-            self._is_ringing = False
 
     def _ring_in_wait(self, missing: Callable[[], Sequence[WorkerReceipt]]) -> float:
         if threading.current_thread().name == OPERATION and self.has_stopped:
@@ -135,11 +130,6 @@ class ElasticClock(WallClock):
         may_end = is_served or any(peer.is_suspect for peer in self._worker.mailbox.others)
         self.ring(tuple if may_end else missing)
         return _RING
-
-    @property
-    def bytes_sent(self) -> int:
-        """Payload bytes that this worker has sent."""
-        return self._worker.mailbox.bytes
 
     def _discount(self, nbytes: int, messages: int = 1) -> None:
         mailbox = self._worker.mailbox
@@ -171,6 +161,8 @@ class ElasticOperations(StreamingOperations):
 
     backend: ClassVar[str] = "elastic"
     has_windows: ClassVar[bool] = True
+    has_thread = True
+    has_streams = True
 
     def __init__(self, worker: Worker, clock: Clock, *, local_size: int) -> None:
         """Run the communicator's operations on a worker's mailbox, for the group of all ranks."""
@@ -190,11 +182,6 @@ class ElasticOperations(StreamingOperations):
     def rejoining(self) -> bool:
         """Whether this rank runs dry, up to a peer's step or to that of the run's checkpoint."""
         return not self.mailbox.me.has_joined or self.worker.training.is_restoring
-
-    @property
-    def has_thread(self) -> bool:
-        """Messages always move while the program computes."""
-        return True
 
     def post(self, message: Message, dest: int, channel: Channel) -> None:
         """Send a message; blocks only while the queue to ``dest`` is full."""
@@ -268,11 +255,6 @@ class ElasticOperations(StreamingOperations):
 
     # -- large arrays ----------------------------------------------------------------------------
 
-    @property
-    def has_streams(self) -> bool:
-        """Large arrays always take the bulk path."""
-        return True
-
     def can_stream(self, dest: int) -> bool:
         """Return whether a message to a rank may borrow the caller's arrays."""
         return dest != self.rank
@@ -335,13 +317,8 @@ class ElasticOperations(StreamingOperations):
         """
         call = DeviceCollective("all_reduce")
         name = f"allreduce({op})"
-        device_result = None
-        if are_on_device(buffers):
-            device_result = (
-                run_collective(self, call, name, buffers, layout) if algorithm == "auto" else None
-            )
-            buffers = device_result or all_of_host(buffers)
-        return device_result or super().allreduce(buffers, layout, op, algorithm)
+        results = run_collective(self, call, name, buffers, layout) if algorithm == "auto" else None
+        return results or super().allreduce(_on_host(buffers), layout, op, algorithm)
 
     def broadcast(self, buffers: Sequence[Buffer], layout: Layout, root: int) -> Sequence[Buffer]:
         """Return the value of rank ``root``.
@@ -349,25 +326,16 @@ class ElasticOperations(StreamingOperations):
         Buffers on a GPU use NCCL if it connects all ranks, and otherwise go through the host.
         """
         call = DeviceCollective("broadcast", root=root)
-        name = f"broadcast(root={root})"
-        device_result = None
-        if are_on_device(buffers):
-            device_result = run_collective(self, call, name, buffers, layout)
-            buffers = device_result or all_of_host(buffers)
-        return device_result or super().broadcast(buffers, layout, root)
+        results = run_collective(self, call, f"broadcast(root={root})", buffers, layout)
+        return results or super().broadcast(_on_host(buffers), layout, root)
 
     def allgather(self, buffers: Sequence[Buffer], layout: Layout) -> Sequence[Buffer]:
         """Return one row per rank, with its value.
 
         Buffers on a GPU use NCCL if it connects all ranks, and otherwise go through the host.
         """
-        device_result = None
-        if are_on_device(buffers):
-            device_result = run_collective(
-                self, DeviceCollective("all_gather"), "allgather", buffers, layout
-            )
-            buffers = device_result or all_of_host(buffers)
-        return device_result or super().allgather(buffers, layout)
+        results = run_collective(self, DeviceCollective("all_gather"), "allgather", buffers, layout)
+        return results or super().allgather(_on_host(buffers), layout)
 
     def reduce_scatter(
         self, buffers: Sequence[Buffer], layout: Layout, op: str
@@ -377,12 +345,8 @@ class ElasticOperations(StreamingOperations):
         Buffers on a GPU use NCCL if it connects all ranks, and otherwise go through the host.
         """
         call = DeviceCollective("reduce_scatter")
-        name = f"reduce_scatter({op})"
-        device_result = None
-        if are_on_device(buffers):
-            device_result = run_collective(self, call, name, buffers, layout)
-            buffers = device_result or all_of_host(buffers)
-        return device_result or super().reduce_scatter(buffers, layout, op)
+        results = run_collective(self, call, f"reduce_scatter({op})", buffers, layout)
+        return results or super().reduce_scatter(_on_host(buffers), layout, op)
 
     def synchronize_devices(self) -> None:
         """Wait for the program's work on its device; raise if a transfer has failed."""
@@ -632,3 +596,8 @@ class FallibleOperations(ElasticOperations, Fallible):
         if has_paused or time.time() > began + 0.05:
             self.mailbox.on_stall(began, time.time())
         return has_paused
+
+
+def _on_host(buffers: Sequence[Buffer]) -> Sequence[Buffer]:
+    """Fetch buffers of a device; return others as they are, since ``Scratch`` must stay such."""
+    return all_of_host(buffers) if are_on_device(buffers) else buffers

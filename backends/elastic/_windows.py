@@ -7,7 +7,6 @@ worker neither holds nor awaits a mutex.
 from __future__ import annotations
 
 import itertools
-import math
 import sys
 import threading
 import time
@@ -326,13 +325,7 @@ class MessageStore(Store):
         This is for the trace. ``ages`` is by rank in the group, and infinite ages are left out.
         """
         if (recorder := self._mailbox.recorder) is not None:
-            now = time.perf_counter()
-            name = self._channel[-1]
-            world = self._ops.world
-            # Each use is the source's rank in the run, the time, the age and the window's name.
-            recorder.uses += [
-                (world(j), now, age, name) for j, age in ages.items() if age < math.inf
-            ]
+            recorder.record_ages(ages, self._ops.world, window=self._channel[-1])
 
     def close(self) -> None:
         """Stop serving the window, and refuse those that wait for its mutex or a mean."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, final
 
+from dectool._utils._scopes import set_attribute
 from dectool.backends._jobs._endings import PeerFailed
 from dectool.backends._jobs._records import Alarm, WallClock
 from dectool.backends.mpi.messages._engine import MPIEngine
@@ -45,11 +46,6 @@ class MPIClock(WallClock):
             self._engine.sleep(left)
 
     @property
-    def bytes_sent(self) -> int:
-        """Payload bytes that this rank has sent."""
-        return self._engine.sent[1]
-
-    @property
     def sent(self) -> tuple[int, int]:
         """Messages and payload bytes that this rank has sent."""
         return self._engine.sent
@@ -63,16 +59,13 @@ class MPIClock(WallClock):
     def ringing(self, alarm: Alarm) -> Iterator[None]:
         """Ring whenever the engine polls during a block."""
         engine = self._engine
-        self.alarm = alarm
         self.interrupts = True
         engine.meanwhile.append(self._ring_in_poll)
         engine.before_count = alarm.hold_costs
         if engine.progress_thread is not None:
             engine.progress_thread.engine.before_count = alarm.hold_costs
-        try:
+        with set_attribute(self, "alarm", alarm):
             yield
-        finally:
-            self.alarm = None
 
     def ring(self) -> None:
         """Poll, if there is an alarm; that takes its records, and joins a pause."""
@@ -116,8 +109,6 @@ class MPIClock(WallClock):
     @contextmanager
     def uncounted(self) -> Iterator[None]:
         """Leave the messages of a block out of the run's counts."""
-        engine = self._engine
-        messages, nbytes = engine.sent
+        messages, nbytes = self.sent
         yield
-        engine.messages -= engine.sent[0] - messages
-        engine.bytes -= engine.sent[1] - nbytes
+        self._discount(self.sent[1] - nbytes, self.sent[0] - messages)

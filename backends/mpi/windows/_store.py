@@ -9,13 +9,12 @@ that treats all ranks as remote; there is no user option for it.
 
 from __future__ import annotations
 
-import math
 import mmap
 import struct
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
@@ -331,12 +330,7 @@ class MPIStore(Store):
         An age is the time since the neighbor sent the value. Infinite ages are left out.
         """
         if (recorder := self._engine.recorder) is not None:
-            now = time.perf_counter()
-            name = self._channel[-1]  # the channel ends with the window's name
-            world = self._ops.world
-            recorder.uses += [
-                (world(j), now, age, name) for j, age in ages.items() if age < math.inf
-            ]
+            recorder.record_ages(ages, self._ops.world, window=self._channel[-1])
 
     def _ask(
         self, dest: int, header: RequestHeader, message: Message, what: tuple[str, ...] = ()
@@ -431,10 +425,8 @@ def _memory(size: int, ops: MPIOperations) -> SharedMemory | mmap.mmap | None:
     """Allocate the memory of a part: shared if other ranks are on the node, else private."""
     # Without the C extension (`make_line`), there is no lock that works across processes.
     if make_line is not None and ops.engine.shared_buffers.node:
-        try:
+        with suppress(OSError):
             return SharedMemory(size)
-        except OSError:
-            pass
     return mmap.mmap(-1, size)
 
 
