@@ -237,9 +237,8 @@ def serve(channel: int, forks: bool) -> None:
     os.set_blocking(wake_write, False)
     signal.set_wakeup_fd(wake_write)
     # Only a signal with a handler writes to the pipe. The empty handlers also let the server
-    # outlive SIGTERM and `WARNINGS`, the signals that announce the end of a job.
-    signal.signal(signal.SIGCHLD, lambda number, frame: None)
-    for number in (signal.SIGTERM, *WARNINGS):  # a scheduler sends them to everyone
+    # outlive SIGTERM and `WARNINGS`, the signals that a scheduler sends to everyone at the end.
+    for number in (signal.SIGCHLD, signal.SIGTERM, *WARNINGS):
         signal.signal(number, lambda number, frame: None)
     # The living workers. A handle is the number by which the caller refers to one.
     handle_by_pid: dict[int, int] = {}

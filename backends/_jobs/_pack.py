@@ -115,7 +115,8 @@ def pack_job_and_observer(
 ) -> tuple[bytes, int]:
     """Return :func:`pack_job` followed by an observer, if any, and the length without that."""
     values = [(program, tuple(args), settings), *filter(None, [observer])]
-    parts: list[tuple[str, Any]] = [(_name_of(program), program)]
+    label = getattr(program, "__name__", type(program).__name__)
+    parts: list[tuple[str, Any]] = [(f"program {label}", program)]
     parts += [(f"args[{index}]", argument) for index, argument in enumerate(args)]
     parts += [("an argument of run or solve", (settings, observer))]
     with _pickle_module_by_value(program):
@@ -210,8 +211,6 @@ class _LazyValues(Sequence[Any]):
 
     def __eq__(self, other: object) -> bool:
         return list(self) == other
-
-    __hash__ = None  # type: ignore[assignment]
 
     def __repr__(self) -> str:
         return repr(list(self))
@@ -330,10 +329,6 @@ def _explain_unpicklable(value: Any) -> str | None:
     except Exception as error:
         return f"{type(error).__name__}: {error}"
     return None
-
-
-def _name_of(program: Callable[..., Any]) -> str:
-    return f"program {getattr(program, '__name__', type(program).__name__)}"
 
 
 @contextmanager

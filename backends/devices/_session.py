@@ -90,10 +90,6 @@ class Session:
         self.synchronize()
         self.sharing.leave_all()
 
-    def disconnect(self) -> None:
-        """Abort all transfers, which unblocks everything that waits for them."""
-        self.watchdog.close()
-
     def free(self) -> None:
         """Free shared memory, after all ranks have ended."""
         self.sharing.leave_all()

@@ -101,17 +101,15 @@ class Guard:
         self._is_exiting = False  # whether to exit once the rank has
         self._kill_at = math.inf  # monotonic time at which the rank gets SIGKILL [s]
         self._exit_code: int | None = None
-        # Descriptor 0 is the standard input, on which the driver sends jobs.
-        for pipe in (0, channel, jobs, *inputs):
-            os.set_blocking(pipe, False)
         # The handlers do nothing: Python writes each signal's number to this pipe, so the event
         # loop handles signals like any other input. The caller has blocked them until now.
         self._signal_pipe, signal_sink = os.pipe()
-        for pipe in (self._signal_pipe, signal_sink):
+        # Descriptor 0 is the standard input, on which the driver sends jobs.
+        for pipe in (0, channel, jobs, *inputs, self._signal_pipe, signal_sink):
             os.set_blocking(pipe, False)
         signal.set_wakeup_fd(signal_sink)
         for number in SIGNALS:
-            signal.signal(number, _ignore_signal)
+            signal.signal(number, lambda number, frame: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
 
     def watch(self) -> NoReturn:
@@ -267,7 +265,3 @@ def _signal_main_thread(pid: int, number: int) -> None:
         tgkill(pid, pid, int(number))
     else:
         os.kill(pid, number)
-
-
-def _ignore_signal(number: int, frame: object) -> None:
-    """Ignore the signal: its number is written to the wakeup pipe."""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
 from dectool._utils._optional import require
-from dectool.backends._hosts import Host
 from dectool.backends._jobs._mpi_runs import report_run
 from dectool.backends.devices._choice import SHOW_ALL, assign_before_mpi
 from dectool.backends.mpi.job import _srun, _torchrun
@@ -23,21 +22,13 @@ from dectool.communicator import Outcome, Settings
 from dectool.errors import ArgumentError, BackendError
 
 
-def run_mpi(
-    program: Callable[..., Any],
-    args: Sequence[Any],
-    settings: Settings,
-    hosts: Sequence[Host] = (),
-    launcher: Sequence[str] = (),
-) -> Outcome:
+def run_mpi(program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
     """Run a program on the processes of the enclosing MPI job, or launch new ones.
 
     Args:
         program: Called as ``program(comm, *args)`` on each rank.
         args: Its arguments after the communicator.
         settings: Number of ranks, seed, topology, timeouts and other options.
-        hosts: Hosts for the processes; default: those in ``settings``.
-        launcher: Remote shell command, as an argument list; default: that in ``settings``.
 
     Raises:
         MissingDependencyError: mpi4py or cloudpickle is not installed.
@@ -45,8 +36,7 @@ def run_mpi(
         BackendError: A process died, or ``mpiexec`` could not start.
         Exception: The program's exception on the lowest rank that failed.
     """
-    hosts = hosts or settings.hosts
-    launcher = launcher or settings.launcher
+    hosts = settings.hosts
     require("mpi4py", extra="mpi", purpose="backend 'mpi'")
     require("cloudpickle", extra="mpi", purpose="backend 'mpi'")
     check_outermost()
@@ -68,7 +58,7 @@ def run_mpi(
     if not hosts:
         # Under srun without PMI, every task would launch its own copy of the job.
         check_slurm_step(settings.size)
-    processes = Processes(settings.size, settings.env, hosts, launcher)
+    processes = Processes(settings.size, settings.env, hosts, settings.launcher)
     try:
         outcome = processes.run(program, args, settings)
     except BaseException:

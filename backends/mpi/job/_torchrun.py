@@ -168,12 +168,10 @@ class _StoreExchange:
         from torch.distributed import DistNetworkError
 
         key = f"dectool/{self.name}/barrier/{next(self._barriers)}"
-        try:
+        with suppress(DistNetworkError):  # the store exits with rank 0, in the last barrier
             if self._store.add(key, 1) == len(self.nodes):
                 self._store.set(f"{key}/open", "")
             self._store.wait([f"{key}/open"])
-        except DistNetworkError:  # the store exited with rank 0, so this is the last barrier
-            pass
 
     def finalize(self) -> None:
         """Do nothing: torchrun watches the ranks."""

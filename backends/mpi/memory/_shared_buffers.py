@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -212,11 +213,9 @@ class BufferReader:
         """
         attached = None
         if ticket is not None and native is not None:
-            try:
+            with suppress(OSError):  # the sender then keeps using MPI
                 memory = attach(MemoryHandle(*ticket.place))
                 attached = (native.SharedBuffer(memory, ticket.readers, ticket.me), memory)
-            except OSError:
-                attached = None  # the sender keeps using MPI
         self._queue.append((number, message, attached))
 
     @property

@@ -160,6 +160,11 @@ class MPIMailbox:
         self.sends.send(json.dumps(note).encode(), dest, tag)
         self._keep_sending()
 
+    def send_note_to_others(self, note: object, tag: int) -> None:
+        """Send a control message to every other rank."""
+        for rank in set(range(self.comm.size)) - {self.comm.rank}:
+            self.send_note(rank, note, tag)
+
     # -- receiving -------------------------------------------------------------------------------
 
     def expect(self, source: int, channel: Channel) -> MPIReceipt:

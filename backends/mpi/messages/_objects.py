@@ -91,10 +91,6 @@ def broadcast(comm: MPI.Intracomm, data: bytes | memoryview | None) -> Any:
 
     size = comm.bcast(None if data is None else len(data))
     buffer: Any = np.empty(size, np.uint8) if data is None else data
-    for piece in _pieces(buffer):
-        comm.Bcast([piece, MPI.BYTE])
+    for start in range(0, size, PIECE):
+        comm.Bcast([memoryview(buffer)[start : start + PIECE], MPI.BYTE])
     return buffer
-
-
-def _pieces(data: Any) -> list[memoryview]:
-    return [memoryview(data)[at : at + PIECE] for at in range(0, len(data), PIECE)]

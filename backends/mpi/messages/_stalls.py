@@ -74,9 +74,7 @@ class StallWatch:
             return
         if counter.final_count is not None:
             self._has_told_of_end = True
-            for rank in range(engine.comm.size):
-                if rank != engine.comm.rank:
-                    engine.send_note(rank, counter.final_count, _wire.SCRIPT_ENDED)
+            engine.send_note_to_others(counter.final_count, _wire.SCRIPT_ENDED)
 
     def _find_missed_round(self) -> str | None:
         """Return an error's text if a peer's script has ended before this rank's current round.

@@ -107,9 +107,7 @@ class StopAgreement:
         engine = self._engine
         if not engine.is_stopping:
             engine.is_stopping = True
-            for rank in range(engine.comm.size):
-                if rank != engine.comm.rank:
-                    engine.send_note(rank, None, _wire.STOPPING)
+            engine.send_note_to_others(None, _wire.STOPPING)
 
     def _watch(self) -> None:
         """Wait for a call to vote, and then vote whenever the program does not."""
