@@ -22,8 +22,7 @@ from dectool.sim._global_rng import current_rng_state
 
 _Call = Callable[[], Any]
 
-HAND_OVER: contextvars.ContextVar[Callable[[_Call], Any] | None]
-HAND_OVER = contextvars.ContextVar("hand_over", default=None)
+HAND_OVER = contextvars.ContextVar[Callable[[_Call], Any] | None]("hand_over", default=None)
 """In the thread of a pass: lets the rank's greenlet call a function, and returns the result."""
 
 _HAS_OPERATIONS = contextvars.ContextVar("has_operations", default=False)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn, Self, cast, final
+from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.arrays._packing import Buffer, Layout, own, row_bytes, segment
@@ -152,11 +152,7 @@ class _Rehearsal(Calibrated):
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
         return list(pending)
 
-    def ready(self, pending: Sequence[Pending]) -> bool:
-        _refuse()
-
-    def background(self, work: Callable[[Self], Any]) -> Pending:
-        _refuse()
+    ready = background = _refuse
 
 
 def _cut(data: Sequence[Buffer], spans: Sequence[tuple[Any, Any]]) -> list[Buffer]:

@@ -357,15 +357,11 @@ class SimStore(Store):
         if self._has_means:
             self._at_or_now(arrival, lambda: self._answer_means(arrival))
         if self._waiting is not None:
-            self._engine.at(arrival, self._wake(arrival))
+            self._engine.at(arrival, partial(self._wake, arrival))
 
-    def _wake(self, arrival: float) -> Callable[[], None]:
-        def wake() -> None:
-            waiting = self._waiting
-            if waiting is not None and waiting.content is MISSING:
-                self._engine.complete(waiting, None, arrival)
-
-        return wake
+    def _wake(self, arrival: float) -> None:
+        if self._waiting is not None and self._waiting.content is MISSING:
+            self._engine.complete(self._waiting, None, arrival)
 
     # -- operations ----------------------------------------------------------------------------
 
@@ -425,7 +421,7 @@ class SimStore(Store):
             self._window.mass.lose(number)
         target.slots[self._ops.rank].received += 1
         if target._waiting is not None:  # a fence may wait for this count
-            self._engine.at(told, target._wake(told))
+            self._engine.at(told, partial(target._wake, told))
         self._miss(receipt, words, told)
 
     def _miss(self, receipt: Receipt, words: str, told: float) -> None:
@@ -552,7 +548,7 @@ class SimStore(Store):
                     break
             if self._inbox:
                 arrival = self._inbox[0].arrival
-                self._engine.at(arrival, self._wake(arrival))
+                self._engine.at(arrival, partial(self._wake, arrival))
             try:
                 (content,) = self._engine.wait(task, [receipt])
             finally:

@@ -8,6 +8,7 @@ interpreter lock, as the extension does not declare that it can do without.
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -18,13 +19,11 @@ Array = np.ndarray[Any, Any]
 native: Any = None
 """The extension; ``None`` if it was not built, or on a big-endian machine."""
 
-try:
+with suppress(ImportError):
     from dectool._kernels import _native
 
     if sys.byteorder == "little" and hasattr(_native, "levels"):
         native = _native
-except ImportError:
-    pass
 
 KINDS = {"float64": 0, "float32": 1, "float16": 2, "bfloat16": 3}
 """Number of each dtype that the extension supports."""

@@ -17,6 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
 
+from dectool._utils._grouping import group_by
 from dectool.communicator import Channel
 from dectool.communicator.arrays._packing import Layout, same_layout
 from dectool.sim._mailbox import Receipt
@@ -57,9 +58,7 @@ class _CollectiveGroup:
 
     def __init__(self, fabric: Fabric, ranks: Sequence[int]) -> None:
         wiring = fabric._wiring
-        by_node: dict[int, list[int]] = {}
-        for rank in ranks:
-            by_node.setdefault(wiring.node_of[rank], []).append(rank)
+        by_node = group_by(ranks, wiring.node_of.__getitem__)
         self.nodes, self.width = len(by_node), max(map(len, by_node.values()))
         self.within_site = fabric._within_site(list(by_node))
         stops = list(by_node.values()) if self.nodes > 1 else [[rank] for rank in ranks]

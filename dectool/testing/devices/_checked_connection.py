@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._kernels._casts import narrow, widen
+from dectool._utils._scopes import set_attribute
 from dectool.backends.devices._device import (
     TRANSFER,
     Bytes,
@@ -65,11 +66,8 @@ class PendingWork:
                 continue  # this stream may have advanced meanwhile
             if not block and not all(receipt.complete for receipt in needs):
                 return needs
-            self.running = True
-            try:
+            with set_attribute(self, "running", True):
                 work()
-            finally:
-                self.running = False
             self._work.popleft()
             self.done += 1
         return ()
@@ -108,11 +106,8 @@ class CheckedConnection(DeviceConnection):
             RuleError: They are on several streams.
         """
         group: list[tuple[str, MemoryRegion, int, PendingWork]] = []
-        self._group = group
-        try:
+        with set_attribute(self, "_group", group):
             yield
-        finally:
-            self._group = None
         if not group:
             return
         stream = group[0][3]
