@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import mmap
 import os
 import sys
@@ -10,6 +9,8 @@ import tempfile
 from typing import IO, Any
 
 import numpy as np
+
+from dectool._utils._system import load_libc, map_pages
 
 
 def open_memory_file(size: int) -> IO[bytes]:
@@ -38,18 +39,7 @@ def map_privately(descriptor: int, offset: int, size: int) -> np.ndarray[Any, An
 
 
 if sys.platform != "win32":
-    _LIBRARY = ctypes.CDLL(None, use_errno=True)
-    _LIBRARY.mmap.restype = ctypes.c_void_p
-    _LIBRARY.mmap.argtypes = [
-        ctypes.c_void_p,
-        ctypes.c_size_t,
-        ctypes.c_int,
-        ctypes.c_int,
-        ctypes.c_int,
-        ctypes.c_long,
-    ]
-    _LIBRARY.munmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t]
-    _FAILED = ctypes.c_void_p(-1).value
+    _LIBRARY = load_libc()
 
     class _PrivateMapping:
         """A private mapping of a file, unmapped when its last array is freed.
@@ -61,13 +51,8 @@ if sys.platform != "win32":
 
         def __init__(self, descriptor: int, offset: int, size: int) -> None:
             self._size = size
-            self._address = _LIBRARY.mmap(
-                None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE, descriptor, offset
-            )
-            if self._address == _FAILED:
-                self._address = None
-                number = ctypes.get_errno()
-                raise OSError(number, os.strerror(number))
+            self._address: int | None = None  # for `__del__`, if the call fails
+            self._address = map_pages(None, size, mmap.MAP_PRIVATE, descriptor, offset)
             self.__array_interface__ = {
                 "data": (self._address, False),
                 "shape": (size,),
