@@ -13,7 +13,7 @@ import json
 import time
 from collections.abc import Callable, Hashable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
 
@@ -86,7 +86,7 @@ def run_collective(
     Raises:
         ContractError: Ranks have passed different arrays, which NCCL would not notice.
     """
-    if not are_on_device(buffers):
+    if not are_on_device(cast(Any, buffers)):  # not narrowed: `Scratch` is typed for the host
         return None
     session = ops.worker.devices
     ranks = _WorkerRanks(ops)
