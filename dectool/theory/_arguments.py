@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 
@@ -77,6 +77,11 @@ def check_problem(problem: object) -> None:
             f"problem is a {type(problem).__name__}; expected a problem from dectool.problems"
         )
     check_caches(problem)
+
+
+def is_floats(value: object) -> TypeGuard[Floats]:
+    """Return whether a value of a state is an array of floats."""
+    return isinstance(value, np.ndarray) and value.dtype.kind == "f"
 
 
 def replace_fields(algorithm: Algorithm, /, **values: Any) -> Algorithm:

@@ -26,7 +26,7 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.problems._oracle import Batch, Oracle
-from dectool.theory._arguments import Floats
+from dectool.theory._arguments import Floats, is_floats
 from dectool.theory._coin import Coin, create_step_error
 from dectool.theory._split import split_fields
 from dectool.theory._stepper import Stepper, flatten_state
@@ -237,9 +237,7 @@ class PeriodMap:
         self.fields = {
             name: value.shape
             for name, value in state.items()
-            if isinstance(value, np.ndarray)
-            and value.dtype.kind == "f"
-            and name not in self._settled
+            if is_floats(value) and name not in self._settled
         }
         self.share(state)
         # A mask, such as an active set, follows the iterates and may come to rest with them.
@@ -370,11 +368,8 @@ class PeriodMap:
 
     def apply_noisy(self, s: Floats, noise: Mapping[int, Floats]) -> Floats:
         """Apply a period to a vector, with noise (n, d) in the gradients of some minibatches."""
-        self.noise = noise
-        try:
+        with set_attribute(self, "noise", noise):
             return self.apply(s)[: len(s)]
-        finally:
-            self.noise = {}
 
     def _apply_chunk(self, columns: Floats) -> Floats:
         # A user's code may not expect an axis of states, and per-edge states cannot have one.
@@ -458,8 +453,7 @@ def _has(state: State, name: str, shape: tuple[int, ...]) -> bool:
 
 
 def _widen(value: Any) -> Any:
-    is_floats = isinstance(value, np.ndarray) and value.dtype.kind == "f"
-    return value.astype(np.float64) if is_floats else value
+    return value.astype(np.float64) if is_floats(value) else value
 
 
 def _is_mask(value: Any) -> bool:

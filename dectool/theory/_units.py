@@ -16,7 +16,7 @@ import numpy as np
 
 from dectool.problems import Problem
 from dectool.problems.objectives._absent import NoProblem
-from dectool.theory._arguments import Floats
+from dectool.theory._arguments import Floats, is_floats
 
 _WELL_SCALED = 8
 """Largest |log2 L| that needs no units."""
@@ -48,8 +48,7 @@ def find_units(
     responses: dict[str, float] = {}
     for state, shifted in zip(run(x0), run(x0 + shift), strict=True):
         for name, value in state.items():
-            is_floats = isinstance(value, np.ndarray) and value.dtype.kind == "f"
-            if is_floats and name in shifted and np.shape(shifted[name]) == value.shape:
+            if is_floats(value) and name in shifted and np.shape(shifted[name]) == value.shape:
                 response = float(np.abs(shifted[name] - value).max(initial=0.0))
                 responses[name] = max(responses.get(name, 0.0), response)
     reference = max(responses.pop("x", 0.0), 1.0)

@@ -14,6 +14,7 @@ from typing import NamedTuple, final
 import numpy as np
 import scipy.linalg
 
+from dectool._utils._grouping import group_by
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._phases import Phase, Phases
 from dectool.theory.proofs._symbols import Refusal
@@ -88,9 +89,9 @@ def split_ranks(phases: Phases) -> tuple[Block, ...]:
     cases = [case for phase in phases.warm_up + phases.period for case in phase.cases]
     distinct = {W.tobytes(): W for case in cases for W in case.matrices.values()}
     matrices = np.array([np.full((size, size), 1.0 / size), *distinct.values()])
-    copies: dict[bytes, list[Floats]] = {}
-    for U in find_bases(matrices):
-        copies.setdefault(((U.T @ matrices @ U).round(13) + 0.0).tobytes(), []).append(U)
+    copies = group_by(
+        find_bases(matrices), lambda U: ((U.T @ matrices @ U).round(13) + 0.0).tobytes()
+    )
     if not fits(phases, [alike[0].shape[1] for alike in copies.values()]):
         raise refuse_size(phases)
     return tuple(build_block(phases, np.array(alike)) for alike in copies.values())

@@ -7,6 +7,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._grouping import group_by
 from dectool.theory._arguments import Floats
 from dectool.theory.proofs._block_certificate import Inequality, Key, Unknown
 from dectool.theory.proofs._interior import Cones, maximize
@@ -35,9 +36,7 @@ class ConeProgram:
                 positive += list(np.diag(places) if places.ndim == 2 else places)
         self._margin = self._select([0])
         self._size = self._select(positive) / len(positive)
-        alike: dict[Any, list[tuple[Any, Floats]]] = {}
-        for places, parts in map(self._expand, inequalities):
-            alike.setdefault(parts.shape[1:], []).append((places, parts))
+        alike = group_by(map(self._expand, inequalities), lambda cone: cone[1].shape[1:])
         self._cones = [[*map(np.concatenate, zip(*cones, strict=True))] for cones in alike.values()]
 
     def _select(self, places: Any) -> Floats:

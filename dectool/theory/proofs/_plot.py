@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +11,7 @@ from dectool._display._progress import search_progress
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.theory._arguments import as_floats, check_algorithm, check_fields
+from dectool.theory._arguments import as_floats, check_algorithm, check_fields, replace_fields
 from dectool.theory.proofs._certify import certify
 from dectool.topology import Schedule, Topology
 
@@ -111,5 +110,4 @@ def plot_rates(
 def _vary(algorithm: Algorithm, names: Iterable[str], value: float) -> Algorithm:
     check_algorithm(algorithm)
     check_fields(algorithm, names)
-    changes: dict[str, Any] = dict.fromkeys(names, value)
-    return dataclasses.replace(algorithm, **changes)
+    return replace_fields(algorithm, **dict.fromkeys(names, value))

@@ -40,8 +40,10 @@ class Refusal(BaseException):
             refusals.append(self)
 
 
-def _refusing(what: str) -> Callable[..., NoReturn]:
-    def refuse(*args: Any) -> NoReturn:
+def refusing(what: str) -> Callable[..., NoReturn]:
+    """Return a method for an operation that is not linear; the message says what the step does."""
+
+    def refuse(*args: Any, **options: Any) -> NoReturn:
         raise Refusal("not linear", f"the step {what}")
 
     return refuse
@@ -113,13 +115,13 @@ class LinearForm:
 
     __radd__ = __add__
     __rmul__ = __mul__
-    __rtruediv__ = _refusing("divides by a vector")
-    __pow__ = __rpow__ = _refusing("takes a power")
-    __abs__ = _refusing("takes an absolute value")
-    __lt__ = __le__ = __gt__ = __ge__ = _refusing("compares values, as a clip does")
-    __eq__ = __ne__ = __bool__ = _refusing("tests a value")
-    __round__ = __int__ = __floordiv__ = __mod__ = _refusing("rounds a value")
-    __float__ = _refusing(
+    __rtruediv__ = refusing("divides by a vector")
+    __pow__ = __rpow__ = refusing("takes a power")
+    __abs__ = refusing("takes an absolute value")
+    __lt__ = __le__ = __gt__ = __ge__ = refusing("compares values, as a clip does")
+    __eq__ = __ne__ = __bool__ = refusing("tests a value")
+    __round__ = __int__ = __floordiv__ = __mod__ = refusing("rounds a value")
+    __float__ = refusing(
         "converts a value to float, which hides what is done with it; if that is linear, leave "
         "out the cast, and create arrays with np.zeros_like(x)"
     )

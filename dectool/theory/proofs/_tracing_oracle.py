@@ -10,7 +10,7 @@ import numpy as np
 
 from dectool.problems import Oracle
 from dectool.theory.proofs._operators import Operator
-from dectool.theory.proofs._symbols import Refusal
+from dectool.theory.proofs._symbols import Refusal, refusing
 from dectool.theory.proofs._tracer import (
     DIM,
     Features,
@@ -139,25 +139,12 @@ class TracingOracle:
         """Refuse: the class says nothing about single samples."""
         raise Refusal("random", "the step selects samples")
 
-    def layers(self, x: Any) -> NoReturn:
-        """Refuse: the class says nothing about the parts of x."""
-        raise Refusal("not linear", "the step splits x into layers")
-
     @property
     def samples(self) -> NoReturn:
         """Refuse: the class says nothing about samples."""
         raise Refusal("depends on the rank", "the step reads its number of samples")
 
-    def of(self, *args: Any, **options: Any) -> NoReturn:
-        """Refuse: the class describes one problem."""
-        raise Refusal("not linear", "the step uses a second problem")
-
-    def hessian(self, *args: Any, **options: Any) -> NoReturn:
-        """Refuse: a Hessian is no vector."""
-        raise Refusal("not linear", "the step uses a Hessian")
-
-    hvp = hessian
-
-    def value(self, *args: Any) -> NoReturn:
-        """Refuse: function values are not linear."""
-        raise Refusal("not linear", "the step uses function values")
+    layers = refusing("splits x into layers")
+    of = refusing("uses a second problem")
+    hessian = hvp = refusing("uses a Hessian")
+    value = refusing("uses function values")

@@ -22,7 +22,7 @@ from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, DectoolError
 from dectool.problems._memory import check_memory
-from dectool.theory._arguments import Floats, Ints
+from dectool.theory._arguments import Floats, Ints, is_floats
 from dectool.theory._period_map import LATER, WARM, ChangingError, PeriodMap, is_close, is_same
 from dectool.theory._split import BasisChange, split_fields, visit
 from dectool.theory._units import find_gradient_unit, find_units, spread_units
@@ -101,8 +101,8 @@ class Layout:
             return False
         before = self.example[name]
         after = state[name]
-        if not _is_floats(before):
-            return not _is_floats(after) and is_same(before, after)
+        if not is_floats(before):
+            return not is_floats(after) and is_same(before, after)
         return np.shape(after) == before.shape and (name in self.fields or is_close(after, before))
 
 
@@ -208,7 +208,7 @@ class StepReader:
         self._layouts = []
         for state in states:
             names = [name for name in sorted(state) if name not in constants]
-            fields = {name: state[name].shape for name in names if _is_floats(state[name])}
+            fields = {name: state[name].shape for name in names if is_floats(state[name])}
             self._layouts.append(Layout(state, fields, units))
         check_size(self._layouts[-1].size)
         self._check_state(self._layouts[-1].size)
@@ -264,7 +264,7 @@ class StepReader:
         except Exception as error:
             raise self._not_affine() from error
         changes = after.list_changes(state)
-        if any(_is_floats(state.get(name)) for name in changes):
+        if any(is_floats(state.get(name)) for name in changes):
             raise self._not_affine()
         if noise and self._period.draws > self._draws:
             changes.append("its number of gradients")
@@ -413,7 +413,3 @@ class StepReader:
 
 def _join(step: Step, index: int) -> Sparse:
     return sparse.hstack([step.linear.select(index), step.noise.select(index)], format="csr")
-
-
-def _is_floats(value: object) -> bool:
-    return isinstance(value, np.ndarray) and value.dtype.kind == "f"

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from contextlib import suppress
-from typing import Any
 
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
+from dectool.theory._arguments import replace_fields
 from dectool.theory._search import find_edge, scale_by
 from dectool.theory.proofs._problem_class import ProblemClass
 from dectool.theory.proofs._symbols import Refusal
@@ -29,8 +28,7 @@ def find_largest(
 
     def vary(value: float) -> Algorithm:
         # Values with few digits keep the fractions of the exact check short.
-        changes: dict[str, Any] = {name: _round(value)}
-        return dataclasses.replace(algorithm, **changes)
+        return replace_fields(algorithm, **{name: _round(value)})
 
     for value in scale_by(0.25, start, 1e-6 * min(start, 1.0 / given.L)):
         try:
