@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import final
 
 import torch
@@ -78,10 +79,9 @@ def _simulate(fabric: Fabric, ranks: int, operation: str, nbytes: int) -> float:
     sizes = fabric.node_sizes
     settings = Settings(size=fabric.size, network=fabric, local_size=sizes[0], node_sizes=sizes)
     if is_uniform(fabric):
-        try:
+        # The rounds of small collectives are not symmetric.
+        with suppress(DeadlockError, ContractError):
             return float(max(run_timed(program, settings, mirrored=True, halves=True)[0]))
-        except (DeadlockError, ContractError):  # the rounds of small collectives are not symmetric
-            pass
     return float(max(run_timed(program, settings, mirrored=False, halves=True)[0]))
 
 

@@ -11,7 +11,6 @@ from dectool._utils._text import duration
 from dectool.comparison import _run
 from dectool.comparison._significance import NOISE, UNKNOWN
 from dectool.comparison.verdict._verdict import (
-    STAY,
     SWITCH,
     UNCLEAR,
     WORTH,
@@ -139,10 +138,7 @@ class TargetJudge(Judge):
             )
         if verdict := self._judge_few_rounds(reason):
             return verdict
-        if self._seeds == 1:
-            sentence = f"Cannot tell: {reason}, but there is only one seed."
-            return Verdict(UNCLEAR, sentence, advice=self._repeat("seeds", 3))
-        return Verdict(STAY, f"Do not switch from {name}: {reason}.")
+        return self._judge_stay(reason)
 
     def _find_settling_time(self, standing: Standing) -> float:
         """Return the median time from which a strategy's runs stay at the target [s]."""

@@ -173,6 +173,13 @@ class Judge:
         logs = [[math.log(time) for time in times if time > 0.0] for times in (ours, theirs)]
         return welch(logs[0], logs[1], 1, level) == BETTER
 
+    def _judge_stay(self, reason: str) -> Verdict:
+        """Return the verdict if no strategy beats the baseline, which one seed cannot show."""
+        if self._seeds == 1:
+            sentence = f"Cannot tell: {reason}, but there is only one seed."
+            return Verdict(UNCLEAR, sentence, advice=self._repeat("seeds", 3))
+        return Verdict(STAY, f"Do not switch from {self._name}: {reason}.")
+
     def _judge_few_rounds(self, reason: str) -> Verdict | None:
         """Return the verdict if a strategy has lost before its outer momentum could settle."""
         few = [standing for standing in self._others if self._count_rounds(standing) < LEAST_ROUNDS]

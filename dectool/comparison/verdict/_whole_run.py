@@ -10,7 +10,6 @@ from dectool.comparison._quality import AS_GOOD, UNDECIDED, count_samples
 from dectool.comparison._significance import BETTER, WORSE
 from dectool.comparison.verdict._commands import replace_option
 from dectool.comparison.verdict._verdict import (
-    STAY,
     SWITCH,
     UNCLEAR,
     WORTH,
@@ -161,10 +160,7 @@ class WholeRunJudge(Judge):
             reason = f"no strategy is both as good and faster; {reason}"
         if best.quality == WORSE and (verdict := self._judge_few_rounds(reason)):
             return verdict
-        if self._seeds == 1:
-            sentence = f"Cannot tell: {reason}, but there is only one seed."
-            return Verdict(UNCLEAR, sentence, advice=self._repeat("seeds", 3))
-        return Verdict(STAY, f"Do not switch from {self._name}: {reason}.")
+        return self._judge_stay(reason)
 
     def _find_exhaustion(self, standing: Standing) -> str:
         return str(self._about.get("exhausted", {}).get(", ".join(standing.runs[0].key), ""))

@@ -28,26 +28,21 @@ from dectool.optim._engine import _dcp
 from dectool.optim._engine._serialization import KEY
 from dectool.optim._engine._wrapping import find_innermost
 
-
-def _weak_dict() -> MutableMapping[Any, Any]:
-    """Return a weak dictionary for objects of any class, which may define ``__eq__``."""
-    return WeakIdKeyDictionary()
-
-
-created: MutableMapping[Optimizer, list[dict[str, Any]]] = _weak_dict()
+# The keys are compared by identity, since a class may define `__eq__`.
+created: MutableMapping[Optimizer, list[dict[str, Any]]] = WeakIdKeyDictionary()
 """The existing optimizers, the oldest first, each with the initial options of its groups."""
 
-loaded: MutableMapping[Optimizer, dict[str, Any]] = _weak_dict()
+loaded: MutableMapping[Optimizer, dict[str, Any]] = WeakIdKeyDictionary()
 """The strategy's state that an optimizer has loaded, until a wrapper takes it."""
 
-restored: MutableMapping[Optimizer, None] = _weak_dict()
+restored: MutableMapping[Optimizer, None] = WeakIdKeyDictionary()
 """The optimizers that have loaded any state."""
 
-schedulers: MutableMapping[LRScheduler, None] = _weak_dict()
+schedulers: MutableMapping[LRScheduler, None] = WeakIdKeyDictionary()
 """The existing learning rate schedulers, the oldest first."""
 
-_watched: MutableMapping[Optimizer, None] = _weak_dict()
-_has_keep_hooks: MutableMapping[Optimizer, None] = _weak_dict()
+_watched: MutableMapping[Optimizer, None] = WeakIdKeyDictionary()
+_has_keep_hooks: MutableMapping[Optimizer, None] = WeakIdKeyDictionary()
 
 
 def watch(

@@ -9,11 +9,11 @@ from __future__ import annotations
 import itertools
 import math
 import re
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Any
 
+from dectool._utils._grouping import group_by
 from dectool._utils._text import listing
 from dectool.errors import DataError
 from dectool.planning.calibration._records import Record, Series, Speeds, Throughput, warn
@@ -97,9 +97,7 @@ def _collective(one: Series) -> CollectiveTimes:
 
 def _merge_series(series: Sequence[Series]) -> list[Series]:
     """Return one series per operation and shape, with the medians of repeated runs."""
-    groups = defaultdict(list)
-    for one in series:
-        groups[one.operation, one.shape].append(one)
+    groups = group_by(series, lambda one: (one.operation, one.shape))
     for a, b in itertools.combinations(series, 2):
         if a.devices and b.devices and not a.devices & b.devices:
             raise DataError(
@@ -243,9 +241,7 @@ def _link(
 
 def _stream_link(streams: Sequence[Throughput], assumed: dict[str, str]) -> Link:
     """Return the link that iperf3 has measured."""
-    by_flows = defaultdict(list)
-    for stream in sorted(streams, key=lambda stream: stream.rate):
-        by_flows[stream.flows].append(stream)
+    by_flows = group_by(sorted(streams, key=lambda one: one.rate), lambda one: one.flows)
     for slow, *_, fast in (group for group in by_flows.values() if len(group) > 1):
         if fast.rate > _SIMILAR * slow.rate:
             warn(

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 from statistics import median
 from typing import Any, NamedTuple
 
+from dectool._utils._grouping import group_by
 from dectool.errors import DataError
 from dectool.planning.calibration._records import Series, warn
 
@@ -233,9 +234,7 @@ def _usable(tests: list[_Test], ranks_per_node: int | None) -> list[Series]:
     found, flaws = [], []
     failed = False
     for test in (part for whole in tests for part in _runs(whole)):
-        sizes = defaultdict(list)
-        for row in test.rows:
-            sizes[row.size].append(row.seconds)
+        sizes = group_by(test.rows, lambda row: row.size)
         if not sizes:
             flaws.append(f"{test.at()}: the test has no results; it failed or the log is truncated")
             failed = True
@@ -248,7 +247,7 @@ def _usable(tests: list[_Test], ranks_per_node: int | None) -> list[Series]:
                 "sendrecv_perf"
             )
             continue
-        times = {size: median(sizes[size]) for size in sorted(sizes)}
+        times = {size: median(row.seconds for row in sizes[size]) for size in sorted(sizes)}
         found.append(Series(operation, nodes, times, test.at(), devices=devices))
     if not found:
         raise (DataError if failed else UnusableError)(flaws[0])

@@ -358,10 +358,8 @@ def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
             if all(step in replica.saves for replica in others):  # a checkpoint of every rank
                 continue
             if any(replica.checksums.get(step, checksum) != checksum for replica in others):
-                whose = "worker"
-                fix = ""
+                whose = "rank" if shard is None else "worker"
                 if shard is None:
-                    whose = "rank"
                     fix = ", or on all ranks enter `with model.averaged():` first"
                 else:
                     fix = " to export it (a sharded checkpoint resumes exactly after any step)"
