@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import io
-import json
 import logging
 import os
 import pickle
@@ -22,7 +21,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import numpy as np
 import torch
 
 from dectool._io._atomic import written_whole
@@ -34,7 +32,6 @@ from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings import _saving
 
 if TYPE_CHECKING:
-    from dectool.communicator import Communicator
     from dectool.optim._engine._step import StrategyStepper
     from dectool.optim._replica import Replica
 
@@ -172,16 +169,13 @@ def _is_unchanged(stepper: StrategyStepper) -> bool:
 
 def allgather_json(rank: _state.RankContext, value: object) -> list[Any]:
     """Return each surviving rank's value, which must be JSON-serializable; collective."""
+    from dectool.optim._checkpoint._together import LiveRanks
     from dectool.optim._params._collectives import run_among_survivors
 
-    text = json.dumps(value).encode()
-
-    def gather(group: Communicator) -> Any:
-        # allgather needs equal sizes; JSON ignores the spaces that pad the text.
-        size = int(group.allreduce(float(len(text)), "max"))
-        return group.allgather(np.frombuffer(text.ljust(size), np.uint8).copy())
-
-    return [json.loads(row.tobytes()) for row in run_among_survivors(rank.comm, gather)]
+    gathered = run_among_survivors(
+        rank.comm, lambda group: LiveRanks(group, range(group.size)).gather(value)
+    )
+    return [*gathered.values()]
 
 
 def save_mean(rank: _state.RankContext) -> bool:
