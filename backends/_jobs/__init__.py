@@ -12,5 +12,3 @@
 says who creates each kind. A signal stops a run through ``communicator/_supervision`` in the
 launcher, and ``communicator/_stop`` in each rank.
 """
-
-__all__: list[str] = []

@@ -14,5 +14,3 @@ a neighbor that is lost midway must count wholly or not at all.
 - ``_operations``, ``_collective``: neighbor averages and the rounds of collectives on them.
   The MPI backend runs these without streams, since they copy less than the generic ones.
 """
-
-__all__: list[str] = []

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import chain, pairwise
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, final
+from typing import Generic, NamedTuple, TypeVar, final
 
 import numpy as np
 
@@ -33,10 +33,8 @@ from dectool.backends.devices._device import (
 from dectool.backends.devices._generators import STATE_BYTES, pack_states, reserve_floats
 from dectool.backends.devices._launches import room_to_encode
 from dectool.backends.devices._packed_launches import pack_sequence
+from dectool.communicator.arrays._devices import MeanSpec
 from dectool.communicator.arrays._layout import itemsize
-
-if TYPE_CHECKING:
-    from dectool.communicator.arrays._devices import MeanSpec
 
 _T = TypeVar("_T")
 

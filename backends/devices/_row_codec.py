@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, final
+from typing import Any, final
 
 import numpy as np
 
@@ -21,9 +21,7 @@ from dectool.backends.devices._launches import room_to_encode
 from dectool.backends.devices._mean_plan import align
 from dectool.backends.devices._packed_launches import pack_sequence
 from dectool.backends.devices._torch_device import TorchGpu
-
-if TYPE_CHECKING:
-    from dectool.compression import Compressor
+from dectool.compression import Compressor
 
 _PLANS = 256
 """Sequences that are kept; a step may compress each layer of a model."""

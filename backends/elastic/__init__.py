@@ -27,5 +27,3 @@ is a *member*. A *generation* is one start of the program on all workers; its fi
   the doctors of several sites meet in ``_doctor_rendezvous``. ``_ranges`` formats their ranks and
   ports.
 """
-
-__all__: list[str] = []

@@ -5,5 +5,3 @@ These are :func:`dectool.compare`, :func:`dectool.plan` and :func:`dectool.calib
 ``_compare`` chooses between a study of algorithms (``_studies/_algorithms``) and one of training
 (``_compare_training``).
 """
-
-__all__: list[str] = []

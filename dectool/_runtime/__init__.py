@@ -1,3 +1,1 @@
 """Starting ranks: :func:`dectool.run`, :func:`dectool.init` and :class:`dectool.Cluster`."""
-
-__all__: list[str] = []

@@ -9,5 +9,3 @@ of the graphs and shards (``_probes``), and in a checkpoint a key for each varia
 that they have read beside their key (``_inputs``). ``algorithms/_rank_states`` keeps what gathering
 loses of each rank's state, for a resume.
 """
-
-__all__: list[str] = []

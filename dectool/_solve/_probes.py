@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,10 +15,7 @@ from dectool._utils._types import Array
 from dectool.problems import Network, Problem
 from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._overrides import values_of
-
-if TYPE_CHECKING:
-    from dectool.topology import Schedule
-
+from dectool.topology import Schedule
 
 GRAPHS = 8
 """Number of steps whose graphs are compared."""

@@ -16,5 +16,3 @@ processes divide a study (``_claims``). Correctness rests only on the atomic ren
 ``functools.cache``, by what ``_cache_reads`` finds. It sends the results that it keeps to the
 workers, and each run stores their hashes.
 """
-
-__all__: list[str] = []

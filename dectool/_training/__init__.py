@@ -3,5 +3,3 @@
 These are PyTorch's private API (``_torch_compat``), autograd's events (``_training_events``), the
 ``cost`` of operators, and the ``replay`` of a restarted script.
 """
-
-__all__: list[str] = []

@@ -5,5 +5,3 @@ storage are those of ``_studies``, but runs of training write files of their own
 locks the whole directory. ``_retiming`` times a finished run on another network from its log, with
 ``sim/retiming``.
 """
-
-__all__: list[str] = []

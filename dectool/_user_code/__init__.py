@@ -20,5 +20,3 @@ same (``_caches``). An audit hook notes the files that code reads or searches fo
 keys of stored runs and checkpoints. The docstrings of ``_solve`` and ``_studies`` say what those
 store beside the key.
 """
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """General helpers: validation, messages, processes, optional imports and PyTorch compatibility."""
-
-__all__: list[str] = []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import sys
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
@@ -105,7 +105,8 @@ class MovedModuleFinder(MetaPathFinder, Loader):
         """Return a specification if ``name`` is an earlier path."""
         if name in _PACKAGES:  # it stays empty, or its modules would be loaded a second time
             return ModuleSpec(name, None, is_package=True)
-        return ModuleSpec(name, self) if find_current_path(name) else None
+        current = find_current_path(name)
+        return ModuleSpec(name, self) if current and importlib.util.find_spec(current) else None
 
     def exec_module(self, module: ModuleType) -> None:
         """Replace the empty module of an earlier path by the current module."""

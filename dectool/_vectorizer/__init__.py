@@ -52,5 +52,3 @@ oracle for any subset of the ranks (``_subset``).
 ``communicator/_members`` describes each member of ``Communicator`` for the classes here that
 imitate it. A new operation needs a line there, and a row in ``tests/derivatives/operations.py``.
 """
-
-__all__: list[str] = []

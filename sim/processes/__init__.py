@@ -8,5 +8,3 @@ The processes of a program run one at a time. Those of a script run ahead of the
 (``_clock``, ``_lookahead``): they wait only for values (``_rank``), while others compute
 (``_dispatch``).
 """
-
-__all__: list[str] = []

@@ -7,5 +7,3 @@ same floating-point operations as a full run would.
 The invariant: a log is used only if no call has returned anything that depends on time. Each call
 that could gives the log an *obstacle*, which is the reason why another network needs a new run.
 """
-
-__all__: list[str] = []

@@ -1,5 +1,6 @@
 """The package: it has all files on disk, and importing it loads no optional library."""
 
+import ast
 import importlib
 import re
 import subprocess
@@ -123,6 +124,9 @@ print(*sys.modules)
 @pytest.mark.parametrize("package", PACKAGES)
 def test_all_is_honest(package):
     module = importlib.import_module(package)
+    if not hasattr(module, "__all__"):
+        (_,) = ast.parse(Path(module.__file__).read_text(encoding="utf-8")).body  # its docstring
+        return
     names = module.__all__
     assert len(set(names)) == len(names), "a name is exported twice"
     assert [name for name in names if not hasattr(module, name)] == []

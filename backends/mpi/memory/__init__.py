@@ -1,3 +1,1 @@
 """Memory shared by the ranks of a node, and the C extensions that work in it."""
-
-__all__: list[str] = []

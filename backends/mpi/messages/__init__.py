@@ -7,5 +7,3 @@
 - ``_progress_thread``, ``_send_flusher``: the threads that call MPI while the program computes.
 - ``_objects``, ``_records``: Python objects as messages, and the values for the run's observer.
 """
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """Communication operations of one rank, in shared memory where all ranks involved have it."""
-
-__all__: list[str] = []

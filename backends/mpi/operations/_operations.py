@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, ClassVar, Self, cast, final
+from typing import Any, ClassVar, Self, cast, final
 
 import numpy as np
 
@@ -41,9 +41,7 @@ from dectool.communicator.operations import Started
 from dectool.communicator.operations._group import PAIR
 from dectool.communicator.operations._rounds import Round, Rounds
 from dectool.communicator.windows._cells import Opening, Store
-
-if TYPE_CHECKING:
-    from dectool.topology import Topology
+from dectool.topology import Topology
 
 _ALL_TO_ALL = DeviceCollective("all_to_all")
 _ALL_GATHER = DeviceCollective("all_gather")

@@ -1,3 +1,1 @@
 """The checks of the arguments of :func:`dectool.solve`, one module for each topic."""
-
-__all__: list[str] = []

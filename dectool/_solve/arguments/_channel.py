@@ -8,20 +8,18 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn, cast, final
+from typing import Any, NoReturn, cast, final
 
 import numpy as np
 
 from dectool._batched._stops import NotVectorized
 from dectool._user_code._annotations import read_signature
+from dectool.communicator import Communicator, Operations
 from dectool.communicator.altered._access import alter
 from dectool.communicator.altered._alteration import Alteration
 from dectool.errors import ArgumentTypeError
 from dectool.sim.stacked import ByRows
 from dectool.sim.stacked._altered import AlteredRows
-
-if TYPE_CHECKING:
-    from dectool.communicator import Communicator, Operations
 
 _FORM = "a function (x, source, dest, step) that returns what dest receives when source sends x"
 

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from dectool._utils._text import listing
 from dectool.errors import ArgumentError
+from dectool.sim.faults._fault import Fault
 from dectool.sim.faults._triggers import begins_from
-
-if TYPE_CHECKING:
-    from dectool.sim.faults._fault import Fault
 
 
 def check_fault_steps(faults: Sequence[Fault], steps: int) -> None:

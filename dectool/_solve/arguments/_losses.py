@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, cast, final
+from typing import Any, cast, final
 
 from dectool._runtime._arguments import default_backend
 from dectool._solve.arguments._channel import refuse
+from dectool.communicator import Communicator, Outcome
+from dectool.fault_report import FaultReport
 from dectool.sim import Fault, MessageLoss
 from dectool.sim.faults._plan import FaultPlan
 from dectool.sim.stacked._lossy import LossyRows
-
-if TYPE_CHECKING:
-    from dectool.communicator import Communicator, Outcome
-    from dectool.fault_report import FaultReport
 
 
 @final

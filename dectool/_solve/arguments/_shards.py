@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -14,14 +14,12 @@ from dectool._user_code._caches import check_caches, holds_caches
 from dectool._utils._origin import is_builtin
 from dectool._utils._unpickling import unpickle_result
 from dectool.backends._jobs._pack import dumps
+from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Network, Problem
 from dectool.problems._overrides import overrides
 from dectool.problems.data._names import find_names
 from dectool.problems.objectives._on_demand import NO_SAMPLES, get_loader, refuse_loading
-
-if TYPE_CHECKING:
-    from dectool.communicator import Communicator
 
 _GLOBAL = (
     "objective", "gradient", "gap", "_objective", "_gradient", "_value_and_gradient", "_metrics",

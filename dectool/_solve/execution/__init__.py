@@ -27,5 +27,3 @@ On real processes:
 - ``_tasks`` compares what the tasks of ``mpiexec`` or ``srun`` have built. ``_studies/_in_job``
   finds out whether they share a study.
 """
-
-__all__: list[str] = []

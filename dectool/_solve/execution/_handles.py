@@ -5,21 +5,18 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, final
+from typing import Any, NamedTuple, NoReturn, final
 
 import numpy as np
 
 from dectool._device_arrays._placement import leave_device
 from dectool._utils._text import format_count
 from dectool.algorithms._states import find_groups, is_flat, is_plain, map_leaves
-from dectool.communicator import Window
+from dectool.communicator import Communicator, Window
 from dectool.communicator._request import BaseRequest
 from dectool.communicator.arrays._devices import all_of_host, is_on_device
 from dectool.communicator.windows._cells import look
 from dectool.errors import UnsupportedOperation
-
-if TYPE_CHECKING:
-    from dectool.communicator import Communicator
 
 _REQUEST = "<request>"
 _START_ANEW = "start a new run with x0=history.x instead of resume="

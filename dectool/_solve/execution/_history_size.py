@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING, Any, final
+from typing import Any, final
 
 import numpy as np
 
@@ -14,9 +14,7 @@ from dectool._utils._memory import ALWAYS_FITS, find_node_limit, find_process_ro
 from dectool._utils._text import format_size
 from dectool._utils._warnings import advise
 from dectool.algorithms._states import is_flat, map_leaves
-
-if TYPE_CHECKING:
-    from dectool.communicator import Communicator
+from dectool.communicator import Communicator
 
 _OF_FIRST = 4 / 3
 """Rank 0 also holds the reports of one field while it stacks them."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, final
+from typing import Any, final
 
 import numpy as np
 
@@ -18,12 +18,9 @@ from dectool._vectorizer._lockstep import Lockstep
 from dectool._vectorizer._lockstep_rank import RankCommunicator, RankOracle
 from dectool.algorithms import State
 from dectool.algorithms._states import gather, list_common
-from dectool.communicator import _ambient
+from dectool.communicator import Communicator, _ambient
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator._used_graphs import UsedGraphs
-
-if TYPE_CHECKING:
-    from dectool.communicator import Communicator
 
 
 def run_in_lockstep(program: Program, comm: Communicator) -> None:

@@ -20,16 +20,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, final
+from typing import Any, final
 
 import numpy as np
 
 from dectool._solve.records._shard_meter import create_side_communicator
-from dectool.communicator import EARLY, Message, _stop
+from dectool.communicator import EARLY, Communicator, Message, _stop
 from dectool.communicator._supervision import STOP_TIMEOUT
-
-if TYPE_CHECKING:
-    from dectool.communicator import Communicator
 
 _WISH, _PERMIT, _ANSWER, _SAVE = range(4)
 """The kinds of message; each also has a step, and whether the run is to end there."""

@@ -2,5 +2,3 @@
 
 Its thresholds are at the top of ``_pilot`` and ``_trend``.
 """
-
-__all__: list[str] = []

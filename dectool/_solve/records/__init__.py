@@ -35,5 +35,3 @@ the history. With ``gather=False``, each rank keeps its state and writes its par
 (``execution/_kept_state``). The recorder then gets only numbers, the mean and the names of the
 parts.
 """
-
-__all__: list[str] = []

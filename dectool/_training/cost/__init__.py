@@ -1,3 +1,1 @@
 """Measures the work and the memory of PyTorch's operators, as a GPU would run them."""
-
-__all__: list[str] = []

@@ -16,5 +16,3 @@ heuristics: a script that it does not serve uses ``comm.steps`` and ``register``
 
 What they need of a script, they take as arguments. Those that handle files do not import PyTorch.
 """
-
-__all__: list[str] = []

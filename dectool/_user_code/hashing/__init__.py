@@ -1,3 +1,1 @@
 """Hashes of a user's code and values, which are the keys of stored runs and checkpoints."""
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """Messages that a function alters on their way: the ``channel`` of :func:`dectool.solve`."""
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """Arrays of any library as flat buffers, containers as one message, and buckets."""
-
-__all__: list[str] = []

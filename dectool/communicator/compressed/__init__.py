@@ -1,3 +1,1 @@
 """Compressed values in messages; ``operations/_coded_*.py`` send them."""
-
-__all__: list[str] = []

@@ -8,5 +8,3 @@ grad. Both call public operations, which are timed, counted and differentiable i
 So backends know nothing of a backward pass. Only "sim" must move one to a thread
 (``sim/_backward.py``).
 """
-
-__all__: list[str] = []

@@ -22,7 +22,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar, final
+from typing import Any, Generic, NamedTuple, TypeVar, final
 
 import numpy as np
 
@@ -31,10 +31,8 @@ from dectool.communicator.operations._by_messages import ByMessages
 from dectool.communicator.operations._membership import STEP, Lives, Membership, Reliable, Ticket
 from dectool.communicator.operations._missing import Missing
 from dectool.communicator.operations._site import Training
+from dectool.communicator.operations._types import Channel, Pending
 from dectool.errors import MessageLostError, UnsupportedOperation
-
-if TYPE_CHECKING:
-    from dectool.communicator.operations._types import Channel, Pending
 
 _T = TypeVar("_T")
 

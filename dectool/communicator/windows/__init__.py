@@ -1,3 +1,1 @@
 """One-sided windows: the class that programs use, and the store that a backend provides."""
-
-__all__: list[str] = []

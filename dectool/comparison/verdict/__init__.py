@@ -1,3 +1,1 @@
 """The ranking of training strategies against a baseline, and its verdict."""
-
-__all__: list[str] = []

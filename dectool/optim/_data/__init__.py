@@ -1,3 +1,1 @@
 """Sharded data loading."""
-
-__all__: list[str] = []

@@ -16,5 +16,3 @@ The parts of ``optim``:
 - ``_recovery``: a rank's roles after a restart: ``Joiner``, ``Donor`` and ``Checkpointer``.
 - ``_checkpoint``, ``_data``: ``optim.save`` and ``optim.load``; ``optim.loader``.
 """
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """What a ``Replica`` is made of: parameters in flat buffers, and helpers that work on them."""
-
-__all__: list[str] = []

@@ -24,5 +24,3 @@ The path of one gradient under ``AllReduce``:
 wrapper or ``sync="backward"``, before ``backward()`` returns. A strategy on parameters, such as
 ``AWC``, enters at step 5 with its own exchange (``_gossip``).
 """
-
-__all__: list[str] = []

@@ -12,5 +12,3 @@ same step of its own loop. Until then the receiver's steps are *dry*: they do no
 
 Nothing here knows a model or an optimizer, other than as a ``Trainable``.
 """
-
-__all__: list[str] = []

@@ -3,5 +3,3 @@
 ``_measure``, ``_nccl`` and ``_iperf`` produce the records of ``_records``, and ``_fit`` turns
 those into a fabric.
 """
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """Datasets: bundled ones, file readers, labels and splits."""
-
-__all__: list[str] = []

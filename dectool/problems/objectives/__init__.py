@@ -1,3 +1,1 @@
 """Convex objectives with known optima."""
-
-__all__: list[str] = []

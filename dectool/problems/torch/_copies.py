@@ -2,8 +2,8 @@
 
 Gradients come from ``vmap(grad(functional_call))``, which has milliseconds of Python overhead per
 call. Once the calls with given argument shapes have lost as much time to it as a trace costs, the
-tensor operations are traced, and later calls replay them with the same bits. A model that ``vmap``
-cannot evaluate, or evaluates slowly, gets an ordinary pass for each copy.
+tensor operations are traced, and later calls replay them, bitwise identically. A model that
+``vmap`` cannot evaluate, or evaluates slowly, gets an ordinary pass for each copy.
 
 The last bits of a small matrix product depend on the memory alignment (modulo 16 bytes) of the
 result and the left factor. The alignment is the same for one copy as for many if the numbers of

@@ -1,3 +1,1 @@
 """The mock GPU that ``DECTOOL_DEVICE=checking`` selects; it enforces the rules of CUDA and NCCL."""
-
-__all__: list[str] = []

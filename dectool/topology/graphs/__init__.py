@@ -1,3 +1,1 @@
 """Constructors of fixed graphs: undirected, directed and random."""
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """Topologies from files, networkx graphs and matrices."""
-
-__all__: list[str] = []

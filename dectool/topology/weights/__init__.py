@@ -1,3 +1,1 @@
 """Mixing weights for a graph: local rules and optimal weights."""
-
-__all__: list[str] = []

@@ -9,7 +9,7 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import networkx as nx
 from scipy import sparse
@@ -18,13 +18,11 @@ from dectool._io._paths import expand_home
 from dectool._training._training_events import BackwardPass, subscribe_to_backward
 from dectool.communicator import Communicator, Request, _ambient
 from dectool.communicator.altered._access import unaltered
+from dectool.communicator.operations._group import GroupMember
 from dectool.compat.bluefog.common.topology_util import GetRecvWeights
 from dectool.compat.bluefog.torch._claims import Claims
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import TOLERANCE, Topology
-
-if TYPE_CHECKING:
-    from dectool.communicator.operations._group import GroupMember
 
 _MOST_GROUPS = 4096
 """Number of names whose groups are kept; a script may use a new name in every step."""

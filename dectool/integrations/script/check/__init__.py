@@ -4,5 +4,3 @@
 the script, and ``_shards`` makes tensors comparable however they are sharded. A study's probe is
 such a run too, which ``_pace`` times.
 """
-
-__all__: list[str] = []

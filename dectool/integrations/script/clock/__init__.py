@@ -1,3 +1,1 @@
 """The simulated time of a script: what advances it, and where the script reads it."""
-
-__all__: list[str] = []

@@ -1,3 +1,1 @@
 """Detects what makes a script's results misleading, such as replicas that differ."""
-
-__all__: list[str] = []

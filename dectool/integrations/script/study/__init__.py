@@ -1,3 +1,1 @@
 """A script as the subject of :func:`dectool.compare`: its runs, length and metrics."""
-
-__all__: list[str] = []

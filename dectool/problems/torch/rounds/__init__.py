@@ -10,5 +10,3 @@ a subclass with its own ``init`` or ``step`` gets the whole state in each round.
 gets the ranks' buffers and attributes, from which ``_judged`` builds the model that the metrics
 evaluate.
 """
-
-__all__: list[str] = []

@@ -11,5 +11,3 @@ the solver gets their floats, and the check uses them as they are. ``_search.py`
 ``_theorem.py`` is the result, and ``_measured.py`` adds the values of its problem.
 The modules ``_exact_*.py`` are part of each saved script.
 """
-
-__all__: list[str] = []
