@@ -23,7 +23,7 @@ from benchmarks._table import Row, compare, installed, main
 from benchmarks._training import DDP, images, mlp, step_with
 from dectool import compression, optim, topology
 from dectool._runtime._init import torchrun_variables
-from dectool.backends import devices
+from dectool.backends.devices import _choice, _visibility
 from dectool.cli._gpu_check import CHECKS
 from dectool.cli._gpu_worker import run_check
 
@@ -151,14 +151,14 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
             backend="mpi",
             topology=topology.complete(n),
             args=("cuda", size, 10),
-            env={"CUDA_VISIBLE_DEVICES": (devices.visible(os.environ) or ["0"])[0]},
+            env={"CUDA_VISIBLE_DEVICES": (_visibility.visible(os.environ) or ["0"])[0]},
         ).values[0]
-    if (n := len(devices.visible(os.environ))) > 1:
+    if (n := len(_visibility.visible(os.environ))) > 1:
         tell("against DDP")
         graph, args = topology.one_peer_exponential(n), ("cuda", BATCH, 10)
         rows += dectool.run(against_ddp, backend="mpi", topology=graph, args=args).values[0]
     versions = ", ".join(f"{m.__name__} {m.__version__}" for m in (dectool, torch, cupy, mpi4py))
-    machine = f"{devices.own_device().identity()}; {versions}, Python {platform.python_version()}"
+    machine = f"{_choice.own_device().identity()}; {versions}, Python {platform.python_version()}"
     tell("solve")
     return rows + solves(), [machine]
 

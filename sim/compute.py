@@ -303,7 +303,7 @@ def _by_rank(factors: Any) -> list[tuple[int, Any]]:
         ) from None
 
 
-class ComputeTimes:
+class _ComputeTimes:
     """Compute times of a run: the k-th times of all ranks are drawn together and kept until used.
 
     Args:

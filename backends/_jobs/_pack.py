@@ -24,7 +24,7 @@ from dectool._user_code._annotations import evaluate_annotations
 from dectool._user_code._modules import QualifiedName, apply
 from dectool._utils._optional import require
 from dectool._utils._unpickling import Channel, create_unpickler, unpickle
-from dectool.backends.devices import has_device
+from dectool.backends.devices._visibility import has_device
 from dectool.communicator import Observer, Settings
 from dectool.errors import ArgumentTypeError, BackendError
 

@@ -171,8 +171,8 @@ def _draw_compute_times(settings: Settings, rank: int) -> Callable[[float | None
     """Return a function that samples this rank's compute times [s]; ``None`` without a model."""
     if settings.compute is None:
         return None
-    from dectool.sim.compute import ComputeTimes
+    from dectool.sim.compute import _ComputeTimes
 
-    times = ComputeTimes(settings.compute, settings.size, settings.seed)
+    times = _ComputeTimes(settings.compute, settings.size, settings.seed)
     numbers = itertools.count()
     return lambda flops: times.one_rank(rank, next(numbers), flops)

@@ -32,10 +32,4 @@ These details complete :doc:`/gpus`:
 - After an abort, a rank that reaches no operation within 10 s prints the error and exits.
 """
 
-from dectool.backends.devices._choice import own_device
-from dectool.backends.devices._device import Device
-from dectool.backends.devices._links import Links
-from dectool.backends.devices._session import Session
-from dectool.backends.devices._visibility import claim_gpu, has_device, visible
-
-__all__ = ["Device", "Links", "Session", "claim_gpu", "has_device", "own_device", "visible"]
+__all__: list[str] = []

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, cast, final
 import numpy as np
 
 from dectool._io._json import from_json, to_json
-from dectool.backends.devices import Links
 from dectool.backends.devices._device import DeviceCollective
+from dectool.backends.devices._links import Links
 from dectool.communicator import Message, Pending
 from dectool.communicator.arrays._devices import are_on_device
 from dectool.communicator.arrays._packing import Layout, Scratch, same_layout

@@ -14,7 +14,9 @@ from typing import NoReturn, final
 
 from dectool._user_code._run_inputs import RunInputs
 from dectool.backends._jobs._trace import TraceRecorder
-from dectool.backends.devices import Session, has_device, own_device
+from dectool.backends.devices._choice import own_device
+from dectool.backends.devices._session import Session
+from dectool.backends.devices._visibility import has_device
 from dectool.backends.elastic import _rendezvous
 from dectool.backends.elastic._admission import Admission
 from dectool.backends.elastic._checkpoint_site import CheckpointSite

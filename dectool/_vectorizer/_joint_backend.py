@@ -21,7 +21,7 @@ from dectool.communicator.arrays._packing import Buffer, Layout, pack
 from dectool.communicator.operations._rounds import Rounds
 from dectool.sim import AlphaBeta, ComputeModel, NetworkModel
 from dectool.sim._random import StackedGenerator
-from dectool.sim.compute import ComputeTimes
+from dectool.sim.compute import _ComputeTimes
 from dectool.sim.stacked._by_rows import ByRows
 from dectool.sim.stacked._clock import RowsClock
 from dectool.sim.stacked._clocks import Clocks
@@ -111,7 +111,7 @@ class _JointClock(RowsClock):
     def __init__(self, clocks: Clocks, compute: ComputeModel | None, seeds: Sequence[int]) -> None:
         self.seeds = seeds
         self._n = len(clocks.time) // len(seeds)
-        self._times = {seed: ComputeTimes(compute, self._n, seed) for seed in seeds}
+        self._times = {seed: _ComputeTimes(compute, self._n, seed) for seed in seeds}
         self._shared: dict[str, list[np.random.Generator]] = {}
         common = seeds[0] if len(self._times) == 1 else _NO_SEED
         super().__init__(clocks, self._times[seeds[0]], seed=common)

@@ -35,7 +35,7 @@ from dectool.problems import Oracle
 from dectool.problems._oracle import Batch
 from dectool.sim._global_rng import RNGState
 from dectool.sim._process_state import ProcessState
-from dectool.sim.stacked import Clocks
+from dectool.sim.stacked._clocks import Clocks
 from dectool.sim.stacked._plan import OwnWeights
 
 RETURN, RECEIVE, WAIT, REFUSE = "return", "receive", "wait", "refuse"

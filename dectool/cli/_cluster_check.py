@@ -81,7 +81,7 @@ def check_cluster(n: int | None, hosts: str | None, launcher: str | None, as_jso
 
 
 def _program(comm: Communicator) -> dict[str, Any]:
-    from dectool.backends import devices
+    from dectool.backends.devices import _visibility
     from dectool.backends.mpi.messages._progress_thread import NO_THREADS, threads_may_call
 
     engine = comm._operations.engine  # type: ignore[attr-defined]
@@ -90,7 +90,7 @@ def _program(comm: Communicator) -> dict[str, Any]:
         os.environ.update(NCCL_DEBUG="INFO", NCCL_DEBUG_SUBSYS="INIT,NET", NCCL_DEBUG_FILE=log.name)
         fixes, usable = diagnose_installation(), find_usable_libraries()
         libraries = [name for name in _KINDS if comm.allreduce(int(name in usable), "min")]
-        if comm.allreduce(len(usable), "max") and not devices.has_device():
+        if comm.allreduce(len(usable), "max") and not _visibility.has_device():
             fixes.append("other ranks have a GPU and this one has none; request one on every node")
         checks = {}
         for library in libraries or [""]:

@@ -11,7 +11,7 @@ import numpy as np
 
 import dectool
 from dectool._utils._system import IS_WINDOWS, NEEDS_POSIX
-from dectool.backends import devices
+from dectool.backends.devices import _choice, _visibility
 from dectool.cli._errors import describe
 from dectool.communicator import Communicator
 from dectool.communicator.arrays._devices import ON_DEVICE, on_device
@@ -40,14 +40,14 @@ def diagnose_installation() -> list[str]:
             f"pip uninstall cupy-cuda{other}x, then {install}"
         )
     on_cuda = os.environ.get("DECTOOL_DEVICE", "cuda") == "cuda"
-    if on_cuda and devices.visible(os.environ) and not find_usable_libraries():
+    if on_cuda and _visibility.visible(os.environ) and not find_usable_libraries():
         faults.append(f"neither CuPy nor a PyTorch with GPU support is installed; run {install}")
     return faults
 
 
 def find_usable_libraries() -> list[str]:
     """Return the libraries whose GPU arrays this process can send: "array" (CuPy) and "torch"."""
-    if not devices.has_device():
+    if not _visibility.has_device():
         return []
     is_gpu = os.environ.get("DECTOOL_DEVICE", "cuda") == "cuda"
     usable = {"array": not is_gpu or find_spec("cupy") is not None, "torch": False}
@@ -56,7 +56,7 @@ def find_usable_libraries() -> list[str]:
 
         usable["torch"] = not is_gpu or bool(torch.version.cuda or torch.version.hip)
     return [
-        name for name, works in usable.items() if works and name in devices.own_device().libraries
+        name for name, works in usable.items() if works and name in _choice.own_device().libraries
     ]
 
 
@@ -80,10 +80,10 @@ def describe_gpus() -> str:
     """Describe the GPUs and the transport between each pair of ranks, or what is missing."""
     if IS_WINDOWS:
         return f"communication between GPUs {NEEDS_POSIX}"
-    count, faults = len(devices.visible(os.environ)), diagnose_installation()
+    count, faults = len(_visibility.visible(os.environ)), diagnose_installation()
     if faults:
         return f"{count}, but {'; also, '.join(faults)}"
-    if not devices.has_device():
+    if not _visibility.has_device():
         return "no NVIDIA GPU found"
     ranks = max(2, count)
     try:
@@ -103,4 +103,4 @@ def _average(comm: Communicator) -> tuple[float, str]:
     x = on_device(
         np.array([float(comm.rank)]), "float64", find_usable_libraries()[0] + ON_DEVICE
     ).flat
-    return float(comm.neighbor_allreduce(x)[0]), str(devices.own_device().identity())
+    return float(comm.neighbor_allreduce(x)[0]), str(_choice.own_device().identity())

@@ -33,7 +33,7 @@ def run_on_cluster(
         timeout: See :func:`dectool.run`.
     """
     require_posix("measuring a cluster")
-    from dectool.backends.devices import visible
+    from dectool.backends.devices._visibility import visible
 
     names, size = split_hosts(hosts, _get_launcher_size() or max(2, len(visible(os.environ))))
     result = dectool.run(

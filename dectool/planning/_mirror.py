@@ -23,7 +23,7 @@ from dectool.sim._global_rng import RNGState
 from dectool.sim._mailbox import Key, Receipt
 from dectool.sim._operations import SimOperations
 from dectool.sim._task import Task
-from dectool.sim.compute import ComputeTimes
+from dectool.sim.compute import _ComputeTimes
 from dectool.sim.fabric import Fabric, LinkUsage
 from dectool.sim.faults._engine import FaultyEngine
 from dectool.sim.faults._operations import FaultyOperations
@@ -89,7 +89,7 @@ def one_per_group(rail: Fabric, nodes: int) -> Fabric:
 class _Mirror(Engine):
     """An engine that runs the first node's ranks, and shows all other nodes as the second."""
 
-    def __init__(self, fabric: Fabric, compute: ComputeTimes) -> None:
+    def __init__(self, fabric: Fabric, compute: _ComputeTimes) -> None:
         self._local = local = fabric.node_sizes[0]
         folded, wiring = copy.copy(fabric), copy.copy(fabric._wiring)
         vars(wiring)["path"] = lambda source, dest: fabric._wiring.path(
@@ -165,7 +165,7 @@ def run_timed(
     """
     fabric = settings.network
     assert isinstance(fabric, Fabric)
-    compute = ComputeTimes(settings.compute, settings.size, settings.seed)
+    compute = _ComputeTimes(settings.compute, settings.size, settings.seed)
     engine: Engine
     kind: type[SimOperations]
     if mirrored:

@@ -41,7 +41,7 @@ from dectool.planning._recipe import Factory, Recipe
 from dectool.planning._result import Prediction
 from dectool.planning._sharding import Collectives
 from dectool.planning._step import Step, Update, record_update, step_without_values, time_steps
-from dectool.sim.compute import ComputeTimes
+from dectool.sim.compute import _ComputeTimes
 from dectool.sim.gpu._gpu import OnGPUs
 from dectool.topology import Schedule
 
@@ -206,7 +206,10 @@ class Scenario:
                 f"{kind} reads the values of tensors, and a plan runs on meta tensors ({error}); "
                 "skip that where tensor.is_meta, or time it with dectool.run on network.scaled()"
             ) from error
-        times, passes = ComputeTimes(self.compute(), fabric.size, self.seed), self.recipe.accumulate
+        times, passes = (
+            _ComputeTimes(self.compute(), fabric.size, self.seed),
+            self.recipe.accumulate,
+        )
         count = passes * max(r.steps.stop for r in ranks)
         drawn = np.array([times.all_ranks(k, None) for k in range(count)])
         drawn = drawn.reshape(-1, passes, fabric.size).sum(1)

@@ -30,7 +30,7 @@ from dectool.errors import UnsupportedOperation
 from dectool.sim._engine import Engine
 from dectool.sim._mailbox import MISSING, Key, Mailbox, Receipt
 from dectool.sim._task import RankState, Task
-from dectool.sim.compute import ComputeTimes
+from dectool.sim.compute import _ComputeTimes
 from dectool.sim.faults._account import Account
 from dectool.sim.faults._fault import Steps
 from dectool.sim.faults._incarnation import Incarnation
@@ -72,7 +72,7 @@ class MortalEngine(Engine):
         self,
         size: int,
         network: NetworkModel,
-        compute: ComputeTimes,
+        compute: _ComputeTimes,
         trace: Trace | None,
         observer: Observer | None,
         plan: FaultPlan,

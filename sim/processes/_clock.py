@@ -21,7 +21,7 @@ from dectool.compression import Compressor
 from dectool.errors import ArgumentError
 from dectool.sim._calibrated import CollectiveClock
 from dectool.sim._operations import SimClock, SimOperations
-from dectool.sim.compute import ComputeTimes
+from dectool.sim.compute import _ComputeTimes
 from dectool.sim.fabric._calibration import compressor_name
 from dectool.sim.fabric._meetings import CollectiveCall
 from dectool.sim.processes._lookahead import Lookahead
@@ -57,7 +57,7 @@ class RemoteClock(CollectiveClock):
         self._rank = rank
         self._has_faults = bool(settings.faults)
         self._is_program = True
-        self._times = ComputeTimes(settings.compute, settings.size, settings.seed)
+        self._times = _ComputeTimes(settings.compute, settings.size, settings.seed)
         self._draw_all = functools.lru_cache(1)(self._times.drawn)  # each is needed twice
         self._draws: int | None = None  # their number, if this process makes them
         self._lookahead = Lookahead()

@@ -16,7 +16,7 @@ from dectool.errors import DectoolError
 from dectool.sim._engine import Engine
 from dectool.sim._operations import SimOperations
 from dectool.sim._task import Task
-from dectool.sim.compute import ComputeModel, ComputeTimes
+from dectool.sim.compute import ComputeModel, _ComputeTimes
 from dectool.sim.fabric._meetings import CollectiveCall
 from dectool.sim.network import AlphaBeta, NetworkModel
 from dectool.sim.retiming._log import Call, StoredLog
@@ -41,7 +41,7 @@ def replay(
     size = len(log.programs)
     network = AlphaBeta() if network is None else network
     network.check_size(size)
-    engine = Engine(size, network, ComputeTimes(compute, size, seed), None, None)
+    engine = Engine(size, network, _ComputeTimes(compute, size, seed), None, None)
 
     def program(task: Task) -> Any:
         ops = SimOperations(engine, task, local_size=1)

@@ -11,7 +11,7 @@ import numpy as np
 from dectool._batched._values import RUNNING_RANK
 from dectool.communicator import Clock, Observation, Observer, StopRun, generator
 from dectool.sim._random import StackedGenerator
-from dectool.sim.compute import ComputeTimes
+from dectool.sim.compute import _ComputeTimes
 from dectool.sim.stacked._clocks import Clocks
 from dectool.sim.stacked._shared_rng import SharedGenerators
 
@@ -34,7 +34,7 @@ class RowsClock(Clock):
     virtual: ClassVar[bool] = True
 
     def __init__(
-        self, clocks: Clocks, compute: ComputeTimes, *, seed: int, observer: Observer | None = None
+        self, clocks: Clocks, compute: _ComputeTimes, *, seed: int, observer: Observer | None = None
     ) -> None:
         super().__init__(seed, 0)
         self.clocks = clocks

@@ -13,8 +13,8 @@ from dectool import sim
 from dectool._kernels import _weighted_sum
 from dectool.communicator.arrays import _packing as _message
 from dectool.communicator.operations import _collectives
-from dectool.sim import stacked
 from dectool.sim.stacked import _by_rows, _on_device, _plan
+from dectool.sim.stacked._clocks import Clocks
 from dectool.testing import (
     CHECKS,
     SIM,
@@ -171,9 +171,9 @@ def last_round_unfinished(original: Any) -> Any:
 
 COSTS = {
     "bytes": replace(_by_rows, "row_bytes", a_byte_more),
-    "messages": replace(stacked.Clocks, "exchange", one_message_less),
-    "port": replace(stacked.Clocks, "_send", port_forgotten),
-    "background": replace(stacked.ByRows, "background", last_round_unfinished),
+    "messages": replace(Clocks, "exchange", one_message_less),
+    "port": replace(Clocks, "_send", port_forgotten),
+    "background": replace(_by_rows.ByRows, "background", last_round_unfinished),
 }
 
 

@@ -15,11 +15,12 @@ import numpy as np
 import pytest
 
 from dectool import _kernels as kernels, compression, fusion
-from dectool.backends.devices import _nccl, _nvrtc, _visibility, claim_gpu
+from dectool.backends.devices import _nccl, _nvrtc, _visibility
 from dectool.backends.devices._arrays import Arrays
 from dectool.backends.devices._cuda import CudaDevice
 from dectool.backends.devices._device import DeviceInfo
 from dectool.backends.devices._links import transports
+from dectool.backends.devices._visibility import claim_gpu
 from dectool.communicator.arrays._devices import OnDevice, install
 from dectool.communicator.arrays._packing import average, pack, unpack
 from dectool.errors import BackendError

@@ -12,7 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from dectool.backends.devices import Links, Session
+from dectool.backends.devices._links import Links
+from dectool.backends.devices._session import Session
 from dectool.backends.devices._streams import Streams
 from dectool.backends.mpi.windows._cells import LocalLine
 from dectool.backends.mpi.windows._on_devices import DeviceValues

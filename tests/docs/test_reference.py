@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
 import inspect
 import math
@@ -149,3 +150,29 @@ def test_limits_of_internal_packages_are_shown_without_their_layout(files):
     assert "``np.errstate`` has no effect" in text
     assert "CUDA graph have no timeout" in text
     assert "_mirrors" not in text
+
+
+def list_public_names(file):
+    """Return the names in a module's ``__all__``, or else its public classes and functions."""
+    body = ast.parse(file.read_text(encoding="utf-8")).body
+    for node in body:
+        if isinstance(node, ast.Assign | ast.AnnAssign) and ast.unparse(node).startswith("__all__"):
+            return [one.value for one in ast.walk(node.value) if isinstance(one, ast.Constant)]
+    defined = [node.name for node in body if isinstance(node, ast.ClassDef | ast.FunctionDef)]
+    return [name for name in defined if not name.startswith("_")]
+
+
+def test_every_public_name_is_documented(reference):
+    root = SOURCE.parents[2]
+    pages = "\n".join(page.read_text(encoding="utf-8") for page in root.glob("docs/api/*.md"))
+    modules = {*reference.MODULES, *re.findall(r"automodule:: (\S+)", pages)}
+    modules = {name for name in modules if "compat" not in name}
+    shown = {name for module in modules for name in importlib.import_module(module).__all__}
+    shown |= set(re.findall(r"(?:auto\w+|py:data):: \S+\.(\w+)$", pages, re.MULTILINE))
+    missing = []
+    for folder in ("dectool", "backends", "sim"):
+        for file in (root / folder).rglob("*.py"):
+            path = file.relative_to(root).as_posix()
+            if not re.search(r"/(_(?!_init__)|cli/|compat/)", path):
+                missing += [f"{path}: {n}" for n in list_public_names(file) if n not in shown]
+    assert missing == []

@@ -23,6 +23,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session")
 def cuda() -> Any:
     """The GPU."""
-    from dectool.backends.devices import own_device
+    from dectool.backends.devices._choice import own_device
 
     return own_device()

@@ -151,7 +151,7 @@ def test_a_comparison_simulates_asynchronous_methods_by_default():
 def test_times_that_a_straggler_has_not_used_are_drawn_again(monkeypatch):
     model = sim.PerRank({1: 5.0}, sim.Exponential(1.0))
     monkeypatch.setattr(compute, "_KEPT_TIMES", 6)
-    times = compute.ComputeTimes(model, 2, 0)
+    times = compute._ComputeTimes(model, 2, 0)
     found = [[times.one_rank(rank, k, None) for k in range(9)] for rank in range(2)]
     assert len(times._drawn) == 3
     np.testing.assert_array_equal(np.transpose(found), [times.drawn(k) for k in range(9)])

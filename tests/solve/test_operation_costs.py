@@ -12,7 +12,7 @@ from dectool import problems, sim, topology
 from dectool._batched import _ragged, _values
 from dectool._vectorizer._spot_check import SpotCheck
 from dectool.algorithms import Algorithm, State
-from dectool.sim.stacked import Clocks
+from dectool.sim.stacked._clocks import Clocks
 from tests.solving import same_records
 
 N = 12

@@ -49,7 +49,7 @@ from dectool.communicator import Channel, _ambient, _stop
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-    from dectool.backends.devices import Session
+    from dectool.backends.devices._session import Session
     from dectool.backends.mpi.messages._stalls import StallWatch
     from dectool.backends.mpi.messages._stop_agreement import StopAgreement
     from dectool.backends.mpi.operations._ledger import Ledger

@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Any, final
 
 from dectool._utils._text import listing
 from dectool._utils._unpickling import unpickle
-from dectool.backends.devices import Links
 from dectool.backends.devices._device import TRANSFER, DeviceCollective
-from dectool.backends.devices._links import IPC, NCCL, STAGED
+from dectool.backends.devices._links import IPC, NCCL, STAGED, Links
 from dectool.backends.devices._streams import Branch, Streams
 from dectool.backends.mpi.messages._objects import post_object
 from dectool.backends.mpi.messages._receipts import DerivedReceipt, MPIReceipt

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._kernels._room import empty_message
-from dectool.backends.devices import Session
 from dectool.backends.devices._device import HANDLE
 from dectool.backends.devices._ipc import room_for
+from dectool.backends.devices._session import Session
 from dectool.backends.devices._streams import Branch
 from dectool.communicator.arrays._devices import OnDevice, is_on_device, stored_as
 from dectool.errors import BackendError

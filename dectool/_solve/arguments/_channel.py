@@ -18,8 +18,8 @@ from dectool.communicator import Communicator, Operations
 from dectool.communicator.altered._access import alter
 from dectool.communicator.altered._alteration import Alteration
 from dectool.errors import ArgumentTypeError
-from dectool.sim.stacked import ByRows
 from dectool.sim.stacked._altered import AlteredRows
+from dectool.sim.stacked._by_rows import ByRows
 
 _FORM = "a function (x, source, dest, step) that returns what dest receives when source sends x"
 

@@ -22,7 +22,7 @@ from dectool._display._tracebacks import LIBRARIES as _INSTALLED
 from dectool._training._script_patches import MODULE_ATTRIBUTES, WARNINGS
 from dectool._utils._patches import Patch
 from dectool._utils._torch_versions import note_untested_torch
-from dectool.backends.devices import has_device
+from dectool.backends.devices._visibility import has_device
 from dectool.compat import LIBRARIES
 from dectool.errors import DectoolError
 from dectool.integrations.script._state import Options

@@ -392,7 +392,7 @@ def _finish_script() -> None:
 
 
 def _has_gpus(comm: Communicator) -> bool:
-    from dectool.backends.devices import has_device
+    from dectool.backends.devices._visibility import has_device
 
     return bool(comm.allreduce(float(has_device()), "max"))
 

@@ -91,7 +91,7 @@ class _Bench:
     """Times calls on all ranks; a rank whose group is ``None`` idles."""
 
     def __init__(self, comm: Communicator, max_size: int | None, progress: bool) -> None:
-        from dectool.backends.devices import visible
+        from dectool.backends.devices._visibility import visible
 
         self.comm = comm
         self._progress = progress and comm.rank == 0

@@ -22,7 +22,7 @@ from dectool._utils._work import Operator, StepLaunches
 from dectool.communicator import Communicator
 from dectool.integrations.script.clock import _readings
 from dectool.sim import ComputeModel
-from dectool.sim.compute import ComputeTimes
+from dectool.sim.compute import _ComputeTimes
 
 _REMEMBERED = 2 * 4096
 """Twice the compiled calls whose backward passes may be pending."""
@@ -96,7 +96,7 @@ class _OperatorTimer:
 
     def __init__(self, model: ComputeModel, comm: Communicator) -> None:
         """Model the time of a simulated rank from the PyTorch operators that it runs."""
-        self._times = ComputeTimes(model, comm.size, comm._clock.seed)
+        self._times = _ComputeTimes(model, comm.size, comm._clock.seed)
         self._rank = comm.rank
         # The rank's end of the simulation; it tells whether a background operation is running.
         self._peer = comm._clock.peer  # type: ignore[attr-defined]

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from dectool._training._script_patches import FUTURES, OBJECT_COLLECTIVES, PROCESS_GROUPS
 from dectool._training._torch_compat import exempt_from_flight_recorder
 from dectool._utils._patches import Patch
-from dectool.backends.devices import has_device
+from dectool.backends.devices._visibility import has_device
 from dectool.communicator import _ambient
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _plain_ddp, _state
