@@ -18,11 +18,12 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from multiprocessing.connection import wait
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
 from dectool._utils._system import IS_WINDOWS, MOST_CONNECTIONS
+from dectool._utils._types import T
 from dectool._utils._warnings import advise
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
@@ -34,7 +35,6 @@ from dectool.communicator._supervision import RunStoppedError, Supervisor
 Results = Generator[tuple[int, Job], None, None]
 """The number of each job, and a function that returns its result or raises its exception."""
 
-_T = TypeVar("_T")
 _POLL = 0.1
 """Time between two looks at the available memory [s]."""
 _RESERVED_FRACTION = 0.1
@@ -189,7 +189,7 @@ class ResidentWorker:
             self._worker = None
 
 
-def call_in_new_process(function: Callable[..., _T], *args: Any) -> _T:
+def call_in_new_process(function: Callable[..., T], *args: Any) -> T:
     """Return ``function(*args)`` from a new process, with its output, warnings and exception.
 
     Signals are passed on to the process, which stops its ranks.
@@ -206,7 +206,7 @@ def call_in_new_process(function: Callable[..., _T], *args: Any) -> _T:
         if workers.was_terminated and (supervisor.is_stopping or supervisor.is_warned):
             supervisor.stop()
             raise RunStoppedError
-    value: _T = result()
+    value: T = result()
     return value
 
 

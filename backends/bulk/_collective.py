@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, final
 import numpy as np
 
 from dectool._kernels import combine, divide
-from dectool._utils._types import Array
+from dectool._utils._types import Array, Bytes
 from dectool.backends.bulk._frames import FRAME
-from dectool.backends.bulk._receiving import Bytes
 from dectool.backends.bulk._sending import OutgoingTransfer
 from dectool.backends.bulk._streams import SMALLEST, BorrowedMessage, StreamedMessage
 from dectool.communicator import Channel, Message

@@ -12,11 +12,12 @@ a frame.
 from __future__ import annotations
 
 import threading
-from typing import Any, Protocol, final
+from typing import Protocol, final
 
 import numpy as np
 
 from dectool._kernels._room import empty_message
+from dectool._utils._types import Bytes
 from dectool.backends.bulk._connection import Connection
 from dectool.backends.bulk._frames import (
     COUNT,
@@ -28,8 +29,6 @@ from dectool.backends.bulk._frames import (
     parse_header,
 )
 from dectool.backends.bulk._sending import Transfer
-
-Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 
 
 class Sink(Protocol):

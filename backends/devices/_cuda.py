@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 import numpy as np
 
 from dectool._utils._optional import require
+from dectool._utils._types import Bytes
 from dectool.backends.devices import _driver, _nccl, _visibility
 from dectool.backends.devices._device import (
-    Bytes,
     Device,
     DeviceCollective,
     DeviceConnection,

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol
 
 import numpy as np
 
+from dectool._utils._types import Bytes
 from dectool.communicator.arrays._packing import Scratch
 
 if TYPE_CHECKING:
     from dectool.compression import Compressor
 
-Bytes = np.ndarray[Any, np.dtype[np.uint8]]
 
 MOST_TERMS = 16
 """Maximum number of terms in one :class:`WeightedSum`; must match `cuda_sums.h`."""

@@ -19,8 +19,8 @@ import numpy as np
 import torch
 
 from dectool._utils import _torch_compat
+from dectool._utils._types import Bytes
 from dectool.backends.devices._device import (
-    Bytes,
     DeviceCollective,
     DeviceConnection,
     DeviceInfo,

@@ -13,6 +13,7 @@ import numpy as np
 from dectool._kernels import TILE
 from dectool._kernels._casts import is_half
 from dectool._kernels._extension import KINDS
+from dectool._kernels._sums import LANES
 from dectool.backends.devices._device import (
     MOST_TERMS,
     Convert,
@@ -34,7 +35,6 @@ MOST_BLOCKS = 4096
 # These must match the C headers.
 _PACK = 4
 _WARP = 32
-_LANES = 64
 _CODED = 16384
 _SELECTED = 4096
 _STATE = 8 * 4
@@ -151,7 +151,7 @@ def room_to_encode(compressor: Compressor, size: int, dtype: str) -> int:
     selection = _STATE + _COUNTS if isinstance(compressor, TopK) else 0
     widened = _wide_bytes(size) if is_half(dtype) else 0
     # Worst case: blocks slightly larger than a tile take two tiles each, including the last one.
-    return widened + selection + 32 * _LANES * _ceil_div(size, TILE)
+    return widened + selection + 32 * LANES * _ceil_div(size, TILE)
 
 
 def _wide_bytes(size: int) -> int:
@@ -259,8 +259,8 @@ def _decode_minmax(
 
 def _encode_signs(size: int, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion) -> Steps:
     tiles = _ceil_div(size, TILE)
-    yield _launch("cuda_pack_signs", (tiles, _LANES), x, out, workspace, size, TILE)
-    yield _launch("cuda_scale_signs", (1, _LANES), x, out, workspace, size, tiles)
+    yield _launch("cuda_pack_signs", (tiles, LANES), x, out, workspace, size, TILE)
+    yield _launch("cuda_scale_signs", (1, LANES), x, out, workspace, size, tiles)
 
 
 def _encode_largest(
@@ -319,9 +319,9 @@ def _encode_levels(
     tiles = _ceil_div(block, TILE)
     # A block of several tiles needs partial norms first.
     if longest > TILE:
-        grid = blocks * tiles, _LANES
+        grid = blocks * tiles, LANES
         yield _launch("cuda_norm_lanes", grid, x, workspace, size, block, TILE, tiles, is_l2)
-    yield _launch("cuda_norms", (blocks, _LANES), x, workspace, out, size, block, tiles, is_l2)
+    yield _launch("cuda_norms", (blocks, LANES), x, workspace, out, size, block, tiles, is_l2)
     if isinstance(random, MemoryRegion):
         generator = np.zeros(STATE_BYTES, np.uint8), random
     else:

@@ -16,13 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import chain, pairwise
-from typing import Generic, NamedTuple, TypeVar, final
+from typing import Generic, NamedTuple, final
 
 import numpy as np
 
 from dectool._kernels._casts import is_half
+from dectool._utils._types import Bytes, T
 from dectool.backends.devices._device import (
-    Bytes,
     Decode,
     Encode,
     KernelCall,
@@ -36,10 +36,8 @@ from dectool.backends.devices._packed_launches import pack_sequence
 from dectool.communicator.arrays._devices import MeanSpec
 from dectool.communicator.arrays._layout import itemsize
 
-_T = TypeVar("_T")
 
-
-class MeanOperands(NamedTuple, Generic[_T]):
+class MeanOperands(NamedTuple, Generic[T]):
     """The memory of a mean. Any other array can stand for one that its plan does not use.
 
     Attributes:
@@ -53,14 +51,14 @@ class MeanOperands(NamedTuple, Generic[_T]):
         workspace: Temporary memory.
     """
 
-    z: _T
-    out: _T
-    sent: _T
-    received: _T
-    y: _T
-    mean_error: _T
-    states: _T
-    workspace: _T
+    z: T
+    out: T
+    sent: T
+    received: T
+    y: T
+    mean_error: T
+    states: T
+    workspace: T
 
 
 _AT = MeanOperands(*(MemoryRegion(0, 0, k) for k in range(len(MeanOperands._fields))))

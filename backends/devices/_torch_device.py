@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, final
 import numpy as np
 
 from dectool._utils._optional import require
+from dectool._utils._types import Bytes
 from dectool.backends.devices import _cuda, _driver, _visibility
 from dectool.backends.devices._device import (
     HANDLE,
-    Bytes,
     Device,
     DeviceConnection,
     DeviceInfo,

@@ -9,8 +9,8 @@ import numpy as np
 
 from dectool import _kernels as kernels
 from dectool._kernels._casts import narrow, widen
+from dectool._utils._types import Bytes
 from dectool.backends.devices._device import (
-    Bytes,
     Convert,
     Decode,
     Encode,

@@ -20,11 +20,11 @@ from typing import NamedTuple, final
 
 import numpy as np
 
+from dectool._utils._types import Bytes
 from dectool.backends.bulk._connection import Address, AuthenticationError, Connection, dial
 from dectool.backends.bulk._credentials import Credentials
 from dectool.backends.bulk._frames import FRAME, MOST_STREAMS
 from dectool.backends.bulk._listener import Listener
-from dectool.backends.bulk._receiving import Bytes
 from dectool.backends.bulk._sending import Sender
 from dectool.backends.bulk._streams import SMALLEST, StreamServer
 from dectool.communicator.arrays._joined import Joined

@@ -13,9 +13,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 from dectool._utils._text import format_size
+from dectool._utils._types import T
 from dectool.backends.bulk._sending import Transfer
 from dectool.backends.bulk._streams import StreamedMessage
 from dectool.backends.elastic import _wire
@@ -26,8 +27,6 @@ from dectool.communicator import Channel, Message, Settings, _stop
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Reliable
 from dectool.errors import BackendError
-
-_T = TypeVar("_T")
 
 
 @final
@@ -368,7 +367,7 @@ def _estimate_bytes(message: Message) -> int:
     return 512 + sum(buffer.nbytes for buffer in message.buffers if hasattr(buffer, "dtype"))
 
 
-def _pop(queues: dict[str, deque[_T]], key: str) -> _T:
+def _pop(queues: dict[str, deque[T]], key: str) -> T:
     """Return the first item of a key's queue, and remove the queue once it is empty."""
     first = queues[key].popleft()
     if not queues[key]:

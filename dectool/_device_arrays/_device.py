@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, partial
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 import numpy as np
 import torch
@@ -18,9 +18,8 @@ from dectool._device_arrays._generator import DeviceGenerator
 from dectool._device_arrays._mirrors import copy_to_device
 from dectool._device_arrays._placement import current_device, map_arrays
 from dectool._utils._scopes import set_variable
+from dectool._utils._types import T
 from dectool._utils._warnings import Advice
-
-_T = TypeVar("_T")
 
 _SMALL = 1 << 17
 """Size [byte] up to which a NumPy operand is cached by its contents."""
@@ -85,12 +84,12 @@ class ArrayDevice:
         if self.place.type == "cuda":
             torch.cuda.current_stream(self.place).synchronize()
 
-    def cached(self, source: object, key: Hashable, create: Callable[[], _T]) -> _T:
+    def cached(self, source: object, key: Hashable, create: Callable[[], T]) -> T:
         """Return what ``create`` makes of an object; it is called once for each key."""
         if (id(source), key) not in self._cache:
             # The reference to the source keeps its id unique.
             self._cache[id(source), key] = source, create()
-        value: _T = self._cache[id(source), key][1]
+        value: T = self._cache[id(source), key][1]
         return value
 
     def clear_cache(self) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
-_T = TypeVar("_T")
+from dectool._utils._types import T
 
 
-def expand_home(path: _T) -> _T:
+def expand_home(path: T) -> T:
     """Replace a leading ``~`` or ``~user`` of a path; return any other value as it is.
 
     A string stays a string. What exists only under the literal name, such as a study that dectool
@@ -21,4 +21,4 @@ def expand_home(path: _T) -> _T:
     expanded = os.path.expanduser(text)
     if os.path.exists(text) and not os.path.exists(expanded):
         return path
-    return cast(_T, expanded if isinstance(path, str) else Path(expanded))
+    return cast(T, expanded if isinstance(path, str) else Path(expanded))

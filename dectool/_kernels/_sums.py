@@ -15,7 +15,7 @@ from dectool._kernels._extension import Array, contiguous, real_kind
 from dectool._kernels._room import empty
 from dectool._kernels._tiles import TILE, tiles
 
-_LANES = 64
+LANES = 64
 
 
 def row_sums(x: Array, units: Array, *, square: bool) -> Array:
@@ -103,15 +103,15 @@ def unpack_signs(data: Array, count: int, dtype: str) -> Array:
 
 def _sums_by_numpy(x: Array, units: Array, square: bool) -> Array:
     term = np.square if square else np.abs
-    lanes = np.zeros((len(x), _LANES))
-    whole = x.shape[1] // _LANES * _LANES
+    lanes = np.zeros((len(x), LANES))
+    whole = x.shape[1] // LANES * LANES
     with np.errstate(over="ignore", invalid="ignore"):
         for rows, columns in tiles(len(x), whole, TILE):
             tile = x[rows, columns].astype(np.float64) * units[rows]
-            lanes[rows] += term(tile).reshape(len(tile), -1, _LANES).sum(axis=1)
+            lanes[rows] += term(tile).reshape(len(tile), -1, LANES).sum(axis=1)
         rest = x.shape[1] - whole
         lanes[:, :rest] += term(x[:, whole:].astype(np.float64) * units)
-        width = _LANES
+        width = LANES
         while width > 1:
             width //= 2
             lanes[:, :width] += lanes[:, width : 2 * width]

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import is_dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, final
+from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
@@ -19,6 +19,7 @@ from dectool._user_code._global_generators import (
     global_states,
     set_global_states,
 )
+from dectool._utils._types import T
 from dectool.algorithms._rank_states import find_stream
 from dectool.algorithms._states import ByRank, map_leaves
 from dectool.communicator import Clock, Communicator, seeded_process
@@ -31,7 +32,6 @@ UNUSED: dict[str, Any] = {"comm": {}, "global": {}}
 
 _OWN = "a random generator of its own"
 SHARED = "(shared) "
-_T = TypeVar("_T")
 
 
 @final
@@ -55,7 +55,7 @@ class SideStreams:
         self._own = OwnGenerators(code, seed)
         self._states: dict[str, Any] | None = None
 
-    def call(self, function: Callable[[], _T]) -> _T:
+    def call(self, function: Callable[[], T]) -> T:
         """Return the result of a function that may draw random numbers."""
         if not self._own:
             return self._call_with_globals(function)
@@ -65,7 +65,7 @@ class SideStreams:
         finally:
             self._own.turn(None)
 
-    def _call_with_globals(self, function: Callable[[], _T]) -> _T:
+    def _call_with_globals(self, function: Callable[[], T]) -> T:
         if not self._reaches_globals:
             return function()
         before = global_states()

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -26,13 +26,12 @@ from dectool._studies._trial import Outcome, Stored, Trial
 from dectool._studies._versions import TOO_OLD
 from dectool._utils._cores import simulation_cores
 from dectool._utils._grouping import group_by
+from dectool._utils._types import T
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._worker_messages import Job
 from dectool.backends._jobs._workers import Results, WorkerPool
 from dectool.comparison._run import Run
 from dectool.errors import ArgumentError
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -120,7 +119,7 @@ class Execution:
         enter_job(timeout, checked_variables(options.get("env")))
         return replace(self, joins_job=True, processes=1)
 
-    def decide(self, function: Callable[[], _T]) -> _T:
+    def decide(self, function: Callable[[], T]) -> T:
         """Return the value of a function; if tasks share the study, only rank 0 calls it."""
         if not self.joins_job:
             return function()

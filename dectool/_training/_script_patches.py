@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dectool._utils._patches import Patch
+from dectool._utils._patches import PLANNERS, Patch
 
-PLANNERS = "torch.distributed.checkpoint.default_planner"
 _LOADER = "torch.utils.data.dataloader"
 _LIGHTNING = "lightning.pytorch", "pytorch_lightning"
 _SCRIPT, _SIMULATED, _GPU = "any script", "a simulated script", "the virtual GPU"

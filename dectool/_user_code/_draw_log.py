@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar, final
+from typing import Any, NamedTuple, final
 
 from dectool._user_code._generators import _freeze, _get_state, _select, _set_state
 from dectool._user_code._global_generators import changed_since, global_states, set_global_states
 from dectool._user_code._walk import find_reachable
-
-_T = TypeVar("_T")
+from dectool._utils._types import T
 
 
 class _States(NamedTuple):
@@ -80,7 +79,7 @@ class DrawLog:
         """Search for the function's generators again at the next call."""
         self._generators = None
 
-    def call(self, function: Callable[[int], _T], index: int) -> _T:
+    def call(self, function: Callable[[int], T], index: int) -> T:
         """Return ``function(index)``; a repeated call does not advance the generators it reuses."""
         if self._generators is None:
             self._generators = _select(find_reachable(function))

@@ -34,7 +34,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dectool._user_code._code import list_codes
-from dectool._user_code._summaries import summarize_setting
+from dectool._user_code._summaries import MAX_ITEMS, summarize_setting
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import read_members
 from dectool._utils._unpickling import unmarshal_code, unpickle
@@ -43,8 +43,6 @@ QualifiedName = tuple[str, ...]
 """A qualified name: the module, then a variable, or a class and its attribute."""
 
 _PLAIN = {type(None), bool, int, float, complex, str, bytes}
-_MAX_ITEMS = 1000
-"""Maximum number of items in a setting; larger objects are treated as data."""
 
 _PURE = (
     ast.Constant, ast.UnaryOp, ast.BinOp, ast.Tuple, ast.List, ast.Set, ast.Dict, ast.Name,
@@ -306,9 +304,9 @@ def _canonicalize(value: Any, budget: list[int] | None = None) -> Any:
     ``budget`` is a one-element list, shared by the recursive calls, with the number of items left.
 
     Raises:
-        TypeError: The value is not plain data, or larger than :data:`_MAX_ITEMS`.
+        TypeError: The value is not plain data, or larger than :data:`MAX_ITEMS`.
     """
-    budget = budget or [_MAX_ITEMS]
+    budget = budget or [MAX_ITEMS]
     budget[0] -= 1
     if budget[0] < 0:
         raise TypeError
@@ -316,7 +314,7 @@ def _canonicalize(value: Any, budget: list[int] | None = None) -> Any:
         return value
     if type(value) in (tuple, list):
         return [type(value).__name__, *(_canonicalize(each, budget) for each in value)]
-    if type(value) is np.ndarray and value.size <= _MAX_ITEMS:
+    if type(value) is np.ndarray and value.size <= MAX_ITEMS:
         return [value.dtype.str, _canonicalize(value.tolist(), budget)]
     if type(value) in (set, frozenset):
         return sorted(repr(_canonicalize(each, budget)) for each in value)

@@ -17,7 +17,8 @@ from typing import Any
 
 import numpy as np
 
-_MAX_ITEMS = 1000
+MAX_ITEMS = 1000
+"""Maximum number of items in a setting; larger objects are treated as data."""
 _SCALARS = (type(None), numbers.Number, str, bytes, range, PurePath, enum.Enum, np.dtype, np.bool_)
 
 
@@ -34,7 +35,7 @@ def summarize_setting(value: Any, modules: Container[str] = ()) -> str:
     """
     if type(value) in (int, str) and value in (os.getpid(), socket.gethostname()):
         return ""
-    return _summary(value, modules, [_MAX_ITEMS], 0)
+    return _summary(value, modules, [MAX_ITEMS], 0)
 
 
 def _summary(value: Any, modules: Container[str], budget: list[int], depth: int) -> str:
@@ -50,11 +51,11 @@ def _summary(value: Any, modules: Container[str], budget: list[int], depth: int)
     kind = type(value)
     name = f"{kind.__module__}.{kind.__name__}"
     if issubclass(kind, _SCALARS) or name in ("torch.dtype", "torch.device"):
-        return repr(value)[:_MAX_ITEMS]
+        return repr(value)[:MAX_ITEMS]
     if issubclass(kind, (type, FunctionType)):
         return str(value.__qualname__)
     if name in ("numpy.ndarray", "torch.Tensor"):
-        is_small = math.prod(value.shape) <= _MAX_ITEMS
+        is_small = math.prod(value.shape) <= MAX_ITEMS
         return summarize(value.tolist()) if is_small else f"<array {tuple(value.shape)}>"
     if dataclasses.is_dataclass(kind):
         return summarize({f.name: getattr(value, f.name, None) for f in dataclasses.fields(kind)})

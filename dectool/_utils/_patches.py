@@ -57,7 +57,7 @@ class Patch(NamedTuple):
 
 
 _WRAPPERS = "`DistributedOptimizer` or `DistributedDataParallel`"
-_PLANNERS = "torch.distributed.checkpoint.default_planner"
+PLANNERS = "torch.distributed.checkpoint.default_planner"
 
 # -- importing dectool.optim -------------------------------------------------------------------
 
@@ -120,13 +120,13 @@ JOIN = Patch(
     "`DistributedDataParallel`",
 )
 SAVE_PLANNER = Patch(
-    (f"{_PLANNERS}.DefaultSavePlanner.create_global_plan",),
+    (f"{PLANNERS}.DefaultSavePlanner.create_global_plan",),
     "Takes all tensors of a wrapped model from rank 0. PyTorch assumes that replicas are equal, "
     "and would mix tensors of different ranks. Other checkpoints are planned as before.",
     f"{_WRAPPERS}, if the strategy lets replicas differ",
 )
 LOAD_PLANNER = Patch(
-    (f"{_PLANNERS}.DefaultLoadPlanner.set_up_planner",),
+    (f"{PLANNERS}.DefaultLoadPlanner.set_up_planner",),
     "Loads a strategy's state if the checkpoint has one. PyTorch loads only the keys that the "
     "receiving dict has, and fails if the checkpoint lacks one.",
     "`DistributedDataParallel`",

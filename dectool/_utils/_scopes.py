@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
-_T = TypeVar("_T")
+from dectool._utils._types import T
 
 
 @contextmanager
-def set_variable(variable: ContextVar[_T], value: _T) -> Iterator[None]:
+def set_variable(variable: ContextVar[T], value: T) -> Iterator[None]:
     """Give a context variable a value within the block."""
     token = variable.set(value)
     try:

@@ -1,8 +1,10 @@
-"""Types of NumPy arrays of any shape, for annotations."""
+"""Names for annotations: NumPy arrays of any shape, and a type variable."""
 
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
+
+T = TypeVar("T")
 
 Array = np.ndarray[Any, Any]
 Floats = np.ndarray[Any, np.dtype[np.float64]]

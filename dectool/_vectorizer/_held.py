@@ -11,7 +11,7 @@ import copy
 import operator
 from collections.abc import Callable
 from itertools import chain
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 import numpy as np
 
@@ -20,8 +20,7 @@ from dectool._user_code._code import assigned_in, globals_in, is_written
 from dectool._user_code._effects import find_data, is_stateless
 from dectool._user_code._undo import restore_items
 from dectool._user_code._walk import find_reachable, list_names
-
-_T = TypeVar("_T")
+from dectool._utils._types import T
 
 _ARRAYS, _ITEMS = 16, 200
 """The arrays, and the items of containers, for each rank, beyond which the guard costs too much."""
@@ -120,7 +119,7 @@ class HeldData:
             return None
         return Contents(self._arrays, self._containers)
 
-    def call(self, function: Callable[..., _T], *args: Any) -> _T:
+    def call(self, function: Callable[..., T], *args: Any) -> T:
         """Return the result of a function that leaves the data as it is.
 
         Raises:

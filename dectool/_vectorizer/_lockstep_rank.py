@@ -28,12 +28,11 @@ from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator._members import NON_BLOCKING, OPERATIONS, SAME_ON_ALL_RANKS
 from dectool.communicator._request import LazyRequest
 from dectool.problems import Oracle
-from dectool.problems._oracle import Batch
+from dectool.problems._oracle import COMPUTED, Batch
 
 _LARGEST_WEIGHTED = 1 << 14
 """Size of an array from which stacking those of all ranks costs more than the events of "sim"."""
 _NUMBERS = (int, float, np.float64)
-_COMPUTED = (np.dtype(np.float64), np.dtype(np.float32))
 
 
 @final
@@ -279,7 +278,7 @@ class RankOracle:
 
     def _evaluate(self, name: str, x: Any, given: Any = None, form: Any = ()) -> Any:
         """Call a method; ranks share the call if their further arguments have the same form."""
-        is_point = type(x) is np.ndarray and x.shape == self._shape and x.dtype in _COMPUTED
+        is_point = type(x) is np.ndarray and x.shape == self._shape and x.dtype in COMPUTED
         is_usual = is_point and form is not None
         answer = self._join((x, given), name, (x.dtype, form)) if is_usual else BY_ITSELF
         if answer is not BY_ITSELF:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
@@ -17,6 +17,7 @@ from dectool._batched._stops import TALLY, Cure, Mismatch, NotVectorized, Tally
 from dectool._batched._tables import Table
 from dectool._batched._values import Batched
 from dectool._user_code._walk import find_reachable
+from dectool._utils._types import T
 from dectool._vectorizer._budget import FEWEST_ROWS, Budget, Retries
 from dectool._vectorizer._by_rank import DataByRank, Scope
 from dectool._vectorizer._group_view import Services
@@ -32,8 +33,6 @@ from dectool._vectorizer._vectorize import (
 from dectool.algorithms import Algorithm
 from dectool.algorithms._states import _parts
 from dectool.communicator import Communicator
-
-_T = TypeVar("_T")
 
 _FEWEST_FOR_TABLES = 4
 """Rows below which a lookup for each rank is cheaper than one for all."""
@@ -71,7 +70,7 @@ class Plan(NamedTuple):
 
 
 def try_plans(
-    attempt: Callable[[Plan], _T],
+    attempt: Callable[[Plan], T],
     reached: list[Any],
     size: int,
     find_held: Callable[[], HeldData | None],
@@ -80,7 +79,7 @@ def try_plans(
     runs: int = 1,
     may_divide: bool = True,
     retries: Retries | None = None,
-) -> _T:
+) -> T:
     """Return the result of the first plan that succeeds.
 
     Args:

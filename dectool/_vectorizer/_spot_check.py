@@ -13,7 +13,7 @@ import copy
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 import numpy as np
 
@@ -24,6 +24,7 @@ from dectool._user_code._global_generators import GLOBAL, changed_since, global_
 from dectool._user_code._undo import prepare_undo
 from dectool._user_code._walk import find_reachable
 from dectool._utils._origin import is_vectorized
+from dectool._utils._types import T
 from dectool._vectorizer._one_row import list_parts
 from dectool._vectorizer._repeatable import count_changeable, hide_effects, is_constant, may_repeat
 from dectool._vectorizer._roles import Roles
@@ -31,8 +32,6 @@ from dectool._vectorizer._tape import LONGEST, Recording, Tape
 from dectool._vectorizer._vectorize import draws_outside
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
-
-_T = TypeVar("_T")
 
 FIRST_CALLS = 4
 """The calls, with ``init``, that are all checked."""
@@ -117,8 +116,8 @@ class SpotCheck:
         return False
 
     def check(
-        self, call: Callable[[], _T], algorithm_of: Callable[[int], Algorithm], k: int, name: str
-    ) -> _T:
+        self, call: Callable[[], T], algorithm_of: Callable[[int], Algorithm], k: int, name: str
+    ) -> T:
         """Return the result of a batched call, whose method must come from :meth:`record`.
 
         Args:

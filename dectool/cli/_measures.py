@@ -20,11 +20,11 @@ from dectool.topology import (
 )
 from dectool.topology.schedules._sampled_law import is_sampled
 from dectool.topology.spectra._quantities import rounds_within
+from dectool.topology.spectra._spectrum import DENSE
 
 Factor = Literal["exact", "bound", "sample"]
 
 ITEM = 8
-_DENSE = 500
 _LEAST_ROUNDS, _MOST_ROUNDS = 64, 4096
 _WORK = 2 * 10**8
 _SAMPLE = 512
@@ -143,7 +143,7 @@ def _measure_contraction(
         rho = _round_to_zero(first.rho)
         if first.is_normal:
             return rho, _count_rounds_at_rate(rho, accuracy), "exact"
-    if schedule.size > _DENSE:
+    if schedule.size > DENSE:
         return rho, _count_rounds_by_bisection(schedule, accuracy), "exact"
     return rho, _count_rounds_by_squaring(members, accuracy), "exact"
 

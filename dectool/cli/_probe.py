@@ -11,9 +11,9 @@ import numpy as np
 import typer
 
 from dectool._utils._text import duration, format_count
-from dectool.cli._survey import LEAST_WAIT, format_row
+from dectool.cli._survey import format_row
 from dectool.comparison import Comparison, _run
-from dectool.comparison.verdict._verdict import STAY
+from dectool.comparison.verdict._verdict import LEAST_WAIT, STAY
 from dectool.integrations.script._state import Trial
 
 if TYPE_CHECKING:

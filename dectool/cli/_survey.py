@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from dectool._io._atomic import write_text
 from dectool._utils._text import duration, format_size, listing
 from dectool.comparison import Comparison, _run
+from dectool.comparison.verdict._verdict import LEAST_WAIT
 from dectool.errors import ContractError
 from dectool.integrations.script import _source
 from dectool.integrations.script._state import Options
@@ -21,8 +22,6 @@ from dectool.integrations.script._state import Options
 if TYPE_CHECKING:
     from dectool.sim import NetworkModel
 
-LEAST_WAIT = 0.1
-"""Share of the time that DDP must wait for other strategies to be worth a trial."""
 
 _GPU_WORDS = re.compile(r"(?i)cuda|nccl|gpu|lightning|transformers|accelerate")
 _WIDTH = 100

@@ -5,17 +5,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, final
+from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, final
 
+from dectool._utils._types import T
 from dectool.communicator import _stop
 from dectool.communicator._exchanges import ExchangeLog
 
 if TYPE_CHECKING:
     from dectool.communicator.derivatives._scope import Scope
     from dectool.communicator.operations import Operations, Pending
-
-
-T = TypeVar("T")
 
 
 class Owner(Protocol):

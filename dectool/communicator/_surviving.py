@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from dectool._utils._text import listing
+from dectool._utils._types import T
 from dectool.communicator._request import Owner, Request
 from dectool.communicator.arrays._devices import are_on_device
 from dectool.communicator.arrays._packing import Borrowed, Buffer, Scratch, own
 from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import PeerLostError
-
-T = TypeVar("T")
 
 
 def start(

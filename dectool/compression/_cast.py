@@ -15,9 +15,10 @@ from dectool._kernels import (
 )
 from dectool._kernels._room import empty_message
 from dectool._utils._text import nearest
+from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
-from dectool.compression._formats import Array, tiles, unraw, working
+from dectool.compression._formats import tiles, unraw, working
 from dectool.errors import ArgumentError, MissingDependencyError
 
 # Bits of precision including the hidden one, smallest subnormal, and largest finite number.

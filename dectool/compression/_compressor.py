@@ -17,6 +17,7 @@ import numpy as np
 
 from dectool._device_arrays._placement import is_device_array
 from dectool._utils._origin import is_builtin
+from dectool._utils._types import Array
 from dectool.communicator.arrays._arrays import (
     Leaf,
     Phantom,
@@ -32,15 +33,7 @@ from dectool.communicator.arrays._devices import (
     resident_with,
 )
 from dectool.compression._draw import RandomSource
-from dectool.compression._formats import (
-    ITEMSIZE,
-    Array,
-    check_dtype,
-    narrow,
-    saturate,
-    widen,
-    working,
-)  # fmt: skip
+from dectool.compression._formats import ITEMSIZE, check_dtype, narrow, saturate, widen, working
 from dectool.errors import ArgumentTypeError, ContractError, UnsupportedOperation
 
 REGISTERED: dict[str, type[Any]] = {}

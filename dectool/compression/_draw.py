@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from dectool.compression._formats import TILE, Array, tiles
+from dectool._utils._types import Array
+from dectool.compression._formats import TILE, tiles
 from dectool.errors import ArgumentError, ContractError
 
 _TOGETHER = 1 << 22

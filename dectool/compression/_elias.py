@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from dectool.compression._formats import Array
+from dectool._utils._types import Array
 from dectool.compression._packing import place_size, read_places, write_places
 
 

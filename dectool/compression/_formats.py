@@ -14,10 +14,8 @@ from dectool._kernels import (
     float32_to_float16,
     tiles as tiles,
 )
+from dectool._utils._types import Array
 from dectool.errors import ArgumentTypeError
-
-Array = np.ndarray[Any, Any]
-"""A NumPy array of any dtype and shape."""
 
 ITEMSIZE = {"float16": 2, "bfloat16": 2, "float32": 4, "float64": 8}
 """Supported dtypes, and their element sizes [byte]."""

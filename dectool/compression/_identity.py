@@ -7,9 +7,10 @@ from typing import final
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
-from dectool.compression._formats import ITEMSIZE, Array, from_bytes, to_bytes
+from dectool.compression._formats import ITEMSIZE, from_bytes, to_bytes
 
 
 @final

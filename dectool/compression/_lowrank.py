@@ -9,10 +9,11 @@ from typing import Any, final
 import numpy as np
 
 from dectool._utils._checks import check_int
+from dectool._utils._types import Array
 from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
-from dectool.compression._formats import ITEMSIZE, LARGEST, Array, from_bytes, to_bytes
+from dectool.compression._formats import ITEMSIZE, LARGEST, from_bytes, to_bytes
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 

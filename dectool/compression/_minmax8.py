@@ -15,9 +15,10 @@ from dectool._kernels import (
     minmax8_steps,
 )
 from dectool._utils._checks import check_int
+from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
-from dectool.compression._formats import ITEMSIZE, Array, from_bytes
+from dectool.compression._formats import ITEMSIZE, from_bytes
 
 
 @final

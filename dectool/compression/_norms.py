@@ -9,7 +9,8 @@ import numpy as np
 
 from dectool._device_arrays._placement import is_device_array
 from dectool._kernels import row_sums
-from dectool.compression._formats import Array, tiles
+from dectool._utils._types import Array
+from dectool.compression._formats import tiles
 
 
 def mean_abs(x: Array) -> Array:

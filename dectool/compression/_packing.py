@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from dectool.compression._formats import Array, tiles, unraw
+from dectool._utils._types import Array
+from dectool.compression._formats import tiles, unraw
 
 
 def packed_size(count: int, bits: int) -> int:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, ClassVar, final
 
+from dectool._utils._types import Array
 from dectool.communicator.arrays._arrays import Leaf, Phantom
 from dectool.compression._compressor import Compressor, Payload
 from dectool.compression._draw import RandomSource
-from dectool.compression._formats import Array
 from dectool.errors import ArgumentTypeError
 
 

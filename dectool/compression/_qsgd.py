@@ -12,10 +12,11 @@ import numpy as np
 from dectool._kernels import dequantize_levels, quantize_levels
 from dectool._utils._checks import check_int
 from dectool._utils._text import nearest
+from dectool._utils._types import Array
 from dectool.compression import _elias, _norms
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
-from dectool.compression._formats import Array, raw, tiles, unraw, working
+from dectool.compression._formats import raw, tiles, unraw, working
 from dectool.compression._packing import (
     pack_into,
     packed_size,

@@ -9,9 +9,10 @@ from typing import Any, ClassVar, final
 import numpy as np
 
 from dectool._utils._checks import check_int, check_real, is_int
+from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor, not_a_sparsifier
 from dectool.compression._draw import RandomSource
-from dectool.compression._formats import ITEMSIZE, Array, from_bytes, to_bytes, working
+from dectool.compression._formats import ITEMSIZE, from_bytes, to_bytes, working
 from dectool.compression._packing import place_size, read_places
 from dectool.errors import ArgumentError, ArgumentTypeError
 

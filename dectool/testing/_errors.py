@@ -15,11 +15,10 @@ from dectool.errors import (
     DectoolError,
     UnsupportedOperation,
 )
+from dectool.testing._arrays import RING, N
 from dectool.testing._check import check
 from dectool.testing._runner import Runner
 
-N = 4
-RING = topology.ring(N)
 Call = Callable[[Any, Any], Any]
 
 

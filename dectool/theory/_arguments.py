@@ -11,13 +11,11 @@ import numpy as np
 
 from dectool._user_code._caches import check_caches
 from dectool._utils._text import nearest
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.algorithms._torch_algorithm import refuse_torch_algorithm
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
-
-Floats = np.ndarray[Any, np.dtype[np.float64]]
-Ints = np.ndarray[Any, np.dtype[np.int64]]
 
 
 def as_floats(name: str, value: Any) -> Floats:

@@ -17,12 +17,12 @@ from typing import Any, Literal, final
 import numpy as np
 
 from dectool._utils._text import make_printable
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.history import History
 from dectool.metrics import NEED_OPTIMUM
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check
 from dectool.theory._linearize import noise_of
 

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.algorithms import LEAD, CHOCOGossip, choco_gamma
 from dectool.compression import Compressor
 from dectool.history import History
-from dectool.theory._arguments import Floats
 from dectool.theory._bound import Assumption, Bound
 from dectool.theory._facts import Facts, first_of, steps_of
 

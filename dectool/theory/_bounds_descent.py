@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.errors import ArgumentError
 from dectool.history import History
-from dectool.theory._arguments import Floats
 from dectool.theory._bound import Bound
 from dectool.theory._facts import Facts, geometric_envelope, steps_of
 from dectool.theory._linearize import local_gradients

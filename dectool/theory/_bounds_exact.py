@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import numpy as np
 import scipy  # it loads its slow submodules at their first use
 
+from dectool._utils._types import Floats
 from dectool.algorithms import SSDA
 from dectool.history import History
-from dectool.theory._arguments import Floats
 from dectool.theory._bound import Assumption, Bound
 from dectool.theory._facts import Facts, steps_of
 from dectool.theory._linearize import local_gradients

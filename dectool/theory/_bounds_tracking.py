@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.algorithms import (
     Algorithm,
     DIGing,
     SemiATCGradientTracking,
 )
 from dectool.history import History
-from dectool.theory._arguments import Floats
 from dectool.theory._bound import Bound
 from dectool.theory._facts import Facts, steps_of
 from dectool.theory._linearize import local_gradients

@@ -18,8 +18,9 @@ from scipy.sparse import csgraph
 
 from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count
+from dectool._utils._types import Floats, Ints
 from dectool.errors import ArgumentError
-from dectool.theory._arguments import Floats, Ints, as_floats, check_seconds
+from dectool.theory._arguments import as_floats, check_seconds
 from dectool.theory._jump_chain import wait_edges
 from dectool.topology import Schedule, Topology, as_schedule
 

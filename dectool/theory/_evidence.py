@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Literal, final
 import numpy as np
 
 from dectool._utils._text import make_printable
+from dectool._utils._types import Floats
 from dectool.errors import ArgumentError
-from dectool.theory._arguments import Floats
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

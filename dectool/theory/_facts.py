@@ -10,11 +10,11 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.history import History
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats
 from dectool.theory._bound import Assumption, Bound, BoundSetting, Kind
 from dectool.topology import Schedule, Topology
 

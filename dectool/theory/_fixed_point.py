@@ -10,10 +10,10 @@ from typing import Any, final
 import numpy as np
 
 from dectool._user_code._caches import holds_caches
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats
 from dectool.theory._iteration import Iteration
 from dectool.theory._newton import find_affine_limit
 from dectool.theory._operator import Operator, matrix_fits

@@ -12,8 +12,8 @@ import math
 import numpy as np
 import scipy.linalg
 
+from dectool._utils._types import Floats
 from dectool.history import History
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check
 from dectool.theory._noise import NoisyMap
 from dectool.theory._predict import Prediction

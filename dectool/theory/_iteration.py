@@ -18,10 +18,10 @@ import numpy as np
 import scipy.linalg
 
 from dectool._user_code._caches import holds_caches
+from dectool._utils._types import Floats, Ints
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats, Ints
 from dectool.theory._operator import Operator, matrix_fits
 from dectool.theory._probe import ProbedMap, probe_algorithm
 from dectool.theory._setting import At, resolve_setting

@@ -9,8 +9,8 @@ from typing import final
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.errors import DectoolError
-from dectool.theory._arguments import Floats
 from dectool.theory._operator import Matrix, Operator, check_matrix_fits
 from dectool.theory._period_map import PeriodMap
 from dectool.theory._split import BasisChange

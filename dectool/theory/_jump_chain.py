@@ -12,8 +12,9 @@ from scipy.sparse import csgraph
 
 from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count
+from dectool._utils._types import Floats, Ints
 from dectool.errors import ArgumentError, TopologyError
-from dectool.theory._arguments import Floats, Ints, check_seconds
+from dectool.theory._arguments import check_seconds
 from dectool.topology import Schedule, Topology, as_schedule
 from dectool.topology._edges import Edges
 from dectool.topology.spectra._circulant import is_circulant

@@ -5,11 +5,12 @@ from __future__ import annotations
 import numpy as np
 
 from dectool._user_code._caches import holds_caches
+from dectool._utils._types import Floats
 from dectool.errors import ArgumentError
 from dectool.problems import Problem, Quadratic
 from dectool.problems._overrides import grads_of, hessians_of
 from dectool.problems.objectives._modified import Noisy, Penalized
-from dectool.theory._arguments import Floats, check_problem
+from dectool.theory._arguments import check_problem
 
 
 class WrongHessianError(ArgumentError):

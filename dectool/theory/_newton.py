@@ -16,7 +16,7 @@ import numpy as np
 import scipy  # it loads its slow submodules at their first use
 
 from dectool._display._progress import progress_bar, refresh_progress
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory._operator import Operator
 from dectool.topology.spectra._arnoldi import POWERS, VECTORS, count_vectors
 from dectool.topology.spectra._certainty import EPS

@@ -10,11 +10,12 @@ import scipy.linalg
 
 from dectool._runtime._run import run
 from dectool._user_code._caches import holds_caches
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats, as_floats
+from dectool.theory._arguments import as_floats
 from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import noise_of
 from dectool.theory._period_map import PeriodMap

@@ -14,8 +14,8 @@ from typing import final
 import numpy as np
 
 from dectool._utils._memory import ALWAYS_FITS, memory_limit
+from dectool._utils._types import Floats
 from dectool.problems._memory import check_memory
-from dectool.theory._arguments import Floats
 from dectool.theory._split import EIGENVALUE_SECONDS, BasisChange
 from dectool.topology.spectra._arnoldi import RateEstimate, estimate_rate
 

@@ -21,12 +21,13 @@ import numpy as np
 from dectool._runtime._run import run
 from dectool._utils._origin import is_builtin
 from dectool._utils._scopes import set_attribute
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm, State
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.problems._oracle import Batch, Oracle
-from dectool.theory._arguments import Floats, is_floats
+from dectool.theory._arguments import is_floats
 from dectool.theory._coin import Coin, create_step_error
 from dectool.theory._split import split_fields
 from dectool.theory._stepper import Stepper, flatten_state

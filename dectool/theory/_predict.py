@@ -11,11 +11,11 @@ import numpy as np
 
 from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.metrics import measure
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats
 from dectool.theory._fixed_point import FixedPoint, solve_fixed_point
 from dectool.theory._iteration import Iteration
 from dectool.theory._linearize import is_quadratic

@@ -21,12 +21,13 @@ import numpy as np
 from dectool._runtime._run import run
 from dectool._solve.arguments._start import starting_points
 from dectool._utils._origin import is_builtin
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError, DectoolError
 from dectool.problems import Problem, Quadratic
 from dectool.problems.objectives._absent import NoProblem
-from dectool.theory._arguments import Floats, check_algorithm, check_problem
+from dectool.theory._arguments import check_algorithm, check_problem
 from dectool.theory._linearize import WrongHessianError, as_quadratic, check_deterministic
 from dectool.theory._newton import find_affine_limit
 from dectool.theory._operator import Matrix, Operator, check_matrix_fits

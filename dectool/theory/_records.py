@@ -6,8 +6,8 @@ import math
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.history import History
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check
 from dectool.theory._linearize import curvature_at
 from dectool.theory._predict import Prediction

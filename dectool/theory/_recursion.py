@@ -9,10 +9,10 @@ from typing import Any, final
 import numpy as np
 
 from dectool._runtime._run import run
+from dectool._utils._types import Floats
 from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.problems import Oracle
-from dectool.theory._arguments import Floats
 from dectool.theory._predict import Prediction
 from dectool.theory._stepper import Stepper
 

@@ -17,9 +17,9 @@ from typing import NoReturn, final
 import numpy as np
 
 from dectool._display._progress import progress_bar, refresh_progress
+from dectool._utils._types import Floats
 from dectool.algorithms import State
 from dectool.errors import ArgumentError
-from dectool.theory._arguments import Floats
 from dectool.theory._jacobian import Jacobian, Neighborhood, evaluate
 from dectool.theory._newton import find_fixed_point
 from dectool.theory._operator import Operator, matrix_fits

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 import numpy as np
 import scipy  # it loads its slow submodules at their first use
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 
 _RESTARTS = 6
 

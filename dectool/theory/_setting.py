@@ -9,10 +9,11 @@ from typing import Any, final
 import numpy as np
 
 from dectool._solve.arguments._no_problem import stand_in
+from dectool._utils._types import Floats
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.history import History
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats, check_algorithm, check_problem
+from dectool.theory._arguments import check_algorithm, check_problem
 from dectool.topology import Schedule, Topology
 
 At = History | Mapping[str, Any] | None

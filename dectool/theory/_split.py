@@ -17,9 +17,9 @@ from typing import Any, final
 import numpy as np
 from scipy import sparse
 
+from dectool._utils._types import Floats, Ints
 from dectool._utils._warnings import warn
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats, Ints
 from dectool.topology import Schedule
 
 WHOLE = 256

@@ -6,7 +6,8 @@ import math
 from collections.abc import Sequence
 
 from dectool._utils._checks import check_count, check_float
-from dectool.theory._arguments import Floats, check_seconds
+from dectool._utils._types import Floats
+from dectool.theory._arguments import check_seconds
 from dectool.theory._order_statistics import expected_maximum
 
 

@@ -19,10 +19,11 @@ from dectool._solve.arguments._start import starting_points
 from dectool._user_code._caches import holds_caches
 from dectool._utils._checks import check_count, check_float
 from dectool._utils._origin import is_builtin
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm, AllReduceGD
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats, check_algorithm, check_problem, replace_fields
+from dectool.theory._arguments import check_algorithm, check_problem, replace_fields
 from dectool.theory._fixed_point import solve_fixed_point
 from dectool.theory._linearize import as_quadratic
 from dectool.theory._noise import (

@@ -13,11 +13,11 @@ import numpy as np
 
 from dectool._solve._solve import solve
 from dectool._solve.pilot._unnoticed import hide_effects
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.history import History
 from dectool.problems import Composite, Problem
 from dectool.problems.objectives._modified import Noisy
-from dectool.theory._arguments import Floats
 from dectool.topology import Schedule
 
 _BUDGET = 1.0

@@ -17,16 +17,11 @@ import numpy as np
 from dectool._display._html import display, panel, table_of
 from dectool._display._progress import search_progress
 from dectool._user_code._caches import holds_caches
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
-from dectool.theory._arguments import (
-    Floats,
-    check_algorithm,
-    check_fields,
-    check_problem,
-    describe_briefly,
-)
+from dectool.theory._arguments import check_algorithm, check_fields, check_problem, describe_briefly
 from dectool.theory._iteration import ComputeSpectrum, Iteration, iteration, search_rates
 from dectool.theory._linearize import as_quadratic, is_quadratic
 from dectool.theory._search import find_edge, minimize, scale_by

@@ -14,9 +14,10 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.problems import Problem
 from dectool.problems.objectives._absent import NoProblem
-from dectool.theory._arguments import Floats, is_floats
+from dectool.theory._arguments import is_floats
 
 _WELL_SCALED = 8
 """Largest |log2 L| that needs no units."""

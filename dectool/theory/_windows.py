@@ -18,8 +18,8 @@ from typing import final
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.algorithms import State
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check
 from dectool.theory._period_map import WARM
 from dectool.theory._predict import Prediction

@@ -10,13 +10,12 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._types import Ints
 from dectool.communicator.operations._rounds import Round
 from dectool.errors import UnsupportedOperation
+from dectool.sim.compute import Times
 from dectool.sim.network import AlphaBeta, NetworkModel
 from dectool.sim.stacked._rounds import RoundTraffic, traffic
-
-_Int = np.ndarray[Any, np.dtype[np.int64]]
-Times = np.ndarray[Any, np.dtype[np.float64]]
 
 _MOST_IN_TABLE = 512
 """Ranks up to which a row of a table for each turn costs less than a call of the network model."""
@@ -33,26 +32,26 @@ class MessageEdges:
     """
 
     def __init__(self, sources: Any, targets: Any) -> None:
-        self.sources: _Int = np.asarray(sources, np.int64)
-        self.targets: _Int = np.asarray(targets, np.int64)
-        self._out_degrees: _Int | None = None
+        self.sources: Ints = np.asarray(sources, np.int64)
+        self.targets: Ints = np.asarray(targets, np.int64)
+        self._out_degrees: Ints | None = None
 
     def __len__(self) -> int:
         return len(self.sources)
 
     @cached_property
-    def by_source(self) -> _Int:
+    def by_source(self) -> Ints:
         """Indices that sort the messages by sender, then receiver."""
         return np.lexsort((self.targets, self.sources))
 
-    def out_degrees(self, size: int) -> _Int:
+    def out_degrees(self, size: int) -> Ints:
         """Return the number of messages that each of ``size`` ranks sends."""
         if self._out_degrees is None:
             self._out_degrees = np.bincount(self.sources, minlength=size)
         return self._out_degrees
 
     @cached_property
-    def turns(self) -> _Int:
+    def turns(self) -> Ints:
         """The number of messages that the sender of each sends before it."""
         ordered = self.sources[self.by_source]
         turns = np.empty_like(ordered)
@@ -60,19 +59,19 @@ class MessageEdges:
         return turns
 
     @cached_property
-    def slots(self) -> list[_Int]:
+    def slots(self) -> list[Ints]:
         """Indices of each sender's first message, then of each sender's second, and so on."""
         order = np.lexsort((self.sources, self.turns))
         return np.split(order, np.bincount(self.turns).cumsum()[:-1]) if len(order) else []
 
     @cached_property
-    def last(self) -> tuple[_Int, _Int]:
+    def last(self) -> tuple[Ints, Ints]:
         """The senders, and the index of the last message of each."""
         senders, places = np.unique(self.sources[self.by_source[::-1]], return_index=True)
         return senders, self.by_source[::-1][places]
 
     @cached_property
-    def by_target(self) -> tuple[_Int, _Int, _Int]:
+    def by_target(self) -> tuple[Ints, Ints, Ints]:
         """Indices that sort by receiver, the start of each receiver's group, and the receivers."""
         order = np.argsort(self.targets, kind="stable")
         ordered = self.targets[order]
@@ -98,7 +97,7 @@ class Sent:
     """
 
     def __init__(self, size: int) -> None:
-        self._by_rank: _Int = np.zeros(size, np.int64)
+        self._by_rank: Ints = np.zeros(size, np.int64)
         self._edges: MessageEdges | None = None
         self._on_each = 0
         self._total: int | None = 0
@@ -120,7 +119,7 @@ class Sent:
         return self._total
 
     @property
-    def by_rank(self) -> _Int:
+    def by_rank(self) -> Ints:
         """Bytes that each rank has sent, shape (n,); may be changed in place."""
         self._settle()
         self._total = None
@@ -162,7 +161,7 @@ class Clocks:
         self.in_background = 0
         self._equal = True
         self._divisor = 1
-        self._totals: dict[Hashable, tuple[int, _Int]] = {}
+        self._totals: dict[Hashable, tuple[int, Ints]] = {}
 
     @contextmanager
     def _divide_sizes(self, divisor: int) -> Iterator[None]:

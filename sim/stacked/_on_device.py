@@ -14,10 +14,9 @@ import scipy.sparse as sp
 
 from dectool._device_arrays._placement import is_device_array
 from dectool._kernels import sparse_product
+from dectool._utils._types import Array
 from dectool.communicator.arrays._arrays import Buffer, Phantom
 from dectool.sim.stacked._done import repeat_for_ranks
-
-_Array = np.ndarray[Any, Any]
 
 _REDUCTIONS: dict[str, Any] = {
     "mean": np.mean,
@@ -38,7 +37,7 @@ def list_sizes(buffers: Sequence[Buffer]) -> list[Buffer]:
     return [Phantom(buffer.shape, buffer.itemsize) for buffer in buffers]
 
 
-def multiply(W: sp.csr_array, X: Any, dtype: str) -> _Array:
+def multiply(W: sp.csr_array, X: Any, dtype: str) -> Array:
     """Return W @ X where X is; ``dtype`` is the logical one of X, shape (k, elements)."""
     if not (is_device_array(X) and X.dtype.kind == "f" and X.size):
         return sparse_product(W, X, dtype)
@@ -55,7 +54,7 @@ def multiply(W: sp.csr_array, X: Any, dtype: str) -> _Array:
         mode="sum",
         per_sample_weights=device.tensor(W.data, wide),
     )
-    result: _Array = device.wrap(product).astype(X.dtype, copy=False)
+    result: Array = device.wrap(product).astype(X.dtype, copy=False)
     return result
 
 

@@ -8,10 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._utils._types import Ints
 from dectool.communicator.arrays._packing import Buffer
 from dectool.communicator.operations._rounds import FEW, MOST_RANKS, Round, Rounds, aligned_blocks
-
-_Int = np.ndarray[Any, np.dtype[np.int64]]
 
 
 class RoundSegment(NamedTuple):
@@ -23,8 +22,8 @@ class RoundSegment(NamedTuple):
         reduces: Whether receivers reduce into their segment instead of overwriting it.
     """
 
-    low: _Int
-    high: _Int
+    low: Ints
+    high: Ints
     reduces: bool
 
 
@@ -38,9 +37,9 @@ class RoundTraffic(NamedTuple):
         parts: What is sent of each buffer.
     """
 
-    senders: _Int
-    receivers: _Int
-    nbytes: _Int
+    senders: Ints
+    receivers: Ints
+    nbytes: Ints
     parts: tuple[RoundSegment, ...]
 
 

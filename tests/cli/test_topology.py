@@ -65,7 +65,7 @@ def test_rounds_of_schedules(name, accuracy):
 def test_many_ranks_are_measured_as_few(monkeypatch):
     schedules = SCHEDULES["one peer 12"], SCHEDULES["alternating"]
     expected = [measure(schedule, 1).rounds for schedule in schedules]
-    monkeypatch.setattr(_measures, "_DENSE", 4)
+    monkeypatch.setattr(_measures, "DENSE", 4)
     assert [measure(schedule, 1).rounds for schedule in schedules] == expected
     monkeypatch.setattr(_measures, "_MOST_ROUNDS", 64)
     beyond = measure(topology.alternating_ring(16), 1).rounds

@@ -15,10 +15,11 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from dectool._utils._types import T
 from dectool._utils._unpickling import unpickle_result
 from dectool.backends._jobs._failure import error_of, failure_of
 from dectool.backends._jobs._pack import dumps
@@ -30,7 +31,6 @@ from dectool.errors import BackendError
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-_T = TypeVar("_T")
 _GRACE = 5.0
 """Time that a failed task waits for the others to exit, before it aborts the job [s]."""
 _EXITED_EARLY = (
@@ -99,15 +99,15 @@ def settle(step: str, result: Any = None) -> Any:
     return unpickle_result(data, "communicator") if comm.rank else result
 
 
-def call_on_first(step: str, function: Callable[[], _T]) -> _T:
+def call_on_first(step: str, function: Callable[[], T]) -> T:
     """Call a function on rank 0 once all tasks have come, and :func:`settle` its result."""
     result = None
     if call_roll().rank == 0:
         try:
             result = function()
         except Exception as error:
-            return cast(_T, settle(step, error))
-    return cast(_T, settle(step, result))
+            return cast(T, settle(step, error))
+    return cast(T, settle(step, result))
 
 
 def _sign_off(timeout: float = math.inf) -> bool:

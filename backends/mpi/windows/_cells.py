@@ -24,7 +24,7 @@ from typing import Any, Protocol, final
 
 import numpy as np
 
-from dectool.backends.mpi.messages._wire import as_bytes
+from dectool.backends.mpi.messages._wire import ALIGNED, as_bytes
 from dectool.backends.mpi.windows._on_devices import DeviceValues
 from dectool.communicator.arrays._packing import Buffer
 from dectool.communicator.windows._cells import Cell
@@ -37,7 +37,6 @@ try:
 except ImportError:  # dectool was installed without a C compiler
     make_line = None
 
-ALIGNED = 64
 LARGE = 4096
 """Minimum size of a buffer that is written with the copy method chosen by `_writer.h` [byte].
 

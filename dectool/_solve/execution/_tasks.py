@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar, final
+from typing import TYPE_CHECKING, Any, final
 
 from dectool._runtime._arguments import check_timeout, checked_variables
 from dectool._solve._probes import differ, probe_graphs, probe_shards, project
 from dectool._solve.arguments._checkpoint import is_missing, read_resume
 from dectool._utils._tasks import may_be_task
 from dectool._utils._text import listing
-from dectool._utils._types import Array
+from dectool._utils._types import Array, T
 from dectool.communicator import Settings
 from dectool.errors import ArgumentError
 from dectool.problems.objectives._absent import NoProblem
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from dectool._solve.execution._program import Program
     from dectool.problems import Problem
 
-_T = TypeVar("_T")
 
 _CAUSES = {
     "topology": "a random graph or random weights may lack a seed",
@@ -65,7 +64,7 @@ class Tasks:
 
         return call_roll().allgather(value)
 
-    def call_on_first(self, function: Callable[[], _T]) -> _T:
+    def call_on_first(self, function: Callable[[], T]) -> T:
         """Call a function on rank 0; all tasks return its result, or raise its exception."""
         from dectool.backends.mpi.job._tasks import call_on_first
 

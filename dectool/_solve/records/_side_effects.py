@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 from dectool._user_code._changes import (
     Snapshot,
@@ -13,10 +13,9 @@ from dectool._user_code._changes import (
     take_problem_snapshot,
 )
 from dectool._user_code._uses import Uses
+from dectool._utils._types import T
 from dectool.problems import Problem
 from dectool.problems._overrides import overrides
-
-_T = TypeVar("_T")
 
 
 @final
@@ -42,7 +41,7 @@ class SideEffectCheck:
         self._is_active = is_active
         self.warning = ""
 
-    def watch(self, call: Callable[..., _T], evaluate: Callable[[], Any]) -> _T:
+    def watch(self, call: Callable[..., T], evaluate: Callable[[], Any]) -> T:
         """Return ``call(evaluate)``, which evaluates the problem for a record."""
         if not self._is_active:
             return call(evaluate)

@@ -18,11 +18,11 @@ import stat
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from typing import TypeVar, final
+from typing import final
 
+from dectool._utils._types import T
 from dectool.errors import DataError
 
-_T = TypeVar("_T")
 _logger = logging.getLogger("dectool.elastic")
 
 _SUFFIX = re.compile(r"\.earlier-\d{8}-\d{6}-\d{6}$")
@@ -212,7 +212,7 @@ class EarlierVersions:
             self._folders.add(folder)
             self._removable.update(_list_versions(folder))
 
-    def write_with_space(self, write: Callable[[], _T]) -> _T:
+    def write_with_space(self, write: Callable[[], T]) -> T:
         """Call a function; while it fails for lack of space, remove a version and repeat it."""
         tried: set[str] = set()
         while True:

@@ -8,11 +8,10 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._types import Array
 from dectool.communicator.arrays._arrays import BFLOAT16
 from dectool.communicator.arrays._packing import Buffer, Layout
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
-
-Array = np.ndarray[Any, Any]
 
 
 @final

@@ -5,15 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar, cast, final
+from typing import Any, cast, final
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from dectool._utils._types import T
 from dectool.communicator.compressed._coded import is_payload
 from dectool.errors import UnsupportedOperation
-
-_T = TypeVar("_T")
 
 _COMPRESSED: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
 """The value that each payload was made of, if that requires grad."""
@@ -74,7 +73,7 @@ class Scope:
             )
 
 
-def record(operation: Callable[..., _T], arguments: dict[str, Any]) -> _T:
+def record(operation: Callable[..., T], arguments: dict[str, Any]) -> T:
     """Return the result of a method of ``Communicator``, connected to autograd's graph.
 
     Args:
@@ -83,4 +82,4 @@ def record(operation: Callable[..., _T], arguments: dict[str, Any]) -> _T:
     """
     from dectool.communicator.derivatives import _record
 
-    return cast("_T", _record.record(operation, dict(arguments)))
+    return cast("T", _record.record(operation, dict(arguments)))

@@ -22,10 +22,11 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar, final
+from typing import Any, Generic, NamedTuple, final
 
 import numpy as np
 
+from dectool._utils._types import T
 from dectool.communicator.arrays._packing import Message
 from dectool.communicator.operations._by_messages import ByMessages
 from dectool.communicator.operations._membership import STEP, Lives, Membership, Reliable, Ticket
@@ -34,9 +35,7 @@ from dectool.communicator.operations._site import Training
 from dectool.communicator.operations._types import Channel, Pending
 from dectool.errors import MessageLostError, UnsupportedOperation
 
-_T = TypeVar("_T")
-
-Work = Callable[[Any, Sequence[int]], _T]
+Work = Callable[[Any, Sequence[int]], T]
 """Collectives on the operations of the members, given their ranks; it must be repeatable."""
 
 RETURNS = frozenset({"restart", "join"})
@@ -68,7 +67,7 @@ class Fallible(ByMessages, Membership):
         """Whether the program's collectives run among the survivors."""
         return self.missing != "error" and type(self.context[0]) is not Reliable
 
-    def among_survivors(self, name: str, work: Work[_T]) -> _T:
+    def among_survivors(self, name: str, work: Work[T]) -> T:
         """Return ``work(group, ranks)`` for the group of live ranks; all of them must call it."""
         return self.survivors.run(self, name, work)[0]
 
@@ -172,17 +171,17 @@ class Survivors:
 
     # -- collectives -----------------------------------------------------------------------------
 
-    def run(self, ops: Fallible, name: str, work: Work[_T]) -> tuple[_T, Sequence[int]]:
+    def run(self, ops: Fallible, name: str, work: Work[T]) -> tuple[T, Sequence[int]]:
         """Return the result of ``work`` among the survivors, and their ranks; all must call it."""
         return self._prepare(ops, name, work, background=False)(ops)
 
-    def start(self, ops: Fallible, name: str, work: Work[_T]) -> Pending:
+    def start(self, ops: Fallible, name: str, work: Work[T]) -> Pending:
         """Do :meth:`run` in the background."""
         return ops.background(self._prepare(ops, name, work, background=True))
 
     def _prepare(
-        self, ops: Fallible, name: str, work: Work[_T], *, background: bool
-    ) -> Callable[[Fallible], tuple[_T, Sequence[int]]]:
+        self, ops: Fallible, name: str, work: Work[T], *, background: bool
+    ) -> Callable[[Fallible], tuple[T, Sequence[int]]]:
         """Take the next number of a group, in the program's order; return what remains to do."""
         context, everyone = ops.context, range(ops.size)
         if type(context[0]) is Reliable:  # a group within an attempt, whose members are fixed
@@ -215,7 +214,7 @@ class Survivors:
 
 
 @final
-class _Collective(Generic[_T]):
+class _Collective(Generic[T]):
     """One collective of a group, from its first attempt to its commit."""
 
     def __init__(
@@ -224,7 +223,7 @@ class _Collective(Generic[_T]):
         context: Channel,
         name: str,
         number: int,
-        work: Work[_T],
+        work: Work[T],
         background: bool,
     ) -> None:
         self._group, self._context, self._name, self._number = group, context, name, number
@@ -233,11 +232,11 @@ class _Collective(Generic[_T]):
         group.latest, group.in_background = number, background
         self._error: MessageLostError | None = None
 
-    def run_with_all(self, ops: Fallible) -> tuple[_T, Sequence[int]]:
+    def run_with_all(self, ops: Fallible) -> tuple[T, Sequence[int]]:
         """Run it in a group that cannot shrink, and so needs no votes."""
         return self._run(ops, range(ops.size), Reliable())
 
-    def conclude(self, ops: Fallible) -> tuple[_T, Sequence[int]]:
+    def conclude(self, ops: Fallible) -> tuple[T, Sequence[int]]:
         """Attempt it until the members commit."""
         group, view = self._group, self._group.view
         outcome = self._attempt(ops, view, first=True)
@@ -280,8 +279,8 @@ class _Collective(Generic[_T]):
     def _list_joiners(self, ops: Fallible) -> dict[int, int]:
         return ops.roster(self._context, self._previous, self._number)
 
-    def _run(self, ops: Fallible, ranks: Sequence[int], tag: Reliable) -> tuple[_T, Sequence[int]]:
-        def work(members: Fallible, ranks: Sequence[int]) -> _T:
+    def _run(self, ops: Fallible, ranks: Sequence[int], tag: Reliable) -> tuple[T, Sequence[int]]:
+        def work(members: Fallible, ranks: Sequence[int]) -> T:
             if self._background:
                 return self._work(members, ranks)
             self._group.running = members, ranks
@@ -294,7 +293,7 @@ class _Collective(Generic[_T]):
 
     def _attempt(
         self, ops: Fallible, view: _View | None, *, first: bool
-    ) -> tuple[_T, Sequence[int]] | None:
+    ) -> tuple[T, Sequence[int]] | None:
         """Return the result in a view and its ranks, or ``None`` if there is none."""
         if view is None:
             return None
@@ -346,8 +345,8 @@ def _create_view(ops: Fallible, lives: Lives, name: Hashable, *, is_renewed: boo
 
 
 def _run_among(
-    ops: Fallible, ranks: Sequence[int], context: Channel, work: Work[_T]
-) -> tuple[_T, Sequence[int]]:
+    ops: Fallible, ranks: Sequence[int], context: Channel, work: Work[T]
+) -> tuple[T, Sequence[int]]:
     members = ops.subgroup(ranks, context)
     members.first = 0
     if len(ranks) == ops.size:

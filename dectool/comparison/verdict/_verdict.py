@@ -52,7 +52,7 @@ LEAST_ROUNDS = 100
 WORTH = 1.05
 """Speedup below which a change is not worth it."""
 
-_LEAST_WAIT = 0.1
+LEAST_WAIT = 0.1
 """Share of exposed communication below which no other strategy is worth a run."""
 
 _FACTORS = np.geomspace(1e-3, 1e3, 1201)
@@ -136,7 +136,7 @@ class Judge:
                 if self._about.get("command")
                 else "pass yours as network=",
             )
-        if not self._others and base.exposed < _LEAST_WAIT:
+        if not self._others and base.exposed < LEAST_WAIT:
             sentence = (
                 f"Do not switch from {name}: it waits for the network only {base.exposed:.0%} of "
                 "the time, so next to nothing can be gained."

@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
-from dectool._training._script_patches import PLANNERS, WORKER_STATE
+from dectool._training._script_patches import WORKER_STATE
 from dectool._training._torch_compat import is_planner_of_everything
+from dectool._utils._patches import PLANNERS
 from dectool.communicator import when_imported
 from dectool.errors import AdviceWarning
 from dectool.optim._engine import _dcp, _plain_optimizers as plain

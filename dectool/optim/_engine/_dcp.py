@@ -19,8 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from dectool._training._script_patches import PLANNERS
-from dectool._utils._patches import LOAD_PLANNER, SAVE_PLANNER
+from dectool._utils._patches import LOAD_PLANNER, PLANNERS, SAVE_PLANNER
 from dectool._utils._scopes import set_attribute
 from dectool.communicator import _ambient, when_imported
 from dectool.errors import UnsupportedOperation

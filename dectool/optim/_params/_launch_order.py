@@ -14,14 +14,13 @@ import itertools
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar, cast, final
+from typing import cast, final
 
 from dectool._training import _torch_compat
 from dectool._utils._torch_compat import graph_task_id
+from dectool._utils._types import T
 from dectool.communicator import Communicator
 from dectool.communicator.operations._group import GroupMember
-
-_T = TypeVar("_T")
 
 _watches: weakref.WeakValueDictionary[int, LaunchWatch] = weakref.WeakValueDictionary()
 """The watches of this process, the oldest first."""
@@ -65,7 +64,7 @@ class LaunchWatch:
         self._has_asked = True
         return self._is_alone
 
-    def launch(self, start: Callable[[], _T]) -> _T:
+    def launch(self, start: Callable[[], T]) -> T:
         """Return ``start()``, and count its NCCL calls as this replica's, not as foreign ones."""
         before = self._ops.count_launches()
         result = start()

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, NoReturn, TypeVar, cast, final
+from typing import Any, NoReturn, cast, final
 
 import torch
 from torch.nn.modules.module import register_module_forward_pre_hook
@@ -25,6 +25,7 @@ from dectool._io._lookup import exists
 from dectool._io._run_directory import UNSAVED
 from dectool._utils._processes import flush_files
 from dectool._utils._text import listing
+from dectool._utils._types import T
 from dectool.communicator import Communicator, _stop
 from dectool.communicator.operations._site import Site, Training
 from dectool.optim._checkpoint import _of_run, _storage
@@ -36,8 +37,6 @@ from dectool.optim._recovery._founding import Start, StartFinder
 from dectool.optim._recovery._identity import RunIdentity, RunSession
 from dectool.optim._recovery._progress import Progress
 from dectool.optim._recovery._run_state import RunState, logger
-
-_T = TypeVar("_T")
 
 
 @final
@@ -431,7 +430,7 @@ class Checkpointer:
         if manifest.saved_ranks:
             site.announce_checkpoint(record.id, part.step)
 
-    def _retry_if_full(self, write: Callable[[], _T], step: int) -> _T:
+    def _retry_if_full(self, write: Callable[[], T], step: int) -> T:
         """Call ``write``; on a full disk, delete the spare checkpoint and call it once more."""
         try:
             return write()

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
 from dectool._utils._text import listing
+from dectool._utils._types import T
 from dectool.algorithms._compressed import plain_compressor
 from dectool.compression import Compressor
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation
 
-_T = TypeVar("_T")
 _NEUTRAL = {
     "momentum": 0,
     "dampening": 0,
@@ -42,9 +42,9 @@ def as_compressor(who: str, value: Any, *, needed: bool = False) -> Compressor |
     return compressor
 
 
-def resolved(compressor: _T | str) -> _T:
+def resolved(compressor: T | str) -> T:
     """Narrow the type of a ``compressor`` field, whose name ``__post_init__`` has resolved."""
-    return cast("_T", compressor)
+    return cast("T", compressor)
 
 
 def check_options(

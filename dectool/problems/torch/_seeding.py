@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 import torch
 
 from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._global_generators import changed_since, global_states, seed_globals
 from dectool._user_code._walk import find_reachable
-
-_T = TypeVar("_T")
+from dectool._utils._types import T
 
 
 @final
@@ -41,7 +40,7 @@ class Seeder:
             self._own.turn(seed)
             yield
 
-    def watch(self, function: Callable[[], _T]) -> tuple[_T, bool]:
+    def watch(self, function: Callable[[], T]) -> tuple[T, bool]:
         """Return the result of a function, and whether it has drawn random numbers."""
         with self.seed(0):
             shared, own = global_states(), self._own.read()

@@ -11,9 +11,9 @@ import numpy as np
 
 from dectool._kernels._casts import narrow, widen
 from dectool._utils._scopes import set_attribute
+from dectool._utils._types import Bytes
 from dectool.backends.devices._device import (
     TRANSFER,
-    Bytes,
     DeviceCollective,
     DeviceConnection,
     MemoryRegion,

@@ -29,10 +29,10 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
+from dectool._utils._types import Bytes
 from dectool.backends.devices import _twins, _visibility
 from dectool.backends.devices._device import (
     HANDLE,
-    Bytes,
     Device,
     DeviceConnection,
     DeviceInfo,

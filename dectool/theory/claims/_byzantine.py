@@ -13,11 +13,11 @@ import numpy as np
 
 from dectool._runtime._run import run
 from dectool._utils._checks import check_count, check_positive
+from dectool._utils._types import Floats
 from dectool.algorithms import ATC, Algorithm, ClippedGossipSGD
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.topology import complete
 

@@ -12,13 +12,13 @@ from scipy.sparse import linalg as sparse_linalg
 
 from dectool._runtime._run import run
 from dectool._utils._checks import check_count
+from dectool._utils._types import Floats
 from dectool.algorithms import CHOCOGossip, choco_gamma
 from dectool.communicator import Communicator
 from dectool.compression import Compressor, Identity, RandomK, TopK
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.problems import Averaging
 from dectool.problems._oracle import Oracle
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topology
 from dectool.theory.claims._trajectories import take_steps

@@ -12,6 +12,7 @@ import scipy.linalg
 from dectool._runtime._run import run
 from dectool._solve._solve import solve
 from dectool._utils._checks import check_count, check_positive
+from dectool._utils._types import Floats
 from dectool.algorithms import (
     ADPSGD,
     Algorithm,
@@ -22,7 +23,6 @@ from dectool.algorithms import (
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentTypeError, TopologyError
 from dectool.problems import Averaging, Problem, Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory.claims._given import check_three_ranks, resolve_topology
 from dectool.theory.claims._samples import check_mean, copies, rank_curve, squares

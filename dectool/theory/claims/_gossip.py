@@ -9,10 +9,10 @@ from scipy.special import eval_chebyt, eval_chebyu
 
 from dectool._solve._solve import solve
 from dectool._utils._checks import check_count
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm, ChebyshevGossip, Gossip, ShiftRegisterGossip
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory.claims._given import resolve_topology
 from dectool.theory.claims._trajectories import iterates

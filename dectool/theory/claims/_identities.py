@@ -8,10 +8,10 @@ import numpy as np
 
 from dectool import algorithms
 from dectool._utils._checks import check_count, check_positive
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import TopologyError
 from dectool.problems import Problem
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._linearize import local_gradients
 from dectool.theory.claims._given import resolve_problem, resolve_topology

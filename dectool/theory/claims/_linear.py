@@ -10,9 +10,9 @@ import numpy as np
 import scipy.linalg
 
 from dectool._solve._solve import solve
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.topology import Topology

@@ -11,11 +11,11 @@ import numpy as np
 from dectool import algorithms
 from dectool._runtime._run import run
 from dectool._utils._checks import check_count, check_positive
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._noise import steady_state
 from dectool.theory.claims._given import resolve_topologies, resolve_topology

@@ -12,10 +12,10 @@ import scipy  # it loads its slow submodules at their first use
 
 from dectool._solve._solve import solve
 from dectool._utils._checks import check_positive
+from dectool._utils._types import Floats
 from dectool.algorithms import MSDA, OPAPC, SSDA, Algorithm
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import resolve_topologies
 from dectool.topology import Topology, ring

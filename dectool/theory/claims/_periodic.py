@@ -8,10 +8,10 @@ import numpy as np
 
 from dectool._solve._solve import solve
 from dectool._utils._checks import check_count, check_positive
+from dectool._utils._types import Floats
 from dectool.algorithms import ATC, Algorithm, GossipPGA, LocalSGD
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology

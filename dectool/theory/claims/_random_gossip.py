@@ -8,8 +8,8 @@ import math
 import numpy as np
 
 from dectool._utils._checks import check_count, check_float
+from dectool._utils._types import Floats
 from dectool.errors import TopologyError
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory.claims._given import check_three_ranks, resolve_topology
 from dectool.theory.claims._samples import check_mean, run_gossip, running_mean, squares

@@ -7,7 +7,7 @@ import math
 import numpy as np
 from scipy import sparse
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory._evidence import Check, Curve
 from dectool.topology import Schedule, Topology, from_matrix
 

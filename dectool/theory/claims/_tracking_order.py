@@ -9,10 +9,10 @@ import numpy as np
 import scipy  # it loads its slow submodules at their first use
 
 from dectool._utils._checks import check_float
+from dectool._utils._types import Floats
 from dectool.algorithms import ATCGradientTracking
 from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_contracting

@@ -10,11 +10,11 @@ import numpy as np
 
 from dectool._runtime._run import run
 from dectool._solve._solve import solve
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm, Gossip, State
 from dectool.communicator import Communicator
 from dectool.problems import Averaging, Problem
 from dectool.problems._oracle import Oracle
-from dectool.theory._arguments import Floats
 from dectool.topology import Schedule, Topology
 
 

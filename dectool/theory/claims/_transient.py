@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 
 from dectool._utils._checks import check_float
+from dectool._utils._types import Floats
 from dectool.algorithms import DGD, Algorithm, ExactDiffusion
 from dectool.errors import ArgumentError
 from dectool.problems import Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._transient import transient_time
 from dectool.theory.claims._given import resolve_contracting

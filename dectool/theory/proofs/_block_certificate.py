@@ -19,7 +19,7 @@ from typing import Literal, NamedTuple, final
 import numpy as np
 import scipy.linalg
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._blocks import Block, find_kernel, find_span
 from dectool.theory.proofs._certificate import _ROUNDING, _is_negative
 from dectool.theory.proofs._orbit import Orbit

@@ -17,7 +17,7 @@ import numpy as np
 import scipy.sparse.linalg
 
 from dectool._display._progress import refresh_progress
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._blocks import Block, build_block, find_kernel, find_span, fits
 from dectool.theory.proofs._operators import Operator
 from dectool.theory.proofs._phases import Phases

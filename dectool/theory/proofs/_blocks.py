@@ -15,7 +15,7 @@ import numpy as np
 import scipy.linalg
 
 from dectool._utils._grouping import group_by
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._phases import Phase, Phases
 from dectool.theory.proofs._symbols import Refusal
 

@@ -61,7 +61,7 @@ from typing import Any, NamedTuple, final
 import numpy as np
 import scipy.linalg
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._mixing import Mixing
 from dectool.theory.proofs._system import LinearSystem

@@ -10,7 +10,7 @@ import numpy as np
 from scipy import sparse
 
 from dectool._utils._optional import require
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._certificate import (
     Channel,
     Unknowns,

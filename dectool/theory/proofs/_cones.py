@@ -8,7 +8,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._utils._grouping import group_by
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._block_certificate import Inequality, Key, Unknown
 from dectool.theory.proofs._interior import Cones, maximize
 

@@ -10,10 +10,10 @@ from contextlib import suppress
 import numpy as np
 
 from dectool._solve.pilot._unnoticed import hide_effects
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import UnsupportedOperation
 from dectool.problems import Problem, Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory._linearize import local_gradients
 from dectool.theory._trial import remove_noise, run_trial
 from dectool.theory.proofs._mixing import MOST_DENSE

@@ -15,7 +15,7 @@ from typing import final
 import numpy as np
 import scipy.linalg
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._block_certificate import REMEMBERED, BlockCertificate, list_gradients
 from dectool.theory.proofs._certificate import Certificate
 from dectool.theory.proofs._exact_recursion import Data

@@ -23,9 +23,9 @@ import numpy as np
 
 from dectool._io._atomic import write_text
 from dectool._io._paths import expand_home
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import UnsupportedOperation
-from dectool.theory._arguments import Floats
 from dectool.theory.proofs import (
     _exact_algebra,
     _exact_check,

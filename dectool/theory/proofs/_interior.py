@@ -18,7 +18,7 @@ import scipy.sparse
 import scipy.sparse.linalg
 
 from dectool._display._progress import refresh_progress
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 
 _ITERATIONS = 50
 _STEP = 0.95

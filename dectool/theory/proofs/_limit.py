@@ -15,7 +15,7 @@ from typing import final
 import numpy as np
 import scipy.linalg
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
 from dectool.theory.proofs._system import LinearStep, LinearSystem, check_hidden_growth
 

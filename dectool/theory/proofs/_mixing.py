@@ -11,8 +11,8 @@ from typing import Any, final
 import numpy as np
 from scipy import sparse
 
+from dectool._utils._types import Floats
 from dectool.errors import TopologyError
-from dectool.theory._arguments import Floats
 from dectool.theory.proofs._symbols import Refusal
 from dectool.topology import Schedule, Topology, as_schedule
 from dectool.topology.spectra._spectrum import gershgorin

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy.linalg
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._blocks import ROUNDING, Block, BlockStep, find_kernel
 from dectool.theory.proofs._phases import Phase, Phases
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 import scipy.linalg
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._mixing import MOST_DENSE, Mixing, list_random_graphs
 from dectool.theory.proofs._operators import Operator, Outcome
 from dectool.theory.proofs._symbols import Refusal

@@ -10,7 +10,7 @@ from itertools import pairwise, starmap
 
 import numpy as np
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._system import LinearStep, LinearSystem
 
 

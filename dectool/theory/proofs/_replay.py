@@ -8,9 +8,9 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._utils._types import Floats
 from dectool.communicator._random import NO_RANK, generator
 from dectool.problems import Regularizer
-from dectool.theory._arguments import Floats
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing
 from dectool.theory.proofs._operators import Operator, Source
 from dectool.theory.proofs._system import Average, LinearStep, LinearSystem

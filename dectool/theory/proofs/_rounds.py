@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.polynomial import Chebyshev, Polynomial
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._mixing import Mixing
 from dectool.theory.proofs._system import LinearStep, LinearSystem
 

@@ -13,8 +13,8 @@ from typing import Any, Literal, final
 import numpy as np
 
 from dectool._display._progress import refresh_progress
+from dectool._utils._types import Floats
 from dectool.problems import Curvature, Problem
-from dectool.theory._arguments import Floats
 from dectool.theory._iteration import Iteration
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._mixing import EXACT_MEAN, Mixing

@@ -7,7 +7,7 @@ from functools import partial
 from typing import TypeVar, final
 
 from dectool._display._progress import refresh_progress
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._block_certificate import BlockCertificate, Key, Program
 from dectool.theory.proofs._certificate import Ansatz, Certificate, build_windows
 from dectool.theory.proofs._clarabel import MarginProgram

@@ -9,7 +9,7 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._mixing import Mixing
 from dectool.theory.proofs._operators import Call, Operator, Outcome, Stream
 from dectool.theory.proofs._symbols import Refusal

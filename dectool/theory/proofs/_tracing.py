@@ -23,11 +23,11 @@ from dectool._user_code._code import is_user_module
 from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._global_generators import global_states, set_global_states
 from dectool._utils._scopes import set_variable
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _like, _parts
 from dectool.errors import DectoolError
 from dectool.problems import L1, Composite, Quadratic
-from dectool.theory._arguments import Floats
 from dectool.theory.proofs._draws import check_distinct, check_outcomes, find_strides
 from dectool.theory.proofs._limit import remove_drift
 from dectool.theory.proofs._mixing import Mixing

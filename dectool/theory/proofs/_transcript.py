@@ -9,7 +9,7 @@ from typing import NamedTuple, final
 
 import numpy as np
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._exact_algebra import Row, combine
 from dectool.theory.proofs._fractions import find_fractions, spell, to_fraction
 from dectool.theory.proofs._system import LinearStep, LinearSystem

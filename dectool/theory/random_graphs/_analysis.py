@@ -14,12 +14,12 @@ from typing import Any, cast, final
 import numpy as np
 
 from dectool._runtime._run import run
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
 from dectool.problems._memory import check_memory
-from dectool.theory._arguments import Floats
 from dectool.theory._coin import OVER_SEEDS, Coin, NoSingleMatrixError, create_draw_error
 from dectool.theory._linearize import as_quadratic, is_quadratic
 from dectool.theory._period_map import WARM, PeriodMap

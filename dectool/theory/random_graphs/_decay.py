@@ -12,7 +12,7 @@ from typing import final
 
 import numpy as np
 
-from dectool.theory._arguments import Floats, Ints
+from dectool._utils._types import Floats, Ints
 from dectool.theory.random_graphs._moments import Operator, compose, multiply
 from dectool.theory.random_graphs._solvers import find_radius
 from dectool.theory.random_graphs._steps import Step

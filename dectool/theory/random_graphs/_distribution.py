@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import numpy as np
 
 from dectool._utils._origin import is_builtin
+from dectool._utils._types import T
 from dectool.algorithms import Algorithm
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -22,8 +22,6 @@ from dectool.theory.random_graphs._steps import NeedsSampleError
 from dectool.topology import Schedule, Topology, as_schedule
 from dectool.topology.schedules._links import find_links, open_links
 from dectool.topology.schedules._sample import Sample, draw_graphs, find_law, list_graphs
-
-_T = TypeVar("_T")
 
 _LISTED = 4096
 """Largest number of graphs that are listed exactly."""
@@ -39,9 +37,9 @@ def predict_on(
     algorithm: Algorithm,
     problem: Problem,
     topology: Topology | Schedule,
-    fixed: Callable[[Schedule], _T],
-    random: Callable[[RandomGraphs], _T],
-) -> _T:
+    fixed: Callable[[Schedule], T],
+    random: Callable[[RandomGraphs], T],
+) -> T:
     """Return a prediction, from ``random`` if the graphs or a coin are random, else from ``fixed``.
 
     Raises:
@@ -67,7 +65,7 @@ def predict_on(
         make = listed.graphs.__getitem__
         schedule = Schedule(make, size=schedule.size, period=1, name=schedule.name)
 
-    def predict(has_coin: bool) -> _T:
+    def predict(has_coin: bool) -> T:
         if schedule.period is not None and not has_coin:
             return fixed(schedule)
         if find_links(schedule) is not None:

@@ -15,7 +15,7 @@ from typing import final
 import numpy as np
 import scipy.linalg
 
-from dectool.theory._arguments import Floats, Ints
+from dectool._utils._types import Floats, Ints
 from dectool.theory.random_graphs._decay import Decay, restrict
 from dectool.theory.random_graphs._moments import Operator, compose, multiply
 from dectool.theory.random_graphs._solvers import apply_matrix_power, apply_power, solve_stationary

@@ -20,9 +20,9 @@ from typing import Any, final
 import numpy as np
 from scipy import sparse
 
+from dectool._utils._types import Floats
 from dectool.algorithms._states import map_leaves
 from dectool.communicator import Communicator
-from dectool.theory._arguments import Floats
 from dectool.topology import Topology
 
 Sparse = Any

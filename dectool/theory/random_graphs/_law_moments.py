@@ -22,7 +22,7 @@ from typing import NamedTuple, final
 import numpy as np
 from scipy import sparse
 
-from dectool.theory._arguments import Floats, Ints
+from dectool._utils._types import Floats, Ints
 from dectool.theory.random_graphs._exchanges import Sparse
 from dectool.theory.random_graphs._moments import Operator, RandomMap, compress
 from dectool.topology import Law, Topology

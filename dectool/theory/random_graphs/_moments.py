@@ -22,8 +22,8 @@ import numpy as np
 import scipy.linalg
 from scipy import sparse
 
+from dectool._utils._types import Floats, Ints
 from dectool.problems._memory import check_memory
-from dectool.theory._arguments import Floats, Ints
 from dectool.theory.random_graphs._exchanges import Sparse
 
 Operator = Callable[[Floats], Floats]

@@ -16,8 +16,8 @@ from typing import Any, final
 import numpy as np
 import scipy.sparse.linalg
 
+from dectool._utils._types import Floats
 from dectool.errors import ArgumentError
-from dectool.theory._arguments import Floats
 from dectool.theory.random_graphs._moments import REMEDY, Operator
 
 _BASIS = 64

@@ -18,11 +18,12 @@ from typing import final
 import numpy as np
 from scipy import sparse
 
+from dectool._utils._types import Floats, Ints
 from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, DectoolError
 from dectool.problems._memory import check_memory
-from dectool.theory._arguments import Floats, Ints, is_floats
+from dectool.theory._arguments import is_floats
 from dectool.theory._period_map import LATER, WARM, ChangingError, PeriodMap, is_close, is_same
 from dectool.theory._split import BasisChange, split_fields, visit
 from dectool.theory._units import find_gradient_unit, find_units, spread_units

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import numpy as np
 import scipy.linalg
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.random_graphs._moments import RandomMap, multiply
 from dectool.topology.spectra._conserved import CONSERVED, count_near_zero
 

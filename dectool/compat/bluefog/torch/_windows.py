@@ -9,12 +9,13 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from dectool._utils._types import T
 from dectool.communicator import Message, Request
 from dectool.communicator.arrays._devices import SUMMED, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, unpack
@@ -22,8 +23,6 @@ from dectool.compat.bluefog.torch._basics import timeline_context
 from dectool.compat.bluefog.torch._collectives import poll, synchronize
 from dectool.compat.bluefog.torch._session import PendingHandle as _Pending, current as _current
 from dectool.errors import ArgumentError, ArgumentTypeError
-
-_T = TypeVar("_T")
 
 
 class _View(NamedTuple):
@@ -147,7 +146,7 @@ def _window(name: str) -> _Window:
     return windows[name]
 
 
-def _perform(name: str, activity: str, mutexes: Any, operation: Callable[[_Window], _T]) -> _T:
+def _perform(name: str, activity: str, mutexes: Any, operation: Callable[[_Window], T]) -> T:
     """Hold a window's mutexes, if any, record the activity, and raise ``ValueError`` for types."""
     window = _window(name)
     try:

@@ -7,7 +7,7 @@ of the script's collectives. Once it has rejoined, it receives those results lik
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 import numpy as np
 from torch import Tensor
@@ -18,15 +18,14 @@ from dectool._training.replay._collectives import (
     ScriptCall,
     warn_of_missing_values,
 )
+from dectool._utils._types import T
 from dectool.communicator import Communicator, Request, _surviving
 from dectool.communicator.operations._membership import Reliable
 from dectool.communicator.operations._survivors import RETURNS, Fallible
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import THROUGH, calling_line, innermost_line, read_marker
 
-_T = TypeVar("_T")
-
-Work = Callable[[Communicator, Sequence[int], Sequence[int]], _T]
+Work = Callable[[Communicator, Sequence[int], Sequence[int]], T]
 """A repeatable collective, from the survivors, their ranks in the group, and the givers."""
 
 _COMBINING = ("allreduce", "reduce", "allgather", "all_gather", "gather", "alltoall", "all_to_all")
@@ -66,7 +65,7 @@ def can_rejoin(comm: Communicator) -> bool:
     return ops.can_shrink and not ops.hazards.isdisjoint(RETURNS)
 
 
-def with_givers(comm: Communicator, work: Work[_T]) -> Callable[[Communicator, Sequence[int]], _T]:
+def with_givers(comm: Communicator, work: Work[T]) -> Callable[[Communicator, Sequence[int]], T]:
     """Wrap a collective so that it is told which ranks' inputs count (the *givers*).
 
     The result takes ``members``, a communicator of the surviving ranks, and ``ranks``, their ranks
@@ -78,7 +77,7 @@ def with_givers(comm: Communicator, work: Work[_T]) -> Callable[[Communicator, S
         return lambda members, ranks: work(members, ranks, ranks)
     is_dry = np.array([cast(Fallible, comm._operations).training.holds_dry_values], np.uint8)
 
-    def run(members: Communicator, ranks: Sequence[int]) -> _T:
+    def run(members: Communicator, ranks: Sequence[int]) -> T:
         # No rank can have rejoined while the group has its first membership. All members see the
         # same membership, so they agree on whether to exchange the flags.
         if not cast(Reliable, members._operations.context[0]).is_renewed:
@@ -92,8 +91,8 @@ def with_givers(comm: Communicator, work: Work[_T]) -> Callable[[Communicator, S
 
 
 def start_among_survivors(
-    comm: Communicator, work: Callable[..., _T], inputs: Sequence[Tensor]
-) -> Request[_T]:
+    comm: Communicator, work: Callable[..., T], inputs: Sequence[Tensor]
+) -> Request[T]:
     """Start the collective ``work(members, ranks, givers, *inputs)`` on the ranks that are alive.
 
     ``members`` is their communicator, ``ranks`` their ranks in ``comm``, and ``givers`` those whose
@@ -106,7 +105,7 @@ def start_among_survivors(
         comm, lambda members, ranks, givers: (work(members, ranks, givers, *copies), givers)
     )
 
-    def finish(outcome: tuple[_T, Sequence[int]]) -> _T:
+    def finish(outcome: tuple[T, Sequence[int]]) -> T:
         result, givers = outcome
         comm._members = tuple(givers)
         return result

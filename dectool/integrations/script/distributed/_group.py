@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast, final
+from typing import Any, cast, final
 
 import torch
 import torch.distributed as dist
@@ -22,6 +22,7 @@ from dectool._training._torch_compat import (
     in_backward_node,
     in_ddp_optimizer_hook,
 )
+from dectool._utils._types import T
 from dectool.communicator import Communicator, Request, _stop
 from dectool.errors import ArgumentError, PeerLostError
 from dectool.integrations.script import _state
@@ -47,7 +48,6 @@ from dectool.integrations.script.distributed._work import (
 
 NAME = "dectool"
 
-_T = TypeVar("_T")
 _Tensors = Sequence[Tensor]
 _Lists = Sequence[_Tensors]
 _Ranks = Sequence[int]
@@ -164,11 +164,11 @@ class ScriptProcessGroup(dist.ProcessGroup):
         """Describe the backend; from PyTorch 2.14 on, ``batch_isend_irecv`` asks every group."""
         return SimpleNamespace(supports_coalescing=False, supports_splitting=False)
 
-    def _start(self, work: Callable[..., _T], *inputs: Tensor) -> Request[_T]:
+    def _start(self, work: Callable[..., T], *inputs: Tensor) -> Request[T]:
         """Start ``work(members, ranks, givers, *inputs)``; see :func:`start_among_survivors`."""
         return _dry_calls.start_among_survivors(self.comm, work, inputs)
 
-    def run_among_survivors(self, name: str, work: _dry_calls.Work[_T]) -> _T:
+    def run_among_survivors(self, name: str, work: _dry_calls.Work[T]) -> T:
         """Run a blocking collective on the ranks that are alive; count and time it under ``name``.
 
         Returns ``work(members, ranks, givers)``: ``members`` is the communicator of the survivors,
@@ -183,7 +183,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
         _dry_calls.check_not_alone(self.comm, *site)
         with count_time(site):
             run = _dry_calls.with_givers(self.comm, work)
-            return cast(_T, self.comm._among_survivors(name, run))
+            return cast(T, self.comm._among_survivors(name, run))
 
     def _start_reduction(self, x: Tensor, op: str, *, scatter: bool) -> Request[Tensor]:
         """Start an all-reduce of ``x``, or with ``scatter`` a reduce-scatter of its rows.

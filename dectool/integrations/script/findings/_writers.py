@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from dectool._training._script_patches import MODEL_WRITERS, PLANNERS
+from dectool._training._script_patches import MODEL_WRITERS
 from dectool._training.replay._file_routes import locate
+from dectool._utils._patches import PLANNERS
 from dectool._utils._unpickling import unpickle_tensors
 from dectool.communicator import _ambient, when_imported
 from dectool.errors import UnsupportedOperation

@@ -9,7 +9,7 @@ from fractions import Fraction
 
 import numpy as np
 
-from dectool.theory._arguments import Floats
+from dectool._utils._types import Floats
 from dectool.theory.proofs._blocks import find_bases, find_kernel
 from dectool.theory.proofs._drafts import name_compressor
 from dectool.theory.proofs._exact_recursion import Data

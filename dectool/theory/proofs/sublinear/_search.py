@@ -14,8 +14,8 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._display._progress import refresh_progress
+from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm
-from dectool.theory._arguments import Floats
 from dectool.theory.proofs._block_certificate import (
     Inequality,
     Key,
