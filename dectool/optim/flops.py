@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, NamedTuple, final
 
 import torch
@@ -63,14 +64,6 @@ class Profile(NamedTuple):
     peaks: Mapping[str, int] = {}
 
 
-class _ModelInputs(NamedTuple):
-    """The arguments of a model, and the values of those that are integers on the meta device."""
-
-    args: Any
-    kwargs: Any
-    values: MetaValues
-
-
 def count_flops(model: torch.nn.Module, *inputs: Any, **keyword_inputs: Any) -> Work:
     """Count the FLOPs of one forward and one backward pass.
 
@@ -105,7 +98,9 @@ def count_flops(model: torch.nn.Module, *inputs: Any, **keyword_inputs: Any) -> 
     """
     batch = (inputs, keyword_inputs)
 
-    def count(plain: torch.nn.Module, tensors: dict[str, torch.Tensor], batch: Any) -> Work:
+    def count(
+        plain: torch.nn.Module, tensors: dict[str, torch.Tensor], run: Callable[..., int]
+    ) -> Work:
         """Count on the uncompiled model ``plain``, with ``tensors`` for its weights."""
         flops_at_gradient: dict[str, float] = {}
         # PyTorch does not count its fused attention kernel for CPUs.
@@ -113,9 +108,7 @@ def count_flops(model: torch.nn.Module, *inputs: Any, **keyword_inputs: Any) -> 
         counter = FlopCounterMode(display=False, custom_mapping=extra_formulas)
         with counter, sdpa_kernel(SDPBackend.MATH):
             total = counter.get_total_flops
-            forward = _run(
-                plain, tensors, batch, total, lambda name: flops_at_gradient.update({name: total()})
-            )
+            forward = run(total, lambda name: flops_at_gradient.update({name: total()}))
         # The model is compiled, so all its gradients appear at once, near the end of the pass.
         if plain is not model:
             flops_at_gradient = dict.fromkeys(
@@ -163,7 +156,9 @@ def _profile(
         ArgumentError: The model has no loss to which ``fused_loss`` applies.
     """
 
-    def record(plain: torch.nn.Module, tensors: dict[str, torch.Tensor], batch: Any) -> Profile:
+    def record(
+        plain: torch.nn.Module, tensors: dict[str, torch.Tensor], run: Callable[..., int]
+    ) -> Profile:
         """Profile the uncompiled model ``plain``, with ``tensors`` for its weights."""
         operators: list[Operator] = []
         fuses = compile or plain is not model
@@ -192,7 +187,7 @@ def _profile(
             meter.half = half
         loss = FusedLoss(fused_loss, operators, memory) if fused_loss else None
         with meter, rules, loss or nullcontext():
-            forward = _run(plain, tensors, batch, lambda: len(operators), note)
+            forward = run(lambda: len(operators), note)
         if loss and not loss.is_used:
             raise ArgumentError(
                 f"fused_loss={fused_loss!r} applies to the cross_entropy of a linear layer's "
@@ -210,7 +205,9 @@ def _profile(
 def _with_substitutes(
     measure: Callable[..., Any], model: torch.nn.Module, batch: Any, dtype: Any = None
 ) -> Any:
-    """Return ``measure(uncompiled model, tensors by name, inputs)``, without changing the model.
+    """Return ``measure(uncompiled model, tensors by name, run)``, without changing the model.
+
+    ``run(progress, ready)`` is :func:`_run` for that model, those tensors and the batch.
 
     Parameters, buffers and inputs are replaced by meta tensors, which need no computation. If the
     model fails on those, as it does if it reads values, it runs again on real copies.
@@ -238,8 +235,8 @@ def _with_substitutes(
             key: typed(tensor).requires_grad_(tensor.requires_grad)
             for key, tensor in tensors.items()
         }
-        args, kwargs = map_tensors(known, batch)
-        return measure(plain, substitutes, _ModelInputs(args, kwargs, values))
+        inputs = map_tensors(known, batch)
+        return measure(plain, substitutes, partial(_run, plain, substitutes, inputs, values))
 
     with torch.enable_grad(), _rng.preserve():
         try:
@@ -257,7 +254,8 @@ def _with_substitutes(
 def _run(
     model: torch.nn.Module,
     tensors: dict[str, torch.Tensor],
-    batch: _ModelInputs,
+    batch: tuple[Any, Any],
+    values: MetaValues,
     progress: Callable[[], int],
     ready: Callable[[str], None],
 ) -> int:
@@ -273,9 +271,9 @@ def _run(
     passes = _ForwardBackward(model, progress)
     named = {f"model.{name}": tensor for name, tensor in tensors.items()}
     # Within this block, the model can read the values of integer inputs on the meta device.
-    with batch.values:
-        # batch[:2] is the positional and the keyword arguments of the model.
-        forward: int = torch.func.functional_call(passes, named, batch[:2])
+    with values:
+        # The batch is the positional and the keyword arguments of the model.
+        forward: int = torch.func.functional_call(passes, named, batch)
     return forward
 
 

@@ -29,11 +29,11 @@ def train(comm, algorithm, steps=STEPS):
     sgd = torch.optim.SGD([x], lr=1.0)
     optimizer = optim.DistributedOptimizer(sgd, comm, algorithm, check=False)
     dialogue = optimizer._state.dialogue
-    while dialogue._step < steps:
+    while dialogue.step < steps:
         optimizer.zero_grad()
         (a * (x - c) ** 2 / 2).sum().backward()
         optimizer.step()
-    return np.array(dialogue._state.x), comm.now()
+    return np.array(dialogue.state.x), comm.now()
 
 
 # Ranks that go on at their own pace begin a further step, which slower ones see; in step they are

@@ -29,9 +29,13 @@ _FILLS = ("zeros", "ones", "full", "rand", "new_", "fill_", "zero_", "copy_", "b
 _LOOKUPS = {"embedding", "index", "index_select", "gather", "take", "nll_loss_forward"}
 """Operators that read only as much of their first argument as they return."""
 
-_SECOND_PASS = {"native_batch_norm": 1, "native_group_norm": 1}
-_SECOND_PASS |= {"native_batch_norm_backward": 2, "native_group_norm_backward": 2}
-_SECOND_PASS |= {"native_layer_norm_backward": 2}
+_SECOND_PASS = {
+    "native_batch_norm": 1,
+    "native_group_norm": 1,
+    "native_batch_norm_backward": 2,
+    "native_group_norm_backward": 2,
+    "native_layer_norm_backward": 2,
+}
 """Operators that reduce before they apply, by the number of arguments that they read twice."""
 
 _STORED = re.compile("empty|log_softmax|nll_loss")

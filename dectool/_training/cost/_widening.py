@@ -14,8 +14,16 @@ import torch
 from dectool._training._torch_compat import has_native_products
 
 _ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
-_OPERATORS = {"mm", "addmm", "bmm", "baddbmm", "convolution", "convolution_backward"}
-_OPERATORS |= {_ATTENTION, f"{_ATTENTION}_backward"}
+_OPERATORS = {
+    "mm",
+    "addmm",
+    "bmm",
+    "baddbmm",
+    "convolution",
+    "convolution_backward",
+    _ATTENTION,
+    f"{_ATTENTION}_backward",
+}
 
 
 @functools.cache

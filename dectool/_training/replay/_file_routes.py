@@ -304,12 +304,6 @@ def _link(
     return call(src, view.place(path), *args, **named)
 
 
-def _edit(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
-    if (path := files.claim(file, follow=True)) is not None and files.view is not None:
-        file = files.view.before_write(path, keep=True)
-    return call(file, *args, **named)
-
-
 def _set_attribute(
     files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object
 ) -> object:
@@ -335,8 +329,9 @@ def _chdir(files: DryFiles, call: _Call, path: PathArg) -> object:
 
 
 def _write(files: DryFiles, call: _Call, file: PathArg, *args: object, **named: object) -> object:
+    """Change a file's content, in the view if there is one; only ``truncate`` keeps any of it."""
     if (path := files.claim(file, follow=True)) is not None and files.view is not None:
-        file = files.view.before_write(path, keep=False)
+        file = files.view.before_write(path, keep=call.__name__ == "truncate")
     return call(file, *args, **named)
 
 
@@ -390,7 +385,7 @@ _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
         ("listdir", _listdir, _PATH),
         ("scandir", _scandir, _PATH),
         ("mkdir", _mkdir, _PATH),
-        ("truncate", _edit, _PATH),
+        ("truncate", _write, _PATH),
         ("chdir", _chdir, _PATH),
     ],
     "shutil": [("rmtree", _delete, _PATH), ("copyfile", _write_file, _PAIR)],

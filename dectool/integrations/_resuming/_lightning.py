@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any, final
 
 import torch
@@ -20,18 +21,18 @@ from dectool.integrations._resuming._loop import (
 
 
 @final
+@dataclass(eq=False)
 class _SkippingSampler:
     """A sampler without its first ``count`` items."""
 
-    def __init__(self, sampler: Collection[object], count: int) -> None:
-        self._sampler = sampler
-        self.count = count
+    sampler: Collection[object]
+    count: int
 
     def __iter__(self) -> Iterator[object]:
-        return itertools.islice(self._sampler, self.count, None)
+        return itertools.islice(self.sampler, self.count, None)
 
     def __len__(self) -> int:
-        return len(self._sampler)
+        return len(self.sampler)
 
 
 def _restart_fetcher(fetcher: Any, count: int) -> None:

@@ -6,6 +6,7 @@ import copy
 import inspect
 from collections import Counter
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, final
 
 import torch
@@ -70,11 +71,11 @@ def _refill(own: object, value: object) -> object:
 
 
 @final
+@dataclass(eq=False)
 class _FirstEpoch:
     """The start of a ``range`` of epochs; Trainer asks for it before it wraps the model."""
 
-    def __init__(self, epoch: int) -> None:
-        self.epoch = epoch
+    epoch: int
 
     def __index__(self) -> int:
         return self.epoch
@@ -194,9 +195,12 @@ class TrainerLoop(FrameworkLoop):
     def _read_counters(self) -> State:
         """Return the global step, the fractional and the whole epoch, and the epoch's start."""
         state = self._trainer.state
-        step = state.global_step
-        epochs = state.epoch
-        return {"step": step, "epochs": epochs, "epoch": self._epoch, "origin": self._origin}
+        return {
+            "step": state.global_step,
+            "epochs": state.epoch,
+            "epoch": self._epoch,
+            "origin": self._origin,
+        }
 
     def _list_callbacks(self) -> State:
         """Return the callbacks that have a state, by class name and number."""

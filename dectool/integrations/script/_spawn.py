@@ -19,7 +19,7 @@ from multiprocessing.context import set_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from multiprocessing.resource_sharer import DupFd
 from multiprocessing.synchronize import SemLock
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch.distributed as dist
 import torch.multiprocessing
@@ -35,13 +35,6 @@ from dectool.integrations.script.distributed import _store
 _numbers = itertools.count()
 _workers: Sequence[int] = ()
 """The ranks that wait for this one's next ``spawn``."""
-
-
-class _SpawnJob(NamedTuple):
-    """What the parent sends to each of its workers."""
-
-    authkey: bytes
-    call: bytes  # a result of _pickle, which can be read only once the key is set
 
 
 def _spawn(
@@ -75,18 +68,18 @@ def _spawn(
         _clock.wait_until(functools.partial(store.check, [key]), math.inf)
         if not (job := store.get(key)):
             raise _state.Dismissed
-        received: _SpawnJob = unpickle(job, "script store")
+        authkey, call = unpickle(job, "script store")  # the call is readable once the key is set
         # As in a child process: it opens the parent's shared tensors and managers.
-        multiprocessing.current_process().authkey = received.authkey
+        multiprocessing.current_process().authkey = authkey
         # If the parent could not pickle its arguments, this rank uses its own.
-        _run_worker(index, *(unpickle(received.call, "script store") or (fn, args)))
+        _run_worker(index, *(unpickle(call, "script store") or (fn, args)))
         store.set(f"{key}/done", "")
     # Only the parent gets here. dismiss() later releases these workers.
     _workers = members[1:]
     number = next(_numbers)
     for worker in _workers:
         call = _pickle(fn, args, worker == _workers[0])
-        job = pickle.dumps(_SpawnJob(bytes(multiprocessing.current_process().authkey), call))
+        job = pickle.dumps((bytes(multiprocessing.current_process().authkey), call))
         store.set(f"spawn/{number}/{worker}", job)
     _run_worker(0, fn, args)
     done = [f"spawn/{number}/{worker}/done" for worker in _workers]

@@ -14,6 +14,7 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, final
 
@@ -55,7 +56,7 @@ def mirror_directory(origin: Path, tree: Path, copied: int = 0) -> Iterator[Path
 
 def _remove_links(folder: Path, prefix: str) -> None:
     """Remove the links to paths that begin with ``prefix``, and then the empty directories."""
-    for entry in _list_entries(folder, float("inf")) or ():
+    for entry in _list_entries(folder, sys.maxsize) or ():
         if entry.is_dir(follow_symlinks=False):
             _remove_links(Path(entry.path), prefix)
         elif entry.is_symlink() and f"{os.readlink(entry.path)}/".startswith(prefix):
@@ -64,15 +65,11 @@ def _remove_links(folder: Path, prefix: str) -> None:
         os.rmdir(folder)
 
 
-def _list_entries(folder: Path, most: float = _ENTRIES) -> list[os.DirEntry[str]] | None:
+def _list_entries(folder: Path, too_many: int = _ENTRIES + 1) -> list[os.DirEntry[str]] | None:
     """Return the entries of a directory; ``None`` if it has too many, or cannot be read."""
-    listed: list[os.DirEntry[str]] = []
     with suppress(OSError), os.scandir(folder) as entries:
-        for entry in entries:
-            listed.append(entry)
-            if len(listed) > most:
-                return None
-        return listed
+        listed = [*islice(entries, too_many)]
+        return listed if len(listed) < too_many else None
     return None
 
 
@@ -82,7 +79,7 @@ def _mirror(origin: Path, work: Path, copied: int) -> None:
     Up to ``copied`` bytes of small files are copied instead. Large directories, hidden trees and
     virtual environments are linked as a whole, as is everything after ``_BUDGET`` entries.
     """
-    pending = deque([(work, _list_entries(origin, float("inf")) or [])])
+    pending = deque([(work, _list_entries(origin, sys.maxsize) or [])])
     budget = _BUDGET
     while pending:
         target, entries = pending.popleft()

@@ -16,21 +16,6 @@ _FORWARDED = (errors.ArgumentError, errors.ArgumentTypeError, errors.Unsupported
 _OS_ERRORS: dict[str, type[OSError]] = {"UnreadableError": UnreadableError, "OSError": OSError}
 
 
-class _ActionError(NamedTuple):
-    """An exception of one rank, as the others receive it."""
-
-    kind: str
-    errno: int | None
-    text: str
-
-
-class _ActionReport(NamedTuple):
-    """What a rank reports of its action; JSON turns it, and its failure, into lists."""
-
-    result: Any = None
-    failure: _ActionError | None = None
-
-
 class LiveRanks(NamedTuple):
     """The live ranks of a run.
 
@@ -76,19 +61,15 @@ class LiveRanks(NamedTuple):
             kinds = (name for name, base in _OS_ERRORS.items() if isinstance(error, base))
             kind = next(kinds, type(error).__name__)
             # The other ranks wait in the gather below, so report the failure before raising.
-            self.gather(
-                _ActionReport(failure=_ActionError(kind, getattr(error, "errno", None), str(error)))
-            )
+            self.gather((None, (kind, getattr(error, "errno", None), str(error))))
             raise
-        outcomes = {
-            rank: _ActionReport(*row) for rank, row in self.gather(_ActionReport(result)).items()
-        }
-        for rank, outcome in outcomes.items():
-            if outcome.failure is not None:
-                kind, code, text = outcome.failure
+        outcomes = self.gather((result, None))  # each rank reports a result and a failure
+        for rank, (_, failure) in outcomes.items():
+            if failure is not None:
+                kind, code, text = failure
                 message = f"rank {rank} raised {kind}: {text}"
                 if os_error := _OS_ERRORS.get(kind):
                     raise os_error(message) if code is None else os_error(code, message)
                 forwarded = {error_type.__name__: error_type for error_type in _FORWARDED}
                 raise forwarded.get(kind, errors.DataError)(message)
-        return {rank: outcome.result for rank, outcome in outcomes.items()}
+        return {rank: value for rank, (value, _) in outcomes.items()}

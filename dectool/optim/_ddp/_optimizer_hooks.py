@@ -231,7 +231,7 @@ def _create_step(
     return StepCall(optimizer, modules, frame or next(_torch_compat.optimizer_step_frames(), None))
 
 
-def _call_after_closure(arguments: StepArguments, call: Callable[[], None]) -> StepArguments | None:
+def call_after_closure(arguments: StepArguments, call: Callable[[], None]) -> StepArguments | None:
     """Return the arguments of ``step``, with a closure that also runs ``call`` when it is done.
 
     Return ``None`` if there is no closure.
@@ -263,7 +263,7 @@ def _before_step(
     if (step := _create_step(optimizer)) is None:
         return None
     # With a closure, there are no gradients until the optimizer has evaluated it.
-    if (changed := _call_after_closure(arguments, step.begin)) is None:
+    if (changed := call_after_closure(arguments, step.begin)) is None:
         step.begin()
     return changed
 
@@ -284,7 +284,7 @@ def await_first_forward(
         if (step := _create_step(optimizer, frame)) is not None:
             step.begin()
 
-    return _call_after_closure(arguments, begin)
+    return call_after_closure(arguments, begin)
 
 
 def _after_step(optimizer: torch.optim.Optimizer) -> None:

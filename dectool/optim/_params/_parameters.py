@@ -11,7 +11,7 @@ import math
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from typing import NamedTuple, final
+from typing import final
 
 import torch
 from torch.utils.dlpack import from_dlpack
@@ -21,14 +21,6 @@ from dectool.communicator.arrays._devices import ON_DEVICE, lives_on_device
 from dectool.communicator.arrays._packing import Buffer
 from dectool.communicator.arrays._spec import Spec
 from dectool.errors import ArgumentError
-
-
-class _ParameterView(NamedTuple):
-    """A parameter, its view of the flat buffer, and the view's address."""
-
-    parameter: torch.nn.Parameter
-    view: torch.Tensor
-    address: int
 
 
 @final
@@ -64,7 +56,8 @@ class Parameters:
         self.keeps_frozen = False  # whether a parameter stays in the buffers when it is frozen
         self.all = parameters_of(optimizer)
         self.trained: list[torch.nn.Parameter] = []
-        self._views: list[_ParameterView] = []  # to notice a parameter whose data is replaced
+        # Each parameter with its view and the view's address, to notice if its data is replaced.
+        self._views: list[tuple[torch.nn.Parameter, torch.Tensor, int]] = []
         self.lay_out(self.trainable())
 
     def name(self, parameter: torch.nn.Parameter) -> str:
@@ -141,7 +134,7 @@ class Parameters:
             view.copy_(parameter.data)
             parameter.data = view
             # The address later shows whether the program has replaced ``parameter.data``.
-            self._views.append(_ParameterView(parameter, view, view.data_ptr()))
+            self._views.append((parameter, view, view.data_ptr()))
 
     def _refuse_shared_memory(self) -> None:
         """Raise if two parameters share memory, which moving them would separate.

@@ -107,7 +107,14 @@ class Checkpointer:
             # A session is one launch of a run; it is None if the run can keep no checkpoints.
             founding = self._identity.found(group, loaded_step)
             shard = None if self._workers is None else self._workers.shard
-            finder = StartFinder(group, self._site, self._site.size, shard, averages=self._averages)
+            finder = StartFinder(
+                group,
+                self._site,
+                self._site.size,
+                shard,
+                averages=self._averages,
+                warn=self._identity.warn,
+            )
             start = finder.find(founding)
             return founding.session and founding.session._replace(first_step=start.step), start
 

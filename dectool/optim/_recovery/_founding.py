@@ -6,6 +6,7 @@ holds. After an outage, sites without a common disk have checkpoints of differen
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, cast, final
 
@@ -25,7 +26,7 @@ from dectool.optim._engine import _plain_optimizers
 from dectool.optim._engine._iterations import IterationStart
 from dectool.optim._recovery._identity import Founding
 from dectool.optim._recovery._progress import Progress
-from dectool.optim._recovery._run_state import RunState, decode, encode, logger
+from dectool.optim._recovery._run_state import RunState, decode, encode
 
 
 class Start(NamedTuple):
@@ -61,6 +62,7 @@ class StartFinder:
         size: The number of ranks of the run.
         shard: What this rank holds, if FSDP shards the model.
         averages: Whether a rank without a file of its own gets the mean of the saved models.
+        warn: Takes the arguments of ``Logger.warning``, and logs them once per site.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class StartFinder:
         shard: ShardPosition | None,
         *,
         averages: bool,
+        warn: Callable[..., None],
     ) -> None:
         """Prepare the starting ranks ``group`` to find the checkpoint from which they continue."""
         self._group = group
@@ -78,12 +81,7 @@ class StartFinder:
         self._size = size  # of the whole run, including absent ranks
         self._shard = shard  # what this rank holds under FSDP
         self._averages = averages  # whether a rank without a file gets the mean model
-        # One rank per site prints warnings: the lowest of those that are present.
-        self._logs = group.rank == min({*site.ranks, group.rank} & {*group.ranks})
-
-    def _warn(self, text: str, *values: object) -> None:
-        if self._logs:
-            logger.warning(text, *values)
+        self._warn = warn
 
     def find(self, founding: Founding) -> Start:
         """Return where training starts: the run's best checkpoint, or what the program has loaded.

@@ -106,7 +106,8 @@ class RunIdentity:
         self._is_recorded = False  # whether this rank has written it to the directory
         self.mode: str = site.options.resume  # whether to resume: "auto", "force" or "never"
 
-    def _warn(self, text: str, *values: object) -> None:
+    def warn(self, text: str, *values: object) -> None:
+        """Log a warning on one rank per site: the lowest of those that are present."""
         if self._logs:
             logger.warning(text, *values)
 
@@ -173,7 +174,7 @@ class RunIdentity:
         try:
             is_locked_out = not self._directory.lock(self._rank)
         except OSError as error:
-            self._warn("this site cannot keep checkpoints: %s; pass another checkpoint_dir", error)
+            self.warn("this site cannot keep checkpoints: %s; pass another checkpoint_dir", error)
         else:
             if not is_locked_out:
                 self._import_format1()
@@ -233,7 +234,7 @@ class RunIdentity:
         text = f'run "{self._directory.path.name}" is running already, and locks {self._directory}'
         if self._site.options.name is not None or not self._site.command.may_share_name:
             raise ResumeError(f"{text}; wait for it to end, or pass another --name (name=)")
-        self._warn("%s, so this one keeps no checkpoint; pass Elastic(name=...)", text)
+        self.warn("%s, so this one keeps no checkpoint; pass Elastic(name=...)", text)
 
     def _choose(self, surveys: Sequence[_Survey]) -> RunSession:
         """Return a session of the run to continue, or of a new run; the same on all ranks.
@@ -278,7 +279,7 @@ class RunIdentity:
         """Move the checkpoints of an earlier run to another directory, and log how to resume it."""
         other = self._directory.set_aside(record, paths)
         has_finished = record is not None and record.finished
-        self._warn(
+        self.warn(
             'run "%s" %s; its checkpoint of step %s has moved to %s, where --name %s --resume '
             "would continue it",
             self._directory.path.name,
@@ -291,7 +292,7 @@ class RunIdentity:
     def _mention_others(self) -> None:
         """When a run starts anew, warn of other checkpoints that the user may have meant."""
         if self.mode == "force":
-            self._warn("%s has no checkpoint to resume, so the run starts anew", self._directory)
+            self.warn("%s has no checkpoint to resume, so the run starts anew", self._directory)
         if self._logs and (others := self._directory.describe_others()):
             # The description of a run has its name in quotes; that of a file of format 1 does not.
             fixes = []
@@ -299,7 +300,7 @@ class RunIdentity:
                 fixes.append("--name continues a run by its name")
             if any("of dectool 0.4" in text for text in others):
                 fixes.append(f"a file is used if it is moved into {self._directory}")
-            self._warn(
+            self.warn(
                 "this is a new run, which does not use the checkpoints of other commands beside "
                 "it: %s; %s",
                 listing(others, most=3),

@@ -165,14 +165,13 @@ class Recovery:
         Raises:
             StopRequested: A signal has asked this rank to stop.
         """
-        progress = self.progress
         checkpointer = self._checkpointer
         self._end_update()
         # The program's variables, such as the loss, no longer stem from the last dry step, one that
         # only replays the loop after a restart.
         self._training.holds_dry_values = False
         _ambient.begin_pass(trains=False)  # the step may have made the rank dry
-        progress.count_step(number)
+        self.progress.count_step(number)
         # The donor hands this rank's state to restarted ranks; it exists if ranks can fail.
         if self._donor is not None:
             self._ops.advance(1)  # neighbor operations are numbered by step

@@ -105,12 +105,12 @@ class AlgorithmCoroutine:
         self.recipe = None
         if create is not None and self._algorithm is algorithm:
             self.recipe = Recipe(create, replica, past.lr)
-        # `_k` is the loop's step at which the next answer is expected; `_step` is the algorithm's.
+        # `_k` is the loop's step at which the next answer is expected; `step` is the algorithm's.
         self._k = replica.k
-        self._step = begun.step
+        self.step = begun.step
         # The algorithm's state at the start of its step. During its init, that is None, and
         # `_start` holds the initial point.
-        self._state = begun.state
+        self.state = begun.state
         self._start = begun.start
         # An answer is a gradient for the algorithm. A replay first gets the saved ones, and its
         # next request leaves the restored model alone (`_resumes`).
@@ -175,7 +175,7 @@ class AlgorithmCoroutine:
             raise UnsupportedOperation(
                 f"{self._algorithm.name} has ended with an error; make a new DistributedOptimizer"
             )
-        self._step += self._replica.k - self._k  # a rank that rejoins skips steps
+        self.step += self._replica.k - self._k  # a rank that rejoins skips steps
         self._k = self._replica.k + 1
         self._answered = self.asked
         if self.recipe is not None:
@@ -191,11 +191,11 @@ class AlgorithmCoroutine:
         r = self._replica
         follows = is_builtin(type(self._algorithm)) and name in _FOLLOW_SCHEDULERS
         follows = follows and not getattr(self._algorithm, "beta", 0)
-        if follows or (self._state is not None and len(self._state) == 1):
+        if follows or (self.state is not None and len(self.state) == 1):
             return
         before = self._rates
         self._rates = [float(group.get("lr") or 0) for group in r.optimizer.param_groups]
-        if self._state is not None and before and before != self._rates[: len(before)]:
+        if self.state is not None and before and before != self._rates[: len(before)]:
             message = (
                 f"the optimizer's learning rate has changed, but the state of {name} keeps the old "
                 "one, so this is not the method with that schedule; instead of a scheduler, write "
@@ -209,7 +209,7 @@ class AlgorithmCoroutine:
         r = self._replica
         dtypes = "/".join(_list_dtypes(r)), getattr(self.iterate, "dtype", None)
         warn_once(r, "dtype", describe_widening(algorithm.name, *dtypes))
-        if self._checks_order is None or self._step <= self._checks_order:
+        if self._checks_order is None or self.step <= self._checks_order:
             return
         self._checks_order = None
         if is_builtin(type(algorithm)) or algorithm.shards == "elements":
@@ -234,12 +234,12 @@ class AlgorithmCoroutine:
         """The data needed to replay the algorithm up to this point."""
         # Saving loses the identity of arrays, so record whether the last gradient was taken at the
         # iterate x; the property `iterate` depends on that.
-        at_iterate = self._state is not None and self._state.x is self._answered
+        at_iterate = self.state is not None and self.state.x is self._answered
         # The point must be saved if the model cannot supply it: after an edit, or if rounded.
         asked = self.asked if self.moved or _flat.is_half(self._replica.x) else None
         return ReplayState(
-            self._step,
-            self._state,
+            self.step,
+            self.state,
             self._start,
             list(self._answers),
             at_iterate,
@@ -252,7 +252,7 @@ class AlgorithmCoroutine:
     def position(self) -> ReplayState:
         """The part of :attr:`past` that outlasts a restart."""
         lr = None if self.recipe is None or self.recipe.latest is None else self.recipe.lr
-        return ReplayState(self._step, has_own_pace=self._has_own_pace, lr=lr)
+        return ReplayState(self.step, has_own_pace=self._has_own_pace, lr=lr)
 
     @property
     def moved(self) -> bool:
@@ -278,9 +278,9 @@ class AlgorithmCoroutine:
         A method whose steps end with the gradient at their result, such as gradient tracking, asks
         at the next iterate; others may ask at points that are not iterates.
         """
-        if self._state is None or self._state.x is self._answered:
+        if self.state is None or self.state.x is self._answered:
             return self.asked
-        return self._state.x
+        return self.state.x
 
     def _switch(self, read: Callable[[], Any] | None) -> None:
         """Resume the algorithm's greenlet with an answer, until it asks for the next."""
@@ -311,7 +311,7 @@ class AlgorithmCoroutine:
     def _run_steps(self) -> None:
         """Run the algorithm's steps forever; each request for a gradient suspends it."""
         if self._replica.array_device is not None:
-            if self._state is None:
+            if self.state is None:
                 self._advance_or_leave_device()
             self._advance_or_leave_device()
         while True:
@@ -320,25 +320,25 @@ class AlgorithmCoroutine:
     def _advance(self) -> None:
         """Run the algorithm's ``init``, or else its next step."""
         if self.awaits_rate:  # a warm-up may yet set it
-            self._first_answer = self._ask(self._start if self._state is None else self._state.x)
+            self._first_answer = self._ask(self._start if self.state is None else self.state.x)
         algorithm = self._algorithm if self.recipe is None else self.recipe.begin_step()
         if self.recipe is None or self.recipe.lr:
-            self._state = self._compute_state(algorithm)
+            self.state = self._compute_state(algorithm)
         else:
-            self._state = run_at_rest(
-                algorithm.name, lambda: self._compute_state(algorithm), self._state
+            self.state = run_at_rest(
+                algorithm.name, lambda: self._compute_state(algorithm), self.state
             )
         if self._start is None:
             if self.recipe is not None and not self.recipe.lr and self._read_answer is None:
-                self(self._state.x)  # without an iteration of the loop, the rate would stay 0
-            self._step += 1
+                self(self.state.x)  # without an iteration of the loop, the rate would stay 0
+            self.step += 1
             self._has_own_pace |= self._read_answer is None
             self.asks_once = not self._has_asked_twice
         if self.recipe is not None:
-            x = self.recipe.end_step(self._state.x)
-            if x is not self._state.x:
-                self._answered = x if self._answered is self._state.x else self._answered
-                self._state = self._state.replace(x=x)
+            x = self.recipe.end_step(self.state.x)
+            if x is not self.state.x:
+                self._answered = x if self._answered is self.state.x else self._answered
+                self.state = self.state.replace(x=x)
         # A checkpoint replays from the start of the next step, so earlier answers can be dropped.
         self._start = None
         self._answers = []
@@ -349,13 +349,13 @@ class AlgorithmCoroutine:
         comm = self._replica.comm
         # The constructor has rejected algorithms that need more than gradients.
         gradient = cast(Gradient, self)
-        if self._state is None:
+        if self.state is None:
             return algorithm.at(0).init(comm, self._start.copy(), gradient)
-        self._replica.select_graph(self._step)
-        current: Any = algorithm.at(self._step)
+        self._replica.select_graph(self.step)
+        current: Any = algorithm.at(self.step)
         if current.may_rest and is_builtin(type(current)) and current.lr == 0:
-            self(self._state.x)  # it skips the gradient, and so would not wait for the loop
-        return cast(State, current.step(comm, self._state, gradient))
+            self(self.state.x)  # it skips the gradient, and so would not wait for the loop
+        return cast(State, current.step(comm, self.state, gradient))
 
     def _advance_or_leave_device(self) -> None:
         """Do :meth:`_advance`; repeat it on the host if some code rejects a device array.
@@ -364,7 +364,7 @@ class AlgorithmCoroutine:
         host. Only the first step is guarded, since that takes a copy of the state.
         """
         r = self._replica
-        state = map_arrays(lambda array: array.copy(), self._state)
+        state = map_arrays(lambda array: array.copy(), self.state)
         generators = copy.deepcopy(r.comm._clock._generators)
         self._kept_answers = []
         try:
@@ -381,7 +381,7 @@ class AlgorithmCoroutine:
             r.comm._clock._generators.update(generators)
             answers = self._kept_answers + self._replayed_answers
             self._replayed_answers = map_arrays(to_host, answers)
-            self._state = map_arrays(to_host, state)
+            self.state = map_arrays(to_host, state)
             self._start = to_host(self._start)
             self.asked = to_host(self.asked)
             self._answers = []
@@ -390,16 +390,6 @@ class AlgorithmCoroutine:
             device.note_fallback(f"all of {self._algorithm.name} ({error})")
         finally:
             self._kept_answers = None
-
-    @property
-    def state(self) -> State | None:
-        """The algorithm's state at the start of its step; ``None`` during its ``init``."""
-        return self._state
-
-    @property
-    def step(self) -> int:
-        """Number of the algorithm's current step."""
-        return self._step
 
     def layers(self, x: Any) -> dict[str, Any]:
         """See :meth:`dectool.problems.Oracle.layers`."""
@@ -449,7 +439,7 @@ class AlgorithmCoroutine:
         if self._kept_answers is not None:
             self._kept_answers.append(gradient.copy())
         # The loop may have selected the graph of another step meanwhile.
-        self._replica.select_graph(self._step)
+        self._replica.select_graph(self.step)
         return gradient if self.recipe is None else self.recipe.add_decay(gradient, x)
 
     def _ask(self, x: Any) -> Callable[[], Any]:

@@ -70,8 +70,6 @@ class DiLoCo(OuterSteps[OuterState]):
     """
 
     every: int = 500
-    lr: float = 0.7
-    momentum: float = 0.9
     topology: Topology | Schedule | None = None
     compressor: Compressor | str | None = None
     _: KW_ONLY

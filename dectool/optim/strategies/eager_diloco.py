@@ -42,8 +42,6 @@ class EagerDiLoCo(OuterSteps[_EagerState]):
     """
 
     every: int = 500
-    lr: float = 0.7
-    momentum: float = 0.9
 
     kinds: ClassVar[Kinds] = {"start": "anchor", "m": "shared", "flight": "local"}
     traits = Traits(RARE, tile=1, shards="elements")

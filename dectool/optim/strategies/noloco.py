@@ -42,7 +42,6 @@ class NoLoCo(OuterSteps[OuterState]):
     """
 
     every: int = 50
-    lr: float = 0.7
     momentum: float = 0.5
     seed: int = 0
     pairs: Callable[[int], Sequence[int]] | None = field(default=None, repr=False)

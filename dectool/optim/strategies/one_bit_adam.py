@@ -63,8 +63,6 @@ class OneBitAdam(FrozenAdam):
         convergence speed, ICML 2021.
     """
 
-    warmup: int = 100
-
     _spans_per_bucket: ClassVar[int] = 4  # messages are small, and each bucket costs many launches
     kinds: ClassVar[Kinds] = {
         "m": "shared",

@@ -55,7 +55,6 @@ class QAdam(FrozenAdam):
         15(4), 2021.
     """
 
-    warmup: int = 100
     compressor: Compressor | str = "minmax8"
     drop_last: bool = field(default=False, repr=False)
 

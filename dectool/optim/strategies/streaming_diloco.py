@@ -58,8 +58,6 @@ class StreamingDiLoCo(OuterSteps[_StreamingState]):
     """
 
     every: int = 100
-    lr: float = 0.7
-    momentum: float = 0.9
     fragments: int = 4
     delay: int = 1
     mix: float = 0.5

@@ -24,6 +24,7 @@ from dectool.integrations.script import _state
 from dectool.integrations.script.check._pace import PaceRecorder
 from dectool.integrations.script.check._shards import ShardLayout, Sketch, is_fsdp1
 from dectool.integrations.script.clock import _clock
+from dectool.optim._ddp._optimizer_hooks import call_after_closure
 from dectool.optim._params._parameters import parameters_of
 
 MOST_IDLE_STEPS = 100
@@ -216,11 +217,9 @@ class _Recorder:
         """
         if not self._is_scripts_step(optimizer):
             return None
-        args, named = arguments
-        # args[0] is the optimizer, so a positional closure is args[1].
-        closure = next(filter(callable, (*args[1:2], named.get("closure"))), None)
+        with_closure = call_after_closure(arguments, lambda: self._note_inputs(optimizer))
         # A probe must also stop a script whose modules train in evaluation mode.
-        if closure is not None or not self._modules or self.pace is not None:
+        if with_closure is not None or not self._modules or self.pace is not None:
             self._stop_if_done()
         # An optimizer's record counts its steps, and holds summaries of their tensors.
         if optimizer not in self._records:
@@ -234,22 +233,14 @@ class _Recorder:
         # Leaving _before unset tells after_step to count this step without recording it.
         if is_idle or not self._trial.compares or len(record.steps) >= self._trial.steps:
             return None
-        if closure is None:
+        if with_closure is None:
             self._note_inputs(optimizer)
-            return None
-
-        def evaluate(*inputs: object, **options: object) -> object:
-            loss = closure(*inputs, **options)
-            if self._before is None:  # L-BFGS evaluates it again, at other weights
-                self._note_inputs(optimizer)
-            return loss
-
-        if "closure" in named:
-            return args, {**named, "closure": evaluate}
-        return (args[0], evaluate, *args[2:]), named
+        return with_closure
 
     def _note_inputs(self, optimizer: torch.optim.Optimizer) -> None:
         """Note the weights and the gradients with which an optimizer is about to step."""
+        if self._before is not None:  # L-BFGS evaluates its closure again, at other weights
+            return
         parameters = enumerate(parameters_of(optimizer))
         names = [self._names.get(id(p), f"parameter {k}") for k, p in parameters]
         self._records[optimizer].names = names

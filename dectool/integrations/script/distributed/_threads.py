@@ -11,9 +11,11 @@ import pickle
 import sys
 import threading
 import time
+import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any, ClassVar, Self, cast, final
 
 from dectool._utils._unpickling import unpickle
@@ -92,26 +94,21 @@ def _may_communicate(thread: threading.Thread) -> bool:
     to if it has communicated before.
     """
     frame = sys._current_frames().get(thread.ident or 0)
-    depth = 0
-    while frame is not None:
-        if frame.f_code.co_name == "_worker" and "concurrent" in frame.f_code.co_filename:
+    for depth, (caller, _) in enumerate(traceback.walk_stack(frame) if frame else ()):
+        if caller.f_code.co_name == "_worker" and "concurrent" in caller.f_code.co_filename:
             # An idle thread waits in the pool's loop itself, with no Python frame above it.
             return depth > 0
-        frame = frame.f_back
-        depth += 1
     return thread in _callers
 
 
 @final
+@dataclass(eq=False, slots=True)
 class _Receipt(Pending):
     """The message under a key of the store, or the result of background work."""
 
-    __slots__ = ("content", "key", "source")
-
-    def __init__(self, key: str, source: int, content: list[Any]) -> None:
-        self.key = key
-        self.source = source
-        self.content = content
+    key: str
+    source: int
+    content: list[Any]
 
 
 @final

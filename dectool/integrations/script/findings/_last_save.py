@@ -9,6 +9,7 @@ Invariant: a file changes only if it has the weights that the last step has left
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import io
 import logging
@@ -65,7 +66,6 @@ _paths: set[str] = set()
 """The paths that were written since the first of them."""
 _samples: dict[object, list[torch.Tensor]] = {}
 """By replica, a few weights as its last step has left them."""
-_is_listening = False
 
 
 def _sample_weights(replica: Replica) -> list[torch.Tensor]:
@@ -93,6 +93,12 @@ def _follow_files(event: str, args: tuple[Any, ...]) -> None:
         _paths.update(new + p.removeprefix(old) for p in [old, *_paths] if p.startswith(old))
 
 
+@functools.cache
+def _install_audit_hook() -> None:
+    """Call :func:`_follow_files` from now on; an audit hook cannot be removed."""
+    sys.addaudithook(_follow_files)
+
+
 def _find_steppers(rank: _state.RankContext) -> list[StrategyStepper]:
     """Return the strategies under which each rank of the job now has its own whole model."""
     whole = (o for o in rank.optimizers if o._tensors.shards is None and not o._is_averaged)
@@ -105,7 +111,6 @@ def watch_save(
     value: Any, file: Any, load: Callable[[bytes], Any], write: Callable[[Any, Path], object]
 ) -> Iterator[None]:
     """Remember the save in the block if it has the current weights; see :class:`_Save`."""
-    global _is_listening
     rank = _state.rank
     with _clock.pause_timing():
         steppers = _find_steppers(rank) if rank and not rank.comm.rejoining else []
@@ -113,9 +118,7 @@ def watch_save(
     if not is_current:
         yield
         return
-    if not _is_listening:
-        sys.addaudithook(_follow_files)
-        _is_listening = True
+    _install_audit_hook()
     path = to_absolute(file) or to_absolute(getattr(file, "name", None))
     _paths.add(path or "")
     # An open file may hold other things before the model, which a new save would drop.

@@ -22,7 +22,6 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from dectool._training import _torch_compat
 from dectool.communicator import Communicator, when_imported
-from dectool.communicator.operations._group import GroupMember
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.clock import _clock
@@ -80,18 +79,13 @@ def _subscribe(wrappers: ModuleType) -> None:
     wrappers.on_first_forward.append(_before_training)
 
 
-def _list_ranks(comm: Communicator) -> tuple[int, ...]:
-    """Return the members of a communicator as ranks of the job."""
-    return tuple(map(cast(GroupMember, comm._operations).world, range(comm.size)))
-
-
 def _watch(module: torch.nn.Module, peers: Communicator) -> _Model:
     """Return the record of a module, creating it if needed; ``peers`` hold its replicas."""
     if module not in _by_module:
         _models.append(_Model(weakref.ref(module), calling_line(), ()))
         _by_module[module] = _models[-1]
     model = _by_module[module]
-    model.peers = _list_ranks(peers)
+    model.peers = tuple(peers._list_world_ranks())
     return model
 
 
@@ -301,11 +295,11 @@ def collect(rank: _state.RankContext) -> list[ModelDigests]:
         # A handle belongs to one of the modules above; the script has wrapped any other itself.
         for optimizer in rank.optimizers:
             if not _is_handle(optimizer):
-                peers = _list_ranks(optimizer._replica.comm)
+                peers = tuple(optimizer._replica.comm._list_world_ranks())
                 results.append(ModelDigests("", peers, {}, _digest_optimizer(optimizer), fix))
         if rank.plain_ddp is not None and rank.plain_ddp.ranks == rank.comm.size:
             end = _digest_parameters(rank.plain_ddp.parameters)
-            results.append(ModelDigests("", _list_ranks(rank.comm), {}, end, None))
+            results.append(ModelDigests("", tuple(rank.comm._list_world_ranks()), {}, end, None))
     return results
 
 

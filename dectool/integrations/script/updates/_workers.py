@@ -8,7 +8,6 @@ from typing import cast
 import torch
 import torch.distributed as dist
 
-from dectool.errors import ArgumentError
 from dectool.integrations.script import _plain_ddp, _state
 from dectool.optim import AllReduce
 from dectool.optim._ddp._module import wrapped_modules
@@ -26,11 +25,6 @@ def list_worker_ranks(rank: _state.RankContext) -> list[int]:
     if rank.sharded is not None:
         return rank.sharded.own._list_world_ranks()
     count = rank.options.ranks_per_worker or 1
-    if rank.comm.size % count:
-        raise ArgumentError(
-            f"--ranks-per-worker {count} does not divide the {rank.comm.size} ranks; choose a "
-            "number that does"
-        )
     first = rank.comm.rank - rank.comm.rank % count
     return [*range(first, first + count)]
 
