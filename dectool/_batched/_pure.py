@@ -54,9 +54,8 @@ class PureCopy:
         self._inputs: list[tuple[Callable[[], Any], Any]] = []
         self._originals: list[FunctionType] = []
         self._reads_mutable = False
-        self.function: Any
         try:
-            self.function = self._copy(function, frozenset())
+            self.function: Any = self._copy(function, frozenset())
         except _ImpureError:
             self.function = None
             self._inputs.clear()

@@ -145,13 +145,11 @@ def _describe_mean_accuracy(history: History, request: Request) -> str | None:
         return None
     if not (history._has_state and "x" in history.state):
         return None
-    moved = np.zeros(history.x.shape[1:])
-    count = 0
-    for rank in request.judged.rows(request.problem.ranks):
-        if np.isfinite(history.x[rank]).all():
-            moved += history.x[rank] - history._starts[rank]
-            count += 1
-    progress = np.linalg.norm(moved) / math.sqrt(max(count, 1))
+    judged = request.judged.rows(request.problem.ranks)
+    ranks = [rank for rank in judged if np.isfinite(history.x[rank]).all()]
+    moves = (history.x[rank] - history._starts[rank] for rank in ranks)
+    moved = sum(moves, np.zeros(history.x.shape[1:]))
+    progress = np.linalg.norm(moved) / math.sqrt(max(len(ranks), 1))
     if not last["consensus_error"] > _APART * progress > 0.0:
         return None
     return (

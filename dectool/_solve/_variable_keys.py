@@ -195,9 +195,7 @@ class _Walk:
         """Yield the class of a user's object; pickling it would run the user's code."""
         kind = type(value)
         yield kind
-        for container in (dict, list, tuple):
-            if isinstance(value, container):
-                yield container(value)
+        yield from (base(value) for base in (dict, list, tuple) if isinstance(value, base))
         attributes = read_slots(value) | dict(getattr(value, "__dict__", {}))
         for name, attribute in [*attributes.items()]:
             is_cached = isinstance(getattr(kind, name, None), functools.cached_property)

@@ -74,16 +74,7 @@ def check_sweep(sweep: Any) -> Sweep:
         raise ArgumentTypeError(f"sweep is {sweep!r}; expected a dict such as {{'lr': [0.1, 0.3]}}")
     checked = {}
     for name, values in (sweep or {}).items():
-        if not (isinstance(name, str) and name.isidentifier()) or name in _RESERVED:
-            raise ArgumentError(
-                f"sweep has the name {name!r}; use an identifier that is no column of the results, "
-                "such as 'lr'"
-            )
-        if isinstance(values, str) or not isinstance(values, Iterable):
-            raise ArgumentTypeError(f"sweep[{name!r}] is {values!r}; expected a list of values")
-        checked[name] = [
-            value.item() if isinstance(value, np.generic) else value for value in values
-        ]
+        checked[name] = check_values("sweep", name, values, _RESERVED)
         if not 0 < len(checked[name]) == len(set(map(format_swept, checked[name]))):
             has_functions = any(map(callable, checked[name]))
             fix = ", and define functions with distinct names" if has_functions else ""
@@ -91,6 +82,18 @@ def check_sweep(sweep: Any) -> Sweep:
                 f"sweep[{name!r}] is {values!r}; list one or more distinct values{fix}"
             )
     return checked
+
+
+def check_values(what: str, name: Any, values: Any, reserved: Collection[str]) -> list[Any]:
+    """Check one name of a grid and its values; return those, with Python's numbers for NumPy's."""
+    if not (isinstance(name, str) and name.isidentifier()) or name in reserved:
+        raise ArgumentError(
+            f"{what} has the name {name!r}; use an identifier that is no column of the results, "
+            "such as 'lr'"
+        )
+    if isinstance(values, str) or not isinstance(values, Iterable):
+        raise ArgumentTypeError(f"{what}[{name!r}] is {values!r:.60}; expected a list of values")
+    return [value.item() if isinstance(value, np.generic) else value for value in values]
 
 
 def combinations(sweep: Sweep, used: Collection[str]) -> list[dict[str, Any]]:

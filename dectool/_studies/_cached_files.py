@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
 from types import FunctionType, ModuleType
@@ -25,7 +25,7 @@ from dectool._solve._inputs import (
     reads_files,
 )
 from dectool._user_code._caches import CacheOwner
-from dectool._user_code._files import has_changed, is_data_file, is_readable
+from dectool._user_code._files import find_edited, is_data_file
 from dectool._user_code._imported import find_function_inputs
 from dectool._user_code._inputs import Contents, Inputs, is_users_module, read_structure
 from dectool._user_code._uses import MOST_OBJECTS
@@ -135,20 +135,11 @@ def has_unwatched_results(function: Any) -> bool:
     return bool(_caches.get(id(function), _Cache()).misses != function.cache_info().misses)
 
 
-def find_edited(files: InputFiles) -> str:
-    """Return the path of one of some files that has changed, or nothing."""
-    for path, known in files.digests.items():
-        with suppress(OSError):
-            if has_changed(path, known) and is_readable(path):
-                return path
-    return ""
-
-
 def _inherit(cached: InputFiles, opened: dict[str, str], inputs: InputFiles) -> None:
     """Add the files of a cache; one that the run has opened is taken to have filled it again."""
     cached.digests |= {path: opened[path] for path in opened.keys() & cached.digests.keys()}
     inputs.add(cached)
-    if path := find_edited(cached):
+    if path := find_edited(cached.digests):
         inputs.unchecked = f"a cache in this process may still hold the old contents of {path}"
 
 

@@ -25,6 +25,7 @@ import numpy as np
 from dectool._solve._inputs import InputFiles
 from dectool._studies import _cached_files
 from dectool._studies._cache_reads import list_changeable, may_read_files
+from dectool._user_code._files import find_edited
 from dectool._user_code._lru_cache import Entry, add_entries, list_entries
 from dectool._user_code.hashing._fingerprint import Fingerprint, list_own_parts
 from dectool._user_code.hashing._hashing import Hasher
@@ -152,7 +153,7 @@ def _explain_edit(function: Any, used: Fingerprint) -> str:
 
 def _explain_files(function: Any) -> str:
     """Return why a stored run would not know the files behind a cache, or nothing."""
-    if path := _cached_files.find_edited(_cached_files.get_files(function)):
+    if path := find_edited(_cached_files.get_files(function).digests):
         return f"{path} has changed"
     is_outside = _caches[function].has_outside_results
     if (is_outside or _cached_files.has_unwatched_results(function)) and may_read_files(function):

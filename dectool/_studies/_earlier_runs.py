@@ -14,7 +14,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, NamedTuple, final
+from typing import TYPE_CHECKING, Any, cast, final
 
 import numpy as np
 
@@ -62,18 +62,6 @@ def fingerprint_earlier(value: Any) -> str:
     return Hasher(partial(_list_parts, "0.4"), None).digest(value).hex()
 
 
-class Match(NamedTuple):
-    """A stored run of a job.
-
-    Attributes:
-        key: The digits in the name of its directory.
-        job: The job, as this version has it.
-    """
-
-    key: str
-    job: partial[Any]
-
-
 @final
 class EarlierRuns:
     """Matches jobs with the runs of versions 0.3 and 0.4.
@@ -87,7 +75,7 @@ class EarlierRuns:
         self._execution = dataclasses.replace(execution, progress=False, directory=None)
         self._models = models
 
-    def match(self, job: Callable[..., Any], keys: Container[str]) -> Match | None:
+    def match(self, job: Callable[..., Any], keys: Container[str]) -> str | None:
         """Return which of some keys, of 12 digits, is that of a job."""
         if not isinstance(job, partial):
             return None
@@ -95,24 +83,25 @@ class EarlierRuns:
             hasher = Hasher(partial(_list_parts, version), root)
             for earlier in _list_forms(job, version, hasher):
                 if (key := hasher.digest((f"{version}.0", earlier)).hex()[:12]) in keys:
-                    return Match(key, job)
+                    return key
         return None
 
-    def update(self, match: Match, trial: Trial, outcome: Outcome) -> Outcome:
+    def update(self, trial: Trial, outcome: Outcome) -> Outcome:
         """Return a stored outcome with the entries that this version has."""
-        if _is_solve(match.job):
-            return _update_solve(outcome, tolerance=match.job.args[-2])
-        if "logs" not in outcome or not (model := self._measure_model(match, trial)):
+        job = cast("partial[Any]", trial.job)  # no other has a match
+        if _is_solve(job):
+            return _update_solve(outcome, tolerance=job.args[-2])
+        if "logs" not in outcome or not (model := self._measure_model(job, trial)):
             return outcome
         facts = {"shapes": json.loads(model["shapes"]), "model_bytes": model["bytes"]}
         return {**outcome, "facts": json.dumps(facts)}
 
-    def _measure_model(self, match: Match, trial: Trial) -> Outcome:
+    def _measure_model(self, job: partial[Any], trial: Trial) -> Outcome:
         """Return the "bytes" and "shapes" of a model from the start of a run, or nothing."""
         from dectool._studies._trial import Trial
 
         assert trial.measure_model is not None
-        _, values, _ = match.job.args
+        _, values, _ = job.args
         key = fingerprint({name: value for name, value in values.items() if name != "seed"})
         if key not in self._models:
             self._models[key] = {}
@@ -123,7 +112,7 @@ class EarlierRuns:
 
             run = Run("model size", "", "", "", 0, "", training=True)
             start = Trial(run, trial.measure_model)
-            self._execution.run([start], finish, {"train": match.job.func}, lambda run, error: run)
+            self._execution.run([start], finish, {"train": job.func}, lambda run, error: run)
         return self._models[key]
 
 

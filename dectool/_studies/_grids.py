@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
-
-from dectool._studies._arguments import named
+from dectool._studies._arguments import check_values, named
 from dectool._utils._columns import KEYS, KNOWN
 from dectool.comparison import Run
 from dectool.errors import ArgumentError, ArgumentTypeError
@@ -86,14 +84,7 @@ def expand(what: str, grid: Any) -> list[Setting]:
 
 def _label_values(what: str, name: Any, values: Any) -> dict[Any, Any]:
     """Return the values of one name by their labels."""
-    if not (isinstance(name, str) and name.isidentifier()) or name in _RESERVED:
-        raise ArgumentError(
-            f"{what} has the name {name!r}; use an identifier that is no column of the results, "
-            "such as 'lr'"
-        )
-    if isinstance(values, str) or not isinstance(values, Iterable):
-        raise ArgumentTypeError(f"{what}[{name!r}] is {values!r:.60}; expected a list of values")
-    keys = [key.item() if isinstance(key, np.generic) else key for key in values]
+    keys = check_values(what, name, values, _RESERVED)
     labels = [key if isinstance(key, int | float) else _name(key) for key in keys]
     if len(set(labels)) < len(labels):
         labels = [key if isinstance(key, int | float | str) else repr(key) for key in keys]

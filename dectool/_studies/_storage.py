@@ -32,6 +32,7 @@ from dectool._user_code._files import has_changed, is_readable
 from dectool._user_code._searches import SEPARATOR
 from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
 from dectool._user_code.hashing._hashing import move_path
+from dectool._utils._grouping import group_by
 from dectool._utils._memory import available_bytes, memory_limit
 from dectool._utils._origin import get_version
 from dectool._utils._system import avoid_device_name, try_lock
@@ -289,13 +290,10 @@ class Reader:
     def _list_results(self, root: Path, name: str, digits: int = _KEY) -> Iterator[Path]:
         """Yield the results of the runs with a name, whatever their keys of some length."""
         if root not in self._names:
-            names: dict[str, list[str]] = {}
-            for entry in list_names(root):
-                start, _, key = entry.rpartition("-")
-                names.setdefault(start, []).append(key)
-            self._names[root] = names
-        keys = [key for key in self._names[root].get(name, ()) if len(key) == digits]
-        return filter(exists, (root / f"{name}-{key}" / "result.json" for key in keys))
+            self._names[root] = group_by(list_names(root), lambda entry: entry.rpartition("-")[0])
+        entries = self._names[root].get(name, ())
+        runs = [root / entry for entry in entries if len(entry.rpartition("-")[2]) == digits]
+        return filter(exists, (run / "result.json" for run in runs))
 
     def _list_namesakes(self, place: Path) -> Iterator[Path]:
         """Yield the results of other runs with the same label."""
@@ -321,10 +319,10 @@ class Reader:
             for name in names
             for file in self._list_results(place.parent, name, _EARLIER_KEY)
         }
-        if stored and (match := earlier.match(trial.job, stored)) is not None:
-            old = stored[match.key]
+        if stored and (digits := earlier.match(trial.job, stored)) is not None:
+            old = stored[digits]
             outcome = self.load(old, trial)
-            outcome = outcome if isinstance(outcome, str) else earlier.update(match, trial, outcome)
+            outcome = outcome if isinstance(outcome, str) else earlier.update(trial, outcome)
             return _move(old, place, outcome)
         if has_namesakes:
             return "the code, arguments or cluster have changed"

@@ -135,11 +135,9 @@ class ReadFiles:
             return None
         with suppress(OSError):
             self._follow_working_directory()
-        for path, known in [*self.digests.items()]:
-            with suppress(OSError):
-                if not path.endswith(".py") and has_changed(path, known) and is_readable(path):
-                    return os.path.normpath(path)
-        return None
+        entries = [*self.digests.items()]  # a thread may add further ones
+        path = find_edited({name: known for name, known in entries if not name.endswith(".py")})
+        return os.path.normpath(path) if path else None
 
     def _follow_working_directory(self) -> None:
         """Expect the contents of each relative name in the file that it names now, if any."""
@@ -326,6 +324,15 @@ def digest(path: str) -> str:
         return digest_variable(path)
     with suppress(OSError):
         return _read_digest(path)
+    return ""
+
+
+def find_edited(digests: Mapping[str, str]) -> str:
+    """Return the path of one of some files that has changed and is readable, or nothing."""
+    for path, known in digests.items():
+        with suppress(OSError):
+            if has_changed(path, known) and is_readable(path):
+                return path
     return ""
 
 

@@ -17,6 +17,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._user_code._code import list_instructions
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_dectool
 from dectool.errors import ArgumentError
@@ -90,8 +91,7 @@ class OwnGenerators:
         """Give the generators the states of a holder; ``None`` is the caller."""
         if holder == self._holder:
             return
-        generators = self._generators
-        self._states[self._holder] = [*map(_get_state, generators)]
+        self._states[self._holder] = self.save()
         self._holder = holder
         if holder in self._states:
             self.restore(self._states[holder])
@@ -177,21 +177,17 @@ def _draws_seeds(value: Any) -> bool:
 def _omits_seed(code: CodeType) -> bool:
     """Return whether code creates a generator without arguments, which seeds it from entropy."""
     steps = (
-        step for step in dis.get_instructions(code) if step.opname not in ("PRECALL", "PUSH_NULL")
+        step for step in list_instructions(code) if step.opname not in ("PRECALL", "PUSH_NULL")
     )
-    for name, call in pairwise(steps):
-        if call.opname == "CALL" and call.arg == 0 and name.argval in _CREATING:
-            return True
-    return any(_omits_seed(inner) for inner in code.co_consts if isinstance(inner, CodeType))
+    called = (name for name, call in pairwise(steps) if call.opname == "CALL" and call.arg == 0)
+    return any(name.argval in _CREATING for name in called)
 
 
 def _name_creator(reached: list[Any], setup: Any) -> str:
     """Say which function creates generators, if any; class methods do so before a run."""
     constructors = {id(one.__func__) for one in reached if isinstance(one, classmethod)}
-    for function in find_creators(reached, setup):
-        if id(function) not in constructors:
-            return f"creates a random generator in {function.__name__}"
-    return ""
+    creators = [one for one in find_creators(reached, setup) if id(one) not in constructors]
+    return f"creates a random generator in {creators[0].__name__}" if creators else ""
 
 
 def _list_items(value: Any) -> list[Any]:

@@ -13,10 +13,10 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from types import CodeType, FrameType, FunctionType
+from types import CodeType, FrameType
 from typing import Any
 
-from dectool._user_code._code import is_user_module, list_codes, names_in
+from dectool._user_code._code import is_written, list_codes, names_in
 from dectool._user_code._environment import PREFIX, digest_variable, is_setting
 from dectool._user_code._modules import find_loaded
 from dectool._user_code.hashing._imports import compile_source, list_imports, list_with_parents
@@ -68,15 +68,14 @@ def find_function_inputs(values: Iterable[Any]) -> dict[str, str]:
     """Return the inputs of the modules that the user's functions among some values may use."""
     modules: list[str] = []
     digests: dict[str, str] = {}
-    for value in values:
-        if type(value) is FunctionType and is_user_module(value.__globals__.get("__name__")):
-            modules += list_imports(value.__code__, value.__globals__.get("__package__"))
-            names = set(names_in(value.__code__))
-            if "__import__" in names or {"sys", "modules"} <= names:  # no patch sees the name
-                modules += find_loaded()
-            file = value.__code__.co_filename
-            if ("globals" in names or {"sys", "modules"} <= names) and _is_users_source(file):
-                digests |= _read_inputs(os.path.abspath(file))  # it may use any of its definitions
+    for value in filter(is_written, values):
+        modules += list_imports(value.__code__, value.__globals__.get("__package__"))
+        names = set(names_in(value.__code__))
+        if "__import__" in names or {"sys", "modules"} <= names:  # no patch sees the name
+            modules += find_loaded()
+        file = value.__code__.co_filename
+        if ("globals" in names or {"sys", "modules"} <= names) and _is_users_source(file):
+            digests |= _read_inputs(os.path.abspath(file))  # it may use any of its definitions
     return digests | find_module_inputs(modules)
 
 

@@ -248,7 +248,7 @@ class Inputs:
             return _read_wrapper
         if issubclass(kind, type):
             return _read_class
-        if _is_tensor(kind):
+        if is_tensor_type(kind):
             array = _try_reading(_view_tensor, value)  # NumPy lacks GPUs, and some types
             if array is None:
                 return _read_tensor_version
@@ -278,7 +278,11 @@ class Inputs:
 def read_structure(value: Any) -> Contents | None:
     """Read all attributes of any object and none of its data; it is a ``read_special``."""
     kind = type(value)
-    if _is_tensor(kind) or _is_table(kind) or (kind is np.ndarray and not value.dtype.hasobject):
+    if (
+        is_tensor_type(kind)
+        or _is_table(kind)
+        or (kind is np.ndarray and not value.dtype.hasobject)
+    ):
         return {}
     if kind in (FunctionType, ModuleType, *_WRAPPED) or issubclass(kind, (type, *_CONTAINERS)):
         return None
@@ -309,7 +313,8 @@ def _is_name(key: Any) -> bool:
     return type(key) is str and not key.startswith("__")
 
 
-def _is_tensor(kind: type) -> bool:
+def is_tensor_type(kind: type) -> bool:
+    """Return whether a class is that of a tensor; unlike ``isinstance``, it runs no user code."""
     return "torch" in sys.modules and issubclass(kind, sys.modules["torch"].Tensor)
 
 

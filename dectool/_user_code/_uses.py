@@ -58,7 +58,9 @@ class Uses:
         self._uses: list[_Use] = []
         classes = [value for value, _ in self._objects.values() if issubclass(type(value), type)]
         self._our_classes = [*filter(is_builtin, classes)]
-        functions = [*_list_functions(inputs)]
+        written = [value for value, _ in self._objects.values() if _is_users_function(value)]
+        # The methods that a dataclass generates name all of its fields.
+        functions = [one for one in written if "__create_fn__" not in one.__code__.co_qualname]
         codes = [function.__code__ for function in functions]
         has_generator = any(type(value) is GeneratorType for value, _ in self._objects.values())
         is_reflective = any(_REFLECTIVE.intersection(names_in(code)) for code in codes)
@@ -69,9 +71,10 @@ class Uses:
                     self._referrers[id(value)].append((holder, key))
         self.counters = {use.name for use in self._uses if use.is_increment}
         named = {use.name for use in self._uses}
-        running = [function.__code__ for function in functions if self._may_run(function, named)]
-        self._running = running
-        self._reads = [use for code in running for use in _list_uses(code) if not use.is_increment]
+        self._running = [one.__code__ for one in functions if self._may_run(one, named)]
+        self._reads = [
+            use for code in self._running for use in _list_uses(code) if not use.is_increment
+        ]
         self.counters -= {use.name for use in self._reads}
 
     def has_read(self, name: str, owner: str = "") -> bool:
@@ -168,13 +171,6 @@ def _has_known_bases(kind: type) -> bool:
     others = [base for base in kind.__mro__ if not is_users_module(base.__module__)]
     are_known = all(is_builtin(base) or base.__module__ in ("abc", "builtins") for base in others)
     return are_known and kind not in others
-
-
-def _list_functions(inputs: Inputs) -> Iterator[FunctionType]:
-    for value, _ in inputs.objects.values():
-        # The methods that a dataclass generates name all of its fields.
-        if _is_users_function(value) and "__create_fn__" not in value.__code__.co_qualname:
-            yield value
 
 
 def _is_configuration(value: Any) -> bool:

@@ -18,6 +18,7 @@ from dectool._batched._ragged import Ragged
 from dectool._batched._rules import share
 from dectool._batched._stops import NotVectorized
 from dectool._batched._values import Batched, are_alike, combine
+from dectool._utils._grouping import group_by
 from dectool.algorithms import State
 from dectool.algorithms._algorithm import _state
 from dectool.algorithms._states import _like, list_common, map_leaves
@@ -305,9 +306,7 @@ class GroupedState(Mapping[str, Any]):
     """The states of all rows, as one block for each structure; its fields are batched values."""
 
     def __init__(self, blocks: Sequence[Block], every: IndexArray) -> None:
-        by_signature: dict[Hashable, list[Block]] = {}
-        for block in blocks:
-            by_signature.setdefault(block.signature, []).append(block)
+        by_signature = group_by(blocks, lambda block: block.signature)
         self.blocks = [join(alike, every) for alike in by_signature.values()]
         self._every = every
         self._fields: dict[str, Any] = {}

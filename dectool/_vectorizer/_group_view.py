@@ -13,6 +13,7 @@ import numpy as np
 from dectool._batched._rules import share
 from dectool._batched._stops import TALLY, NotVectorized
 from dectool._batched._values import RUNNING_RANK, Batched, combine, list_by_rank, stacked
+from dectool._utils._grouping import group_by
 from dectool._vectorizer._blocks import Opaque
 from dectool._vectorizer._by_rank import DataByRank
 from dectool._vectorizer._per_rank import call_per_rank
@@ -378,8 +379,6 @@ class GroupOracle:
         V = stacked(v)
         if type(step) is not Batched:
             return Batched(self._oracle.prox_regularizer(V, step))
-        places: dict[Any, list[int]] = {}
-        for place, own in enumerate(list_by_rank(step, len(V))):
-            places.setdefault(own, []).append(place)
+        places = group_by(range(len(V)), list_by_rank(step, len(V)).__getitem__)
         parts = [self._oracle.prox_regularizer(V[rows], own) for own, rows in places.items()]
         return Batched(np.concatenate(parts)[np.concatenate([*places.values()]).argsort()])

@@ -22,6 +22,7 @@ import numpy as np
 from dectool._batched._stops import STOPS, TALLY, NotVectorized, Tally
 from dectool._batched._values import Batched
 from dectool._utils._greenlets import create_greenlet
+from dectool._utils._grouping import group_by
 from dectool._vectorizer._blocks import Block, GroupedState, Opaque, join
 from dectool._vectorizer._budget import Budget
 from dectool._vectorizer._by_rank import DataByRank
@@ -283,10 +284,7 @@ def _partition(keys: Sequence[Any]) -> list[Any]:
     if type(keys[0]) is bool:
         mask = np.array(keys)
         return [mask.nonzero()[0], (~mask).nonzero()[0]]
-    places: dict[Any, list[int]] = {}
-    for place, key in enumerate(keys):
-        places.setdefault(key, []).append(place)
-    return [*places.values()]
+    return [*group_by(range(len(keys)), keys.__getitem__).values()]
 
 
 @final

@@ -12,8 +12,10 @@ import numpy as np
 from dectool._batched._ragged import Ragged
 from dectool._batched._stops import NotVectorized
 from dectool._batched._values import Batched, combine, is_singleton
+from dectool._utils._grouping import group_by
 from dectool._utils._types import Array
-from dectool.algorithms._states import _SCALARS, _like, _parts, is_plain, map_leaves
+from dectool._vectorizer._held import identify
+from dectool.algorithms._states import _SCALARS, _like, _parts, is_plain, list_leaves, map_leaves
 
 
 @final
@@ -68,10 +70,7 @@ class IdleRows:
                 what = f"changes s.{name} in place, which has been one array with another"
                 raise NotVectorized(what, "give each field its own copy")
         arrays = [(name, own) for name, own in before if name in self._shared]
-        for name in new:
-            leaves: list[Any] = []
-            map_leaves(leaves.append, new[name])
-            arrays += [(name, _get_rows(leaf)) for leaf in leaves]
+        arrays += [(name, _get_rows(leaf)) for name in new for leaf in list_leaves(new[name])]
         self._shared |= {name for pair in _list_overlaps(arrays) for name in pair}
 
     def _select(self, is_idle: Array, new: Any, old: Any) -> Any:
@@ -128,10 +127,7 @@ def _get_rows(leaf: Any) -> Any:
 
 def _list_overlaps(named: list[tuple[str, Any]]) -> list[tuple[str, str]]:
     """Return the names of each two arrays whose first rows may share memory."""
-    by_owner: dict[int, list[tuple[str, Array]]] = {}
-    for name, array in named:
-        if type(array) is np.ndarray and array.ndim:
-            owner = array if array.base is None else array.base
-            by_owner.setdefault(id(owner), []).append((name, array[:1]))
-    pairs = (pair for arrays in by_owner.values() for pair in combinations(arrays, 2))
-    return [(one, other) for (one, a), (other, b) in pairs if np.may_share_memory(a, b)]
+    arrays = [(name, array) for name, array in named if type(array) is np.ndarray and array.ndim]
+    by_owner = group_by(arrays, lambda entry: identify(entry[1]))
+    pairs = (pair for entries in by_owner.values() for pair in combinations(entries, 2))
+    return [(one, other) for (one, a), (other, b) in pairs if np.may_share_memory(a[:1], b[:1])]

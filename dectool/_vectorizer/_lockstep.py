@@ -66,14 +66,6 @@ _FLOAT64 = np.dtype(np.float64)
 
 
 @final
-class Started:
-    """A non-blocking operation of all ranks, which they wait for together."""
-
-    def __init__(self, wait: Callable[[], list[Any]]) -> None:
-        self.wait = wait
-
-
-@final
 class Lockstep:
     """The greenlets of all ranks; as a context, it gives each the process to itself, as "sim" does.
 
@@ -248,7 +240,7 @@ class Lockstep:
         name, args, options = request
         n = len(values)
         if name == WAIT:
-            return args[0].wait()  # type: ignore[no-any-return]
+            return args[0]()  # type: ignore[no-any-return]
         if name == "barrier":
             self.comm.barrier()
             return [None] * n
@@ -268,7 +260,7 @@ class Lockstep:
         else:
             result = getattr(self._vectorized, name)(_merge(values), *args, **options)
         if name in NON_BLOCKING:
-            return [Started(lambda: _split(result.wait(), n))] * n
+            return [lambda: _split(result.wait(), n)] * n  # the ranks wait for it together
         return _split(result, n)
 
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any, ClassVar, NoReturn, final
 
@@ -19,7 +18,6 @@ from dectool._vectorizer._lockstep import (
     WEIGHTED,
     WEIGHTS,
     Lockstep,
-    Started,
 )
 from dectool._vectorizer._vectorize import describe_member
 from dectool.communicator import Clock, Communicator
@@ -136,8 +134,8 @@ class RankCommunicator:
         return self._lockstep.call((x, *weights), (WEIGHTED, (name,), options))
 
     def _start(self, name: str, x: Any, *args: Any, **options: Any) -> LazyRequest:
-        started: Started = self._operate(name, x, *args, **options)
-        return LazyRequest(partial(self._lockstep.call, None, (WAIT, (started,), {})))
+        wait = self._operate(name, x, *args, **options)
+        return LazyRequest(partial(self._lockstep.call, None, (WAIT, (wait,), {})))
 
     def mix(self, edges: Any, topology: Any = None, own: Any = None) -> Any:
         """See :meth:`dectool.Communicator.mix`."""
@@ -199,26 +197,16 @@ class RankCommunicator:
         """See :meth:`dectool.Communicator.per_rank`."""
         return function(self.rank)
 
-    def now(self) -> Any:
-        """See :meth:`dectool.Communicator.now`."""
-        return self._clock.now()
+    now = Communicator.now
 
     def elapse(self, seconds: Any) -> None:
         """See :meth:`dectool.Communicator.elapse`."""
         self._clock.work.add("elapsed")
         self._clock.elapse(check_elapsed(seconds, ()))
 
-    @contextmanager
-    def computing(self, flops: float | None = None) -> Iterator[None]:
-        """See :meth:`dectool.Communicator.computing`."""
-        yield
-        self._clock.work.add("computation")
-        self._clock.compute(flops)
+    computing = Communicator.computing
 
-    @property
-    def bytes_sent(self) -> Any:
-        """See :attr:`dectool.Communicator.bytes_sent`."""
-        return self._clock.bytes_sent
+    bytes_sent = Communicator.bytes_sent
 
     def rng(self, purpose: str, number: int | None = None, *, shared: bool = False) -> Any:
         """See :meth:`dectool.Communicator.rng`."""

@@ -17,6 +17,7 @@ import numpy as np
 from dectool._batched._tables import Table
 from dectool._batched._values import ROW, Batched, is_singleton
 from dectool._user_code._code import is_user_module
+from dectool._user_code._inputs import is_tensor_type
 from dectool._user_code._walk import read_slots
 from dectool.algorithms import State
 from dectool.algorithms._states import _SCALARS, is_flat
@@ -82,10 +83,6 @@ def _list_items(value: Any) -> Iterator[tuple[str, Any]]:
         yield from ((f".{name}", item) for name, item in attributes.items())
 
 
-def _is_tensor(value: Any) -> bool:
-    return "torch" in sys.modules and issubclass(type(value), sys.modules["torch"].Tensor)
-
-
 def describe(value: Any) -> tuple[Any, Any]:
     """Return the type and shape of a plain value, and a checksum of its bits.
 
@@ -104,7 +101,7 @@ def describe(value: Any) -> tuple[Any, Any]:
         return (kind, value.shape, value.dtype), bits
     if issubclass(kind, (*_SCALARS, Enum)):
         return kind, repr(value)
-    if _is_tensor(value):
+    if is_tensor_type(kind):
         data = value.detach().contiguous().reshape(-1).view(sys.modules["torch"].uint8)
         return (kind, value.shape, value.dtype), zlib.crc32(data.cpu().numpy())
     if kind is set:
@@ -130,7 +127,7 @@ def can_copy(value: Any) -> bool:
         return not value.dtype.hasobject
     if kind is FunctionType:
         return value.__closure__ is None
-    if _is_tensor(value):
+    if is_tensor_type(kind):
         return value._base is None and value.is_leaf
     known = (*_SCALARS, *_CONTAINERS, type, range, slice, np.dtype, np.random.Generator, Batch)
     is_plain = issubclass(kind, known) or is_flat(value) or is_singleton(value)

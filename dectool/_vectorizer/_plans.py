@@ -206,10 +206,7 @@ class BatchedCalls:
         outer = {*map(id, reached)}
         self.spot = SpotCheck(algorithm, comm, steps, keeps_states=keeps_states)
         self._algorithm_of = algorithm_of
-        self._on_check = plan.on_check
-        self._held = plan.held
-        self._before_call = plan.before_call
-        self._has_tables = plan.has_tables
+        self._plan = plan
         self._algorithm_at = algorithm_at
         (self._rows,) = comm._operations.lead
         self.comm = VectorizedCommunicator(comm, outer, shares=plan.shares)
@@ -235,10 +232,6 @@ class BatchedCalls:
         if self._groups is not None:
             self._groups.close()
 
-    def forget(self, is_idle: Any) -> None:
-        """Note the mask of the rows whose last results were dropped."""
-        self.spot.forget(is_idle)
-
     def load(self, states: Sequence[Any]) -> Any:
         """Return the state of the groups, given that of each rank."""
         assert self._groups is not None
@@ -247,12 +240,12 @@ class BatchedCalls:
     def call(self, k: int, name: str, value: Any) -> Any:
         """Return the state after a method of step k."""
         try:
-            if self._before_call is not None:
-                self._before_call()
+            if self._plan.before_call is not None:
+                self._plan.before_call()
             call = partial(self._check, k) if self.spot.is_due(k) else self._call
-            if self._held is None:
+            if self._plan.held is None:
                 return call(self._algorithm_at(k), name, value)
-            return self._held.call(call, self._algorithm_at(k), name, value)
+            return self._plan.held.call(call, self._algorithm_at(k), name, value)
         except NotVectorized as stop:
             is_cured_by_rows = stop.cure != "groups" and type(stop) is not Mismatch
             stop.may_need_rows = self.comm._has_shared and is_cured_by_rows
@@ -268,8 +261,8 @@ class BatchedCalls:
     def _check(self, k: int, algorithm: Algorithm, name: str, value: Any) -> Any:
         call = partial(self._call, algorithm, name, value)
         state = self.spot.check(call, self._algorithm_of or (lambda row: algorithm), k, name)
-        if self.spot.has_checked and self._on_check is not None:
-            self._on_check()
+        if self.spot.has_checked and self._plan.on_check is not None:
+            self._plan.on_check()
         return state
 
     def _call(self, algorithm: Algorithm, name: str, value: Any) -> Any:
@@ -278,13 +271,13 @@ class BatchedCalls:
         method = self.spot.record(getattr(algorithm, name))
         if self._data is None:
             return run_vectorized(method, self._rows, self.comm, value, self._grad)
-        token = TALLY.set(None if self._held is None else Tally())
+        token = TALLY.set(None if self._plan.held is None else Tally())
         try:
             with self._data.batch(algorithm, self._rows):
                 state = run_vectorized(method, self._rows, self.comm, value, self._grad)
         finally:
             TALLY.reset(token)
-        if self._has_tables and _has_table(state):
+        if self._plan.has_tables and _has_table(state):
             raise NotVectorized("keeps a container that other variables refer to")
         return state
 

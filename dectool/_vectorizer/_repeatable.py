@@ -33,6 +33,7 @@ from dectool._user_code._code import (
 from dectool._user_code._effects import find_data
 from dectool._user_code._undo import prepare_undo
 from dectool._utils._optional import is_tensor
+from dectool._utils._scopes import set_attribute
 
 _PACKAGES = frozenset({
     "__future__", "abc", "argparse", "array", "bisect", "builtins", "cmath", "collections",
@@ -111,8 +112,7 @@ def count_changeable(reached: list[Any]) -> int:
 
 @lru_cache(1024)
 def _list_imports(code: CodeType) -> list[str]:
-    steps = (step for part in list_codes(code) for step in list_instructions(part))
-    return [step.argval for step in steps if step.opname == "IMPORT_NAME"]
+    return [step.argval for step in list_instructions(code) if step.opname == "IMPORT_NAME"]
 
 
 @lru_cache(1024)
@@ -169,9 +169,10 @@ def hide_effects(changeable: list[Any]) -> Iterator[None]:
     """Mute the prints and warnings of a block, and undo its changes to some objects."""
     with ExitStack() as stack:
         stack.callback(prepare_undo(changeable))
-        stack.enter_context(redirect_stdout(cast(Any, _Muted(sys.stdout))))
-        stack.enter_context(redirect_stderr(cast(Any, _Muted(sys.stderr))))
-        # A change of the filters would let Python show earlier warnings again.
-        stack.callback(setattr, warnings, "showwarning", warnings.showwarning)
-        warnings.showwarning = lambda *args, **options: None
-        yield
+        with (
+            redirect_stdout(cast(Any, _Muted(sys.stdout))),
+            redirect_stderr(cast(Any, _Muted(sys.stderr))),
+            # A change of the filters would let Python show earlier warnings again.
+            set_attribute(warnings, "showwarning", lambda *args, **options: None),
+        ):
+            yield

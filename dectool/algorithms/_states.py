@@ -83,6 +83,13 @@ def map_leaves(function: Callable[[Any], Any], value: Any) -> Any:
     return _like(value, [map_leaves(function, item) for item in parts[1]])
 
 
+def list_leaves(value: Any) -> list[Any]:
+    """Return the leaves of a value, in the order in which :func:`map_leaves` visits them."""
+    leaves: list[Any] = []
+    map_leaves(leaves.append, value)
+    return leaves
+
+
 def is_plain(value: Any) -> bool:
     """Return whether a value is an array or a scalar."""
     return type(value) is np.ndarray or isinstance(value, _SCALARS)

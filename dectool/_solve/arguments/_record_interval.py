@@ -124,15 +124,14 @@ def advise_interval(
     if any(getattr(algorithm, "oracle", "") == "samples" for algorithm in algorithms):
         batch_size = batch_size or 1  # as in GTSAGA
     cost = _compare_samples(problem, steps, batch_size, ranks_per_meter)
-    if cost is None:
-        cost = _compare_iterates(problem, steps, ranks_per_meter)
+    cost = cost or _compare_iterates(problem, steps, ranks_per_meter)
     if cost is None:
         return
-    most = cost.interval
+    reason, most = cost
     every = next((k for k in range(most, 1, -1) if (checkpoint_every or k) % k == 0), most)
     multiple = " and a multiple as checkpoint_every" if (checkpoint_every or 0) % every else ""
     advise(
-        f"{cost.reason}, so recording will take most of the time. Pass record_every={every}"
+        f"{reason}, so recording will take most of the time. Pass record_every={every}"
         f"{multiple}, or record_every=1 to keep a record of each step"
     )
 
@@ -160,17 +159,10 @@ def _advise_passes(problem: Problem, records: int, steps: int, read: int) -> Non
         )
 
 
-class _Cost(NamedTuple):
-    """Why records dominate a run, and the largest interval to suggest, which exceeds 1."""
-
-    reason: str
-    interval: int
-
-
 def _compare_samples(
     problem: Problem, steps: int, batch_size: int | None, ranks_per_meter: int
-) -> _Cost | None:
-    """Return the cost of records that read many more samples than the steps do."""
+) -> tuple[str, int] | None:
+    """Return a reason and an interval if records read many more samples than the steps do."""
     shards = problem.smooth._shard_sizes
     if shards is None or (batch_size is None and ranks_per_meter <= 1):
         return None
@@ -184,11 +176,11 @@ def _compare_samples(
         f"each of the {steps:,} steps reads {per_step:,} samples{where}, and its record reads all "
         f"{samples:,}"
     )
-    return _Cost(reason, interval) if interval > 1 else None
+    return (reason, interval) if interval > 1 else None
 
 
-def _compare_iterates(problem: Problem, steps: int, ranks_per_meter: int) -> _Cost | None:
-    """Return the cost of records for which a real process measures large iterates."""
+def _compare_iterates(problem: Problem, steps: int, ranks_per_meter: int) -> tuple[str, int] | None:
+    """Return a reason and an interval if a real process measures large iterates for records."""
     elements = ranks_per_meter * problem.dim
     if problem.dim < _LARGE_MODEL or elements * steps < _LEAST_ELEMENTS:
         return None
@@ -196,4 +188,4 @@ def _compare_iterates(problem: Problem, steps: int, ranks_per_meter: int) -> _Co
         f"after each of the {steps:,} steps, a process measures {elements:,} elements in float64"
     )
     interval = min(steps // 2, _LEAST_RATIO * ranks_per_meter)
-    return _Cost(reason, interval) if interval > 1 else None
+    return (reason, interval) if interval > 1 else None

@@ -109,15 +109,11 @@ def find_compact_start(problem: Problem, x0: Any) -> Array:
     is_own = any(overrides(problem._source, name) for name in ("initial", "_starts"))
     if x0 is None and not (is_own or overrides(problem, "initial")):
         first = problem.initial(0)
-        if all(_are_same(problem.initial(rank), first) for rank in range(1, problem.size)):
+        if all(problem.initial(i).tobytes() == first.tobytes() for i in range(1, problem.size)):
             return first[None]
     points = _check_points(problem, x0)
-    is_common = len(points) > 1 and all(_are_same(point, points[0]) for point in points[1:])
+    is_common = len(points) > 1 and all(x.tobytes() == points[0].tobytes() for x in points[1:])
     return points[:1].copy() if is_common else points
-
-
-def _are_same(first: Array, second: Array) -> bool:
-    return first.tobytes() == second.tobytes()
 
 
 def _check_points(problem: Problem, x0: Any) -> Array:

@@ -13,7 +13,7 @@ from dectool._solve.records._shard_meter import create_side_communicator
 from dectool._utils._memory import ALWAYS_FITS, find_node_limit, find_process_room, resident_bytes
 from dectool._utils._text import format_size
 from dectool._utils._warnings import advise
-from dectool.algorithms._states import is_flat, map_leaves
+from dectool.algorithms._states import is_flat, list_leaves
 from dectool.communicator import Communicator
 
 _OF_FIRST = 4 / 3
@@ -82,9 +82,7 @@ class HistorySize:
 
 def count_bytes(value: Any) -> int:
     """Return the size of the arrays in nested containers [byte]."""
-    leaves: list[Any] = []
-    if not is_flat(value):
-        map_leaves(leaves.append, value)
+    leaves = [] if is_flat(value) else list_leaves(value)
     arrays = [leaf for leaf in leaves if isinstance(leaf, np.ndarray) or is_device_array(leaf)]
     return sum(array.size * array.dtype.itemsize for array in arrays)
 

@@ -58,19 +58,18 @@ class ProcessReporter:
         self._signals: SaveOnSignal | None = None
         if program.saves and not comm._operations.survives:
             self._signals = SaveOnSignal(comm, gives_up=program.algorithm.asynchronous)
-        is_synchronous = program.algorithm.waits and not program.algorithm.asynchronous
-        self._is_synchronous = is_synchronous
+        self._is_synchronous = program.algorithm.waits and not program.algorithm.asynchronous
         self._size: HistorySize | None = None
         if program.checks_size:
             self._size = HistorySize(
-                comm, on_all_ranks=program.has_tasks, is_synchronous=is_synchronous
+                comm, on_all_ranks=program.has_tasks, is_synchronous=self._is_synchronous
             )
         self._meter: ShardMeter | None = None
         self._is_deferred = False
         self._timed: TimedMeter | None = None
         if (measurement := program.measurement) is None:
             return
-        is_at_once = is_synchronous and (device is not None or program.kept is not None)
+        is_at_once = self._is_synchronous and (device is not None or program.kept is not None)
         is_at_once |= program.common_duration is not None
         self._is_deferred = self._records is not None and not is_at_once
         reporter.defers_measuring = self._is_deferred
@@ -98,14 +97,13 @@ class ProcessReporter:
             if other:
                 raise ArgumentError(f"{other}; {REMEDY}")
 
-    def begin(self, start: RankStart, state: State) -> State:
-        """Return the state before the first step, after a check of its size."""
+    def begin(self, start: RankStart, state: State) -> None:
+        """Check the size of the state before the first step, and keep that of a finished run."""
         program = self._program
         is_finished = program.resume is not None and program.first == program.steps
         if program.kept is not None and is_finished:
             program.kept.keep(program.first, start.state)
         self._check_size(state)
-        return state
 
     def _check_size(self, state: State) -> None:
         if self._size is None:

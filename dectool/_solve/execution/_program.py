@@ -247,7 +247,7 @@ class Program:
         imperfect = None
         if self.links is not None:
             imperfect = ImperfectSteps(comm, self.links, algorithm, grad, last=self.steps)
-            imperfect.on_idle = calls.forget if batched else None
+            imperfect.on_idle = calls.spot.forget if batched else None
             if self.resume is not None:
                 imperfect.resume(start, self.resume)
 
@@ -293,7 +293,10 @@ class Program:
         comm.topology = self.schedule.at(self.first)
         if process is not None and self.duration is not None:
             with process.record_times(self.duration, start.x) as publish:
-                first = [process.begin(start, _join_with(comm, init(start.x)))]
+                first = [init(start.x)]
+                if comm.rejoining:  # it joins once it has opened its windows again
+                    comm._operations.enter(0)
+                process.begin(start, first[0])
                 until_ended(comm, step, publish, first.pop(), self.duration)
             return
         if self.resume is None:
@@ -414,11 +417,11 @@ class Program:
         )
 
     def restore(
-        self, comm: Communicator, start: RankStart, wrap: Callable[[Any], Any] | None = None
+        self, comm: Communicator, start: RankStart, wrap: Callable[[Any], Any] = dict
     ) -> State:
         """Continue the random streams of the resumed run; return its state."""
         restore_streams(comm, start.streams, self.generators)
-        return self._restore_state(comm, start, wrap or _unchanged)
+        return self._restore_state(comm, start, wrap)
 
     def _correct(self, start: RankStart) -> RankStart:
         """Return the start of all ranks with their exact values, for batched values."""
@@ -430,7 +433,7 @@ class Program:
         return start._replace(state=own.correct(start.state), layout=own.get_layout(0))
 
     def _select_state(self, comm: Communicator, rank: int) -> State:
-        return self._restore_state(comm, select_start(None, self.resume, rank), _unchanged, rank)
+        return self._restore_state(comm, select_start(None, self.resume, rank), dict, rank)
 
     def _restore_state(
         self, comm: Communicator, start: RankStart, wrap: Callable[[Any], Any], row: int = 0
@@ -493,13 +496,6 @@ def bind_hyperparameters(algorithm: Algorithm) -> Callable[[int], Algorithm]:
     return partial(algorithm._evaluate_schedules, names) if names else lambda k: algorithm
 
 
-def _join_with(comm: Communicator, state: State) -> State:
-    """Return the first state; a restarted rank joins once it has opened its windows again."""
-    if comm.rejoining:
-        comm._operations.enter(0)
-    return state
-
-
 def _select_recorders_start(recorder: HistoryRecorder, rank: int) -> RankStart:
     return select_start(recorder.records.start, recorder.records.resume, rank)
 
@@ -509,7 +505,3 @@ def _are_equal(state: dict[str, Any], first: str, second: str) -> bool:
     b = state.get(second)
     are_arrays = isinstance(a, np.ndarray) and isinstance(b, np.ndarray)
     return are_arrays and a.shape == b.shape and a.tobytes() == b.tobytes()  # type: ignore[union-attr]
-
-
-def _unchanged(value: Any) -> Any:
-    return value

@@ -234,7 +234,6 @@ class Reporter:
         values = values | common if common else values
         if step == program.steps and self._is_remote:
             self.notes += describe_changed_samples([*program.probes, *list_probes(program.problem)])
-        grad = self.grad
         streams = self.save_streams() if keep else []
         aliases = _find_aliases(state) if keep and is_own else {}
         states: list[Any] = []
@@ -250,8 +249,8 @@ class Reporter:
         logs = [self.comm._exchanges, *self.rank_logs] if keep else []
         report = Report(
             values,
-            grad.number,
-            grad.evaluations,
+            self.grad.number,
+            self.grad.evaluations,
             streams,
             aliases,
             windows,

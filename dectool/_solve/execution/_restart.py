@@ -12,7 +12,7 @@ import numpy as np
 
 from dectool._solve._streams import SHARED
 from dectool._user_code._global_generators import global_states, seed_globals, set_global_states
-from dectool.algorithms._states import map_leaves
+from dectool.algorithms._states import list_leaves
 from dectool.communicator import generator, process_seed
 from dectool.errors import UnsupportedOperation
 
@@ -43,9 +43,7 @@ def _refuse_shared(purpose: str) -> None:
 
 
 def _list_generators(state: State) -> list[np.random.Generator]:
-    leaves: list[object] = []
-    map_leaves(leaves.append, state)
-    return [leaf for leaf in leaves if isinstance(leaf, np.random.Generator)]
+    return [leaf for leaf in list_leaves(state) if isinstance(leaf, np.random.Generator)]
 
 
 def renew_streams(comm: Communicator, grad: Oracle, state: State) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, final
 
 from dectool._runtime._arguments import check_timeout, checked_variables
@@ -48,6 +49,7 @@ def join_tasks(size: int, timeout: Any, env: Any) -> Tasks | None:
 
 
 @final
+@dataclass(eq=False)
 class Tasks:
     """What the tasks of a job agree on before a solve; all methods are collective.
 
@@ -55,8 +57,7 @@ class Tasks:
         rank: This task's rank.
     """
 
-    def __init__(self, rank: int) -> None:
-        self.rank = rank
+    rank: int
 
     def gather(self, value: Any) -> list[Any]:
         """Return the values of all tasks."""

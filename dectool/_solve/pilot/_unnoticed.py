@@ -45,8 +45,10 @@ def hide_effects(code: Any) -> Iterator[None]:
         explained = {kind: set(messages) for kind, messages in _EXPLAINED.items()}
         stack.callback(_EXPLAINED.update, explained)
         stack.callback(_EXPLAINED.clear)
-        stack.enter_context(seed_globals(0, "pilot"))
-        stack.enter_context(warnings.catch_warnings(action="ignore"))
-        stack.enter_context(np.errstate(all="ignore"))
-        stack.enter_context(redirect_stdout(io.StringIO()))
-        yield
+        with (
+            seed_globals(0, "pilot"),
+            warnings.catch_warnings(action="ignore"),
+            np.errstate(all="ignore"),
+            redirect_stdout(io.StringIO()),
+        ):
+            yield

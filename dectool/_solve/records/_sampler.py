@@ -14,7 +14,7 @@ import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, final
+from typing import Any, final
 
 import numpy as np
 
@@ -45,13 +45,6 @@ class _Changes:
     gradients: int = 0
 
 
-class _Sample(NamedTuple):
-    """The arguments of one record."""
-
-    reports: Reports
-    costs: tuple[float, ...]
-
-
 @final
 class RunSampler:
     """Implements :class:`dectool.communicator._job.Sampler` for a solve.
@@ -80,7 +73,7 @@ class RunSampler:
         self.end = duration.deadline(duration.records)
         self._due = 0
         self._changes: defaultdict[int, _Changes] = defaultdict(_Changes)
-        self._samples: deque[_Sample] = deque()
+        self._samples: deque[tuple[Reports, tuple[float, ...]]] = deque()  # with costs
         # What the ranks have reached, each at its own clock.
         self._starting: dict[int, Report] = {}
         self._rounds = [0] * len(start)
@@ -148,7 +141,7 @@ class RunSampler:
         """Take the record that is due; return whether the run ends."""
         number = self._due
         costs = self._add_up(self._changes.pop(number, _Changes()))
-        self._samples.append(_Sample(self._read_ranks(read_window), costs))
+        self._samples.append((self._read_ranks(read_window), costs))
         self._due += 1
         self.deadline = self._deadlines[self._due]
         coming = self._changes[self._due].reports
@@ -156,14 +149,14 @@ class RunSampler:
             self._reports[rank] = report
         coming.clear()
         is_last = number == self._duration.records
-        while self._samples and (is_last or not self._awaits_init(self._samples[0])):
+        while self._samples and (is_last or not self._awaits_init(self._samples[0][0])):
             if self._record(*self._samples.popleft()):
                 return True
         return is_last
 
-    def _awaits_init(self, sample: _Sample) -> bool:
+    def _awaits_init(self, sample: Reports) -> bool:
         """Return whether a metric would miss the fields of a rank that is still in ``init``."""
-        reports = sample.reports.observation.values
+        reports = sample.observation.values
         starting = self._starting.items()
         return self._needs_state and any(reports[rank] is blank for rank, blank in starting)
 

@@ -124,7 +124,7 @@ class Fingerprint:
 
     def _list_parts(self, value: Any) -> Iterator[Any]:
         """Yield the parts of a value, and note the user's code among them."""
-        if _is_array(value):
+        if is_tensor(value) or (isinstance(value, np.ndarray) and not value.dtype.hasobject):
             if hasattr(value, "requires_grad"):
                 self.trainable += str(int(value.requires_grad))
             if not self._reads_arrays:
@@ -153,9 +153,8 @@ class Fingerprint:
             scope = value.__globals__
             self.functions.append(value)
             self._names.update(names_in(code), (c for c in code.co_consts if type(c) is str))
-            for name in globals_in(code):
-                if name in scope and not name.startswith("__"):
-                    self.variables[str(scope.get("__name__")), name] = scope[name]
+            names = [name for name in globals_in(code) if name in scope and name[:2] != "__"]
+            self.variables |= {(str(scope.get("__name__")), name): scope[name] for name in names}
             add_imported_files(code, scope.get("__package__"), self.imports)
 
     def _find_named(self) -> dict[Variable, Any]:
@@ -200,12 +199,6 @@ def list_own_parts(value: Any) -> Iterator[Any]:
         yield from _hashing.list_closure(value)
     else:
         yield from _hashing.list_parts(value)
-
-
-def _is_array(value: Any) -> bool:
-    if isinstance(value, np.ndarray):
-        return not value.dtype.hasobject
-    return is_tensor(value)
 
 
 def _is_generator(value: Any) -> bool:

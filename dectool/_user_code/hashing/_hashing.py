@@ -321,12 +321,11 @@ def list_state(value: Any) -> Iterator[Any]:
     if is_dectool(type(value).__module__) and hasattr(type(value), "_describe_state"):
         state = value._describe_state()  # its layout has changed, and its key must not
     if type(state) is dict:
-        cached = (functools.cached_property,)
         state = {
             name: part
             for name, part in state.items()
             if name != "_cache"
-            and not isinstance(getattr(type(value), str(name), None), cached)
+            and not isinstance(getattr(type(value), str(name), None), functools.cached_property)
             and type(part) is not ReadFiles
         }
     yield from (args, state, list(items or ()), list(pairs or ()))
