@@ -20,9 +20,25 @@ from dectool.communicator import Communicator
 from dectool.topology import Schedule, Topology
 
 
+@dataclass(frozen=True)
+class _Accelerated(Algorithm):
+    """A method whose momentum and rounds of gossip follow from the condition number."""
+
+    lr: StepSize
+    condition: float = 100.0
+    rounds: int | None = None
+
+    def __post_init__(self) -> None:
+        """Check the parameters."""
+        super().__post_init__()
+        check_condition(self.name, self.condition)
+        if self.rounds is not None:
+            check_rounds(self.name, self.rounds)
+
+
 @final
 @dataclass(frozen=True)
-class Mudag(KeptGradient):
+class Mudag(_Accelerated, KeptGradient):
     r"""Multi-consensus decentralized accelerated gradient descent.
 
     .. math:: x^{k+1} = P_K\big(y^k + x^k - y^{k-1}
@@ -62,19 +78,9 @@ class Mudag(KeptGradient):
         descent, JMLR 24(306), 2023.
     """
 
-    condition: float = 100.0
-    rounds: int | None = None
-
     needs: ClassVar[Needs] = STATIC_CONTRACTING
     shards = "elements"
     decays = "gradient"
-
-    def __post_init__(self) -> None:
-        """Check the parameters."""
-        super().__post_init__()
-        check_condition(self.name, self.condition)
-        if self.rounds is not None:
-            check_rounds(self.name, self.rounds)
 
     @classmethod
     def suggested(cls, problem: Curved, topology: Topology | Schedule) -> dict[str, Any]:
@@ -108,7 +114,7 @@ class Mudag(KeptGradient):
 
 @final
 @dataclass(frozen=True)
-class OPAPC(Algorithm):
+class OPAPC(_Accelerated):
     r"""Optimal proximal alternating predictor-corrector method.
 
     .. math:: x_g^k = \tau x^k + (1 - \tau) x_f^k, \qquad
@@ -155,22 +161,11 @@ class OPAPC(Algorithm):
         strongly convex decentralized optimization, NeurIPS 2020.
     """
 
-    lr: StepSize
-    condition: float = 100.0
-    rounds: int | None = None
-
     needs: ClassVar[Needs] = Needs(
         "symmetric doubly stochastic", lambda_min=-1.0, contracts=True, time_varying=False
     )
     shards = "elements"
     decays = "gradient"
-
-    def __post_init__(self) -> None:
-        """Check the parameters."""
-        super().__post_init__()
-        check_condition(self.name, self.condition)
-        if self.rounds is not None:
-            check_rounds(self.name, self.rounds)
 
     @classmethod
     def suggested(cls, problem: Curved, topology: Topology | Schedule) -> dict[str, Any]:

@@ -21,6 +21,12 @@ from dectool.compression import Compressor
 class _Adam(CompressedAlgorithm):
     """Base class: Adam's parameters, and the number of steps after which the variance is frozen."""
 
+    lr: StepSize
+    warmup: int = 100
+    beta1: float = 0.9
+    beta2: float = 0.999
+    epsilon: float = 1e-8
+
     needs: ClassVar[Needs] = Needs("any")
     exact: ClassVar[bool] = False
 
@@ -29,8 +35,8 @@ class _Adam(CompressedAlgorithm):
         super().__post_init__()
         for name in ("beta1", "beta2"):
             check_real(f"{self.name}: {name}", getattr(self, name), least=0, below=1)
-        check_real(f"{self.name}: epsilon", getattr(self, "epsilon", None), above=0)
-        check_int(f"{self.name}: warmup", getattr(self, "warmup", None), 1)
+        check_real(f"{self.name}: epsilon", self.epsilon, above=0)
+        check_int(f"{self.name}: warmup", self.warmup, 1)
 
 
 @final
@@ -79,11 +85,6 @@ class OneBitAdam(_Adam):
         convergence speed, ICML 2021, Algorithm 1.
     """
 
-    lr: StepSize
-    warmup: int = 100
-    beta1: float = 0.9
-    beta2: float = 0.999
-    epsilon: float = 1e-8
     compressor: Compression = "sign"
 
     shards = "blocks"
@@ -158,11 +159,6 @@ class QAdam(_Adam):
         15(4), 2021; ``QAdamOptimizer`` of its repository at version 0.9.2.
     """
 
-    lr: StepSize
-    warmup: int = 100
-    beta1: float = 0.9
-    beta2: float = 0.999
-    epsilon: float = 1e-8
     compressor: Compression = "minmax8"
     hierarchical: bool = True
 

@@ -14,9 +14,19 @@ from dectool.communicator import Communicator
 from dectool.compression import Compressor
 
 
+@dataclass(frozen=True)
+class _CompressedMean(CompressedAlgorithm):
+    """Descent along a mean over all ranks, which needs no topology."""
+
+    lr: StepSize
+
+    needs: ClassVar[Needs] = Needs("any")
+    exact: ClassVar[bool] = False
+
+
 @final
 @dataclass(frozen=True)
-class QSGD(CompressedAlgorithm):
+class QSGD(_CompressedMean):
     r"""QSGD: gradient descent on the mean of quantized gradients.
 
     .. math:: x^{k+1} = x^k - \frac{\alpha}{n} \sum_i C(\nabla f_i(x^k))
@@ -41,11 +51,8 @@ class QSGD(CompressedAlgorithm):
         D. Alistarh, D. Grubic, J. Li, R. Tomioka & M. Vojnovic, QSGD, NeurIPS 2017, Algorithm 1.
     """
 
-    lr: StepSize
     compressor: Compression = "qsgd:4"
 
-    needs: ClassVar[Needs] = Needs("any")
-    exact: ClassVar[bool] = False
     shards = "blocks"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
@@ -60,7 +67,7 @@ class QSGD(CompressedAlgorithm):
 
 @final
 @dataclass(frozen=True)
-class EFSGD(CompressedAlgorithm):
+class EFSGD(_CompressedMean):
     r"""EF-SGD: the compression error is added to the next gradient step.
 
     .. math:: p_i^k = \alpha \nabla f_i(x^k) + e_i^k, \qquad \Delta_i^k = C(p_i^k), \qquad
@@ -88,11 +95,8 @@ class EFSGD(CompressedAlgorithm):
         Algorithm 2, for several workers.
     """
 
-    lr: StepSize
     compressor: Compression = "sign"
 
-    needs: ClassVar[Needs] = Needs("any")
-    exact: ClassVar[bool] = False
     shards = "blocks"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
@@ -109,7 +113,7 @@ class EFSGD(CompressedAlgorithm):
 
 @final
 @dataclass(frozen=True)
-class EF21(CompressedAlgorithm):
+class EF21(_CompressedMean):
     r"""EF21: error feedback with gradient estimates that are updated by compressed differences.
 
     .. math:: x^{k+1} = x^k - \frac{\alpha}{n} \sum_i g_i^k, \qquad
@@ -139,10 +143,9 @@ class EF21(CompressedAlgorithm):
         practically faster error feedback, NeurIPS 2021, Algorithm 2 and Theorem 1.
     """
 
-    lr: StepSize
     compressor: Compression = "topk:0.1"
 
-    needs: ClassVar[Needs] = Needs("any")
+    exact: ClassVar[bool] = True
     shards = "blocks"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
@@ -160,7 +163,7 @@ class EF21(CompressedAlgorithm):
 
 @final
 @dataclass(frozen=True)
-class DGC(CompressedAlgorithm):
+class DGC(_CompressedMean):
     r"""Deep gradient compression: top-k with momentum correction and factor masking.
 
     .. math:: u_i \leftarrow m\,u_i + \nabla f_i(x), \qquad v_i \leftarrow v_i + u_i, \qquad
@@ -193,12 +196,9 @@ class DGC(CompressedAlgorithm):
         Algorithm 4 with vanilla momentum.
     """
 
-    lr: StepSize
     momentum: float = 0.9
     compressor: Compression = "topk:0.1"
 
-    needs: ClassVar[Needs] = Needs("any")
-    exact: ClassVar[bool] = False
     shards = "blocks"
 
     def __post_init__(self) -> None:
@@ -223,7 +223,7 @@ class DGC(CompressedAlgorithm):
 
 @final
 @dataclass(frozen=True)
-class ByteGrad(CompressedAlgorithm):
+class ByteGrad(_CompressedMean):
     r"""BAGUA's ByteGrad: gradient descent with an 8-bit all-reduce.
 
     .. math:: x^{k+1} = x^k - \alpha\, g, \qquad
@@ -258,12 +258,9 @@ class ByteGrad(CompressedAlgorithm):
         15(4), 2021; the operations of its repository at version 0.9.2.
     """
 
-    lr: StepSize
     compressor: Compression = "minmax8"
     hierarchical: bool = True
 
-    needs: ClassVar[Needs] = Needs("any")
-    exact: ClassVar[bool] = False
     shards = "blocks"
 
     def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:

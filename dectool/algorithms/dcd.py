@@ -15,9 +15,19 @@ from dectool.communicator import Communicator
 from dectool.topology import Topology, from_matrix, ring
 
 
+@dataclass(frozen=True)
+class _Replicated(CompressedAlgorithm):
+    """Decentralized SGD in which ranks follow their neighbors' models by compressed messages."""
+
+    lr: StepSize
+    compressor: Compression = "minmax8"
+
+    exact: ClassVar[bool] = False
+
+
 @final
 @dataclass(frozen=True)
-class DCD(CompressedAlgorithm):
+class DCD(_Replicated):
     r"""DCD-PSGD: difference compression.
 
     .. math:: z_i^k = \sum_j W_{ij} \hat x_j^k - \alpha \nabla f_i(x_i^k) - x_i^k, \qquad
@@ -46,11 +56,7 @@ class DCD(CompressedAlgorithm):
         training, NeurIPS 2018, Algorithm 1.
     """
 
-    lr: StepSize
-    compressor: Compression = "minmax8"
-
     needs: ClassVar[Needs] = STATIC_CONTRACTING
-    exact: ClassVar[bool] = False
     shards = "blocks"
     decays = "gradient"
 
@@ -66,7 +72,7 @@ class DCD(CompressedAlgorithm):
 
 @final
 @dataclass(frozen=True)
-class ECD(CompressedAlgorithm):
+class ECD(_Replicated):
     r"""ECD-PSGD: extrapolation compression.
 
     .. math:: x_i^{t+1} &= \sum_j W_{ij} \tilde x_j^t - \alpha \nabla f_i(x_i^t) \\
@@ -97,11 +103,7 @@ class ECD(CompressedAlgorithm):
         training, NeurIPS 2018, Algorithm 2.
     """
 
-    lr: StepSize
-    compressor: Compression = "minmax8"
-
     needs: ClassVar[Needs] = STATIC_CONTRACTING
-    exact: ClassVar[bool] = False
     shards = "blocks"
     decays = "gradient"
 
@@ -121,7 +123,7 @@ class ECD(CompressedAlgorithm):
 
 @final
 @dataclass(frozen=True)
-class LowPrecisionDecentralized(CompressedAlgorithm):
+class LowPrecisionDecentralized(_Replicated):
     r"""BAGUA's low-precision decentralized algorithm: DCD-PSGD in 8 bits on a ring.
 
     .. math:: z = x - \alpha \nabla f(x) + \tfrac13 l + \tfrac13 r - \tfrac53 x, \qquad
@@ -153,11 +155,7 @@ class LowPrecisionDecentralized(CompressedAlgorithm):
         15(4), 2021; the operations of its repository at version 0.9.2.
     """
 
-    lr: StepSize
-    compressor: Compression = "minmax8"
-
     needs: ClassVar[Needs] = Needs("any")
-    exact: ClassVar[bool] = False
     shards = "blocks"
     decays = "gradient"
 

@@ -16,6 +16,11 @@ from dectool.communicator import Communicator
 class _Lead(CompressedAlgorithm):
     """Base class: compressed communication, with a replica h that is updated at rate a."""
 
+    lr: StepSize
+    gamma: float = 0.3
+    rate: float = 0.5
+    compressor: Compression = "qsgd:4"
+
     needs: ClassVar[Needs] = Needs(
         "symmetric doubly stochastic", contracts=True, lambda_min=-1.0, time_varying=False
     )
@@ -23,8 +28,8 @@ class _Lead(CompressedAlgorithm):
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        check_real(f"{self.name}: gamma", getattr(self, "gamma", None), above=0)
-        check_real(f"{self.name}: rate", getattr(self, "rate", None), above=0, most=1)
+        check_real(f"{self.name}: gamma", self.gamma, above=0)
+        check_real(f"{self.name}: rate", self.rate, above=0, most=1)
 
     def _communicate(self, comm: Communicator, s: State, y: Any, a: float) -> tuple[Any, State]:
         """Return (W - I) y_hat, and the state with updated replicas; COMM in both papers.
@@ -73,11 +78,6 @@ class LEAD(_Lead):
         X. Liu, Y. Li, R. Wang, J. Tang & M. Yan, Linear convergent decentralized optimization with
         compression, ICLR 2021, Algorithm 1.
     """
-
-    lr: StepSize
-    gamma: float = 0.3
-    rate: float = 0.5
-    compressor: Compression = "qsgd:4"
 
     shards = "blocks"
 
@@ -132,11 +132,6 @@ class CEDAS(_Lead):
         K. Huang & S. Pu, CEDAS: A compressed decentralized stochastic gradient method with
         improved convergence, 2023, arXiv:2301.05872, Algorithm 1.
     """
-
-    lr: StepSize
-    gamma: float = 0.3
-    rate: float = 0.5
-    compressor: Compression = "qsgd:4"
 
     shards = "blocks"
 

@@ -14,9 +14,29 @@ from dectool.communicator import Communicator
 PAIRS = Needs("any", time_varying=False, undirected=True)
 
 
+@dataclass(frozen=True)
+class _OnClocks(Algorithm):
+    """Averaging at the ticks of clocks; a subclass has the fields ``rate`` and ``interval``."""
+
+    needs: ClassVar[Needs] = PAIRS
+    uses_gradient: ClassVar[bool] = False
+    asynchronous: ClassVar[bool] = True
+    _draws_by_step: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        """Check the parameters."""
+        super().__post_init__()
+        for name in ("rate", "interval"):
+            check_real(f"{self.name}: {name}", getattr(self, name), above=0)
+
+    def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
+        """Start at ``x``, and share the clock seed."""
+        return State(x=x, seed=_clocks.broadcast_seed(comm), k=0)
+
+
 @final
 @dataclass(frozen=True)
-class RandomizedGossip(Algorithm):
+class RandomizedGossip(_OnClocks):
     r"""Randomized gossip: when a rank's Poisson clock ticks, it averages with a random neighbor.
 
     .. math:: x_i, x_j \leftarrow \tfrac12 (x_i + x_j)
@@ -51,20 +71,6 @@ class RandomizedGossip(Algorithm):
     rate: float = 1.0
     interval: float = 1.0
 
-    needs: ClassVar[Needs] = PAIRS
-    uses_gradient: ClassVar[bool] = False
-    asynchronous: ClassVar[bool] = True
-    _draws_by_step: ClassVar[bool] = True
-
-    def __post_init__(self) -> None:
-        """Check the parameters."""
-        super().__post_init__()
-        _check_clocks(self)
-
-    def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
-        """Start at ``x``, and share the clock seed."""
-        return State(x=x, seed=_clocks.broadcast_seed(comm), k=0)
-
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Perform all pairwise averages of one interval."""
         x, start = s.x, comm.now()
@@ -78,7 +84,7 @@ class RandomizedGossip(Algorithm):
 
 @final
 @dataclass(frozen=True)
-class BroadcastGossip(Algorithm):
+class BroadcastGossip(_OnClocks):
     r"""Broadcast gossip: when a rank's Poisson clock ticks, it sends its value to all neighbors.
 
     .. math:: x_j \leftarrow \gamma x_j + (1 - \gamma) x_i \qquad (j \in N_i)
@@ -109,21 +115,12 @@ class BroadcastGossip(Algorithm):
     rate: float = 1.0
     interval: float = 1.0
 
-    needs: ClassVar[Needs] = PAIRS
-    uses_gradient: ClassVar[bool] = False
     exact: ClassVar[bool] = False
-    asynchronous: ClassVar[bool] = True
-    _draws_by_step: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the parameters."""
         super().__post_init__()
-        _check_clocks(self)
         check_real(f"{self.name}: gamma", self.gamma, above=0, below=1)
-
-    def init(self, comm: Communicator, x: Any, grad: Gradient) -> State:
-        """Start at ``x``, and share the clock seed."""
-        return State(x=x, seed=_clocks.broadcast_seed(comm), k=0)
 
     def step(self, comm: Communicator, s: State, grad: Gradient) -> State:
         """Send and apply all broadcasts of one interval."""
@@ -138,8 +135,3 @@ class BroadcastGossip(Algorithm):
                 x = self.gamma * x + (1.0 - self.gamma) * comm.recv(speaker)
         _clocks.wait_until(comm, start + self.interval)
         return s.replace(x=x, k=s.k + 1)
-
-
-def _check_clocks(algorithm: RandomizedGossip | BroadcastGossip) -> None:
-    for name in ("rate", "interval"):
-        check_real(f"{algorithm.name}: {name}", getattr(algorithm, name), above=0)
