@@ -17,6 +17,7 @@ import numpy as np
 
 from dectool._io._comparison import find_difference
 from dectool._io._containers import rebuild, take_apart
+from dectool._utils._grouping import group_by
 from dectool.algorithms._states import (
     _SCALARS,
     ByRank,
@@ -187,10 +188,10 @@ def find_stream(rng: np.random.Generator, streams: Sequence[Any]) -> Any:
 
 def _list_views(arrays: dict[Path, Any]) -> Iterator[tuple[Path, Path, int, tuple[int, ...]]]:
     """Yield the entries of ``Layout.views``."""
-    by_owner: dict[int, list[Path]] = {}
-    for path, array in arrays.items():
-        by_owner.setdefault(id(array if array.base is None else array.base), []).append(path)
-    for paths in by_owner.values():
+    owners = {
+        path: id(array if array.base is None else array.base) for path, array in arrays.items()
+    }
+    for paths in group_by(arrays, owners.get).values():
         wholes: dict[Path, tuple[int, int]] = {}
         for path in (
             sorted(paths, key=lambda path: _rank_as_whole(arrays[path])) if paths[1:] else ()

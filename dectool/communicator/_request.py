@@ -9,22 +9,10 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, final
 
 from dectool._utils._types import T
 from dectool.communicator import _stop
-from dectool.communicator._exchanges import ExchangeLog
 
 if TYPE_CHECKING:
-    from dectool.communicator.derivatives._scope import Scope
-    from dectool.communicator.operations import Operations, Pending
-
-
-class Owner(Protocol):
-    """The part of a :class:`Communicator` that its requests and windows use."""
-
-    _operations: Operations
-    _exchanges: ExchangeLog
-    _scope: Scope
-    _members: tuple[int, ...] | None
-    _windows: dict[str, Any]
-    _window_suffix: str
+    from dectool.communicator._communicator import Communicator
+    from dectool.communicator.operations import Pending
 
 
 class Waitable(Protocol):
@@ -89,7 +77,7 @@ class Request(BaseRequest, Generic[T]):
 
     def __init__(
         self,
-        comm: Owner,
+        comm: Communicator,
         pending: Sequence[Pending],
         finish: Callable[[Sequence[Any]], T],
     ) -> None:
@@ -131,7 +119,7 @@ class Request(BaseRequest, Generic[T]):
 
 
 def combine_requests(
-    comm: Owner, requests: Sequence[Request[Any]], finish: Callable[[list[Any]], T]
+    comm: Communicator, requests: Sequence[Request[Any]], finish: Callable[[list[Any]], T]
 ) -> Request[T]:
     """Combine requests not yet waited for into one; ``finish`` receives their results."""
     parts = [tuple(request._pending or ()) for request in requests]

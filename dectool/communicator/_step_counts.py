@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from dectool._utils._grouping import group_by
 from dectool._utils._text import listing
 from dectool.communicator import _ambient
 
@@ -32,10 +33,7 @@ def describe_counts(counts: Mapping[int, int | None]) -> str | None:
         >>> describe_counts({0: 8, 1: 7, 2: 8})
         'rank 1 has taken 7 optimizer steps and ranks 0, 2 have taken 8'
     """
-    groups: dict[int, list[str]] = {}
-    for rank, count in sorted(counts.items()):
-        if count is not None:
-            groups.setdefault(count, []).append(str(rank))
+    groups = group_by(sorted(rank for rank in counts if counts[rank] is not None), counts.get)
     if len(groups) < 2:
         return None
     clauses = [

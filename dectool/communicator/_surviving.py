@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from dectool._utils._text import listing
 from dectool._utils._types import T
-from dectool.communicator._request import Owner, Request
+from dectool.communicator._request import Request
 from dectool.communicator.arrays._devices import are_on_device
 from dectool.communicator.arrays._packing import Borrowed, Buffer, Scratch, own
 from dectool.communicator.operations._survivors import Fallible
 from dectool.errors import PeerLostError
 
+if TYPE_CHECKING:
+    from dectool.communicator._communicator import Communicator
+
 
 def start(
-    comm: Owner,
+    comm: Communicator,
     work: Callable[[Any, Sequence[Buffer], Sequence[int]], Any],
     buffers: Sequence[Buffer],
     finish: Callable[[Any], T],

@@ -11,6 +11,7 @@ import operator
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, final
 
 import numpy as np
@@ -26,6 +27,7 @@ _FUNCTIONS: tuple[Callable[[float, float], float], ...] = (
 
 
 @final
+@dataclass(eq=False, repr=False, slots=True)
 class Deferred:
     """A reading, or a number computed from readings; ``float`` waits for its value.
 
@@ -34,12 +36,9 @@ class Deferred:
         node: Its position on the tape, if the timeline keeps one.
     """
 
-    __slots__ = ("node", "timeline", "value")
-
-    def __init__(self, timeline: Timeline, node: int) -> None:
-        self.timeline = timeline
-        self.node = node
-        self.value: float | None = None
+    timeline: Timeline
+    node: int
+    value: float | None = None
 
     def __float__(self) -> float:
         if self.value is None:
@@ -156,9 +155,7 @@ class Timeline:
         value = _FUNCTIONS[operation](float(left), float(right))
         if not self.keeps_tape:
             return value
-        result = Deferred(self, self._record(operation, left, right))
-        result.value = value
-        return result
+        return Deferred(self, self._record(operation, left, right), value)
 
     def export(self, outputs: Iterable[Number]) -> Tape:
         """Return the tape of some numbers."""

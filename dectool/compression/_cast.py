@@ -86,11 +86,11 @@ class Cast(Compressor):
         return np.where(size <= largest, rounding, np.inf)
 
     def _size(self, count: int, dtype: str) -> int:
-        return count * _itemsize(self.dtype)
+        return count * _numpy_format(self.dtype).itemsize
 
     def _encode(self, rows: Array, dtype: str, draw: RandomSource) -> Array:
         n, count = rows.shape
-        out = empty_message((n, count * _itemsize(self.dtype)), np.uint8)
+        out = empty_message((n, count * _numpy_format(self.dtype).itemsize), np.uint8)
         shorter = out.view(_numpy_format(self.dtype))
         if self.dtype in _HALVES and rows.dtype == np.float32:
             _HALVES[self.dtype][0](rows, shorter)
@@ -108,10 +108,6 @@ class Cast(Compressor):
         for r, c in tiles(len(data), count):
             out[r, c] = shorter[r, c]
         return out
-
-
-def _itemsize(format_: str) -> int:
-    return 1 if format_.startswith("float8") else 2
 
 
 def _numpy_format(format_: str) -> np.dtype[Any]:

@@ -21,9 +21,6 @@ class _ReplicaCompressor(StatefulCompressor):
         """Check the inner compressor."""
         as_stateful(self.inner, type(self).__name__)
 
-    def _rate(self) -> float:
-        return 1.0
-
     @property
     def wire(self) -> Compressor:
         """The inner compressor."""
@@ -56,7 +53,7 @@ class _ReplicaCompressor(StatefulCompressor):
         return replica + sent, {"replica": self._update_replica(replica, sent)}
 
     def _update_replica(self, replica: Any, sent: Any) -> Any:
-        rate = self._rate()
+        rate = getattr(self, "rate", 1.0)
         return replica + sent if rate == 1.0 else replica + rate * sent
 
 
@@ -100,9 +97,6 @@ class Difference(_ReplicaCompressor):
         """Check the inner compressor and the rate."""
         super().__post_init__()
         check_real("Difference: rate", self.rate, above=0, most=1)
-
-    def _rate(self) -> float:
-        return self.rate
 
 
 @final

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from contextlib import suppress
 from typing import Any
 
 from dectool._utils import _spec
@@ -103,8 +104,6 @@ def _parse_value(text: str) -> Any:
     if "x" in text and all(part.isdigit() for part in text.split("x")):
         return tuple(int(part) for part in text.split("x"))
     for convert in (int, float):
-        try:
+        with suppress(ValueError):
             return convert(text)
-        except ValueError:
-            continue
     return text

@@ -69,7 +69,8 @@ class WarmStart(StatefulCompressor):
         buffer, leaf, shape = open_rows(x, lead)
         rows, count = buffer.shape
         size = self.inner.matrix_shape(count)[1] * self.inner.rank_of(count) if count else 0
-        leaf = leaf._replace(shape=(size,), origin=_array_of(leaf.origin))
+        origin = leaf.origin if leaf.origin in ("torch", "meta") else "numpy"
+        leaf = leaf._replace(shape=(size,), origin=origin)
         if isinstance(buffer, Phantom):
             return {"right": close_array(Phantom((rows, size), buffer.itemsize), leaf, shape)}
         return {"right": close_array(np.zeros((rows, size), buffer.dtype), leaf, shape)}
@@ -101,10 +102,6 @@ class WarmStart(StatefulCompressor):
     def decompress(self, payload: Payload, memory: Memory) -> tuple[Any, Memory]:
         """Return the product of the factors."""
         return self.inner.decompress(payload), {}
-
-
-def _array_of(origin: str) -> str:
-    return origin if origin in ("torch", "meta") else "numpy"
 
 
 def _reinitialize(last: Array, drawn: Array) -> Array:

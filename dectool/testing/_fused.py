@@ -11,7 +11,7 @@ from dectool import topology
 from dectool.testing import _oracle as oracle
 from dectool.testing._check import SIZES, check
 from dectool.testing._compare import assert_same_bits
-from dectool.testing._kinds import Kind, numpy_kind, torch_kind, values
+from dectool.testing._kinds import Kind, available, numpy_kind, torch_kind, values
 from dectool.testing._portable import random_topology
 from dectool.testing._runner import Runner, apply
 
@@ -21,9 +21,7 @@ SHAPES = ((3, 2), (5,), (), (2, 2, 2), (0,), (17,))
 def kinds() -> list[Kind]:
     """Return the kinds of arrays that can share buckets."""
     found = [numpy_kind("float64"), numpy_kind("float32"), numpy_kind("float32")]
-    try:
-        import torch  # noqa: F401
-    except ImportError:
+    if not available("torch float32"):
         return [*found, numpy_kind("float16")]
     return [*found, torch_kind("float32"), torch_kind("bfloat16")]
 
@@ -75,13 +73,9 @@ def buckets_give_the_bits_of_single_arrays(runner: Runner) -> None:
                     assert_same_bits(got, as_arrays(expected), where)
 
 
-def as_arrays(tree: Any) -> Any:
-    """Return a container with numbers converted to arrays, like views of buckets."""
-    if isinstance(tree, dict):
-        return {key: as_arrays(value) for key, value in tree.items()}
-    if isinstance(tree, (list, tuple)):
-        return type(tree)(as_arrays(value) for value in tree)
-    return np.asarray(tree) if isinstance(tree, (np.generic, float)) else tree
+def as_arrays(named: dict[str, Any]) -> dict[str, Any]:
+    """Return the values with numbers converted to arrays, like views of buckets."""
+    return one_by_one(lambda x: np.asarray(x) if isinstance(x, (np.generic, float)) else x, named)
 
 
 @check()

@@ -60,6 +60,11 @@ def averageable() -> list[Kind]:
     return kinds + [torch_kind(dtype) for dtype in _with("torch", *dtypes)]
 
 
+def available(*names: str) -> list[Kind]:
+    """Return the averageable kinds with these names whose library is installed."""
+    return [kind for kind in averageable() if kind.name in names]
+
+
 def whole() -> list[Kind]:
     """Return kinds of integers."""
     dtypes = ["int64", "int32", "int8", "uint8", "uint64"]

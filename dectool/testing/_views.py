@@ -11,7 +11,7 @@ from dectool import compression, topology
 from dectool.testing._arrays import BY_ROWS, OPERATIONS, RING, N, tidy
 from dectool.testing._check import check
 from dectool.testing._compare import assert_same_on_ranks
-from dectool.testing._kinds import FLOAT64, Kind, averageable, values
+from dectool.testing._kinds import FLOAT64, Kind, available, values
 from dectool.testing._runner import Runner
 
 BEFORE = 2
@@ -109,17 +109,13 @@ def _check_calls(runner: Runner, kind: Kind, width: int, operations: dict[str, O
     assert_same_on_ranks(got, expected, kind.name)
 
 
-def _kinds(*names: str) -> list[Kind]:
-    return [kind for kind in averageable() if kind.name in names]
-
-
 @check()
 def repeated_calls_take_unusual_views(runner: Runner) -> None:
     """Strided, unaligned and byte-swapped views, small and large."""
-    for kind in _kinds("numpy float64", "torch complex64"):
+    for kind in available("numpy float64", "torch complex64"):
         _check_calls(runner, kind, 3, PORTABLE)
     few = {name: PORTABLE[name] for name in ("neighbor_allreduce", "allreduce", "allgather")}
-    for kind in _kinds("numpy float16", "numpy complex64", "torch float32"):
+    for kind in available("numpy float16", "numpy complex64", "torch float32"):
         _check_calls(runner, kind, 3, few)
     for width in (600, 10_000):
         _check_calls(runner, FLOAT64, width, few)
@@ -128,7 +124,7 @@ def repeated_calls_take_unusual_views(runner: Runner) -> None:
 @check()
 def compressors_take_unusual_views(runner: Runner) -> None:
     """Compressed operations accept such views."""
-    for kind in _kinds("numpy float64", "numpy float16", "torch float32"):
+    for kind in available("numpy float64", "numpy float16", "torch float32"):
         _check_calls(runner, kind, 3, {"compressed": _compressed})
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import unittest
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -36,11 +37,13 @@ def numpy_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
-def fresh_layouts(monkeypatch: pytest.MonkeyPatch) -> None:
+def fresh_layouts(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Keep what a mutant made of a layout out of the caches that other tests use."""
     _collectives._partial_dtypes.cache_clear()
-    monkeypatch.setattr(_message, "_SINGLE", {})
+    _message.single_layout.cache_clear()
     monkeypatch.setattr(_message, "_FAST", {})
+    yield
+    _message.single_layout.cache_clear()
 
 
 PLANTED = [

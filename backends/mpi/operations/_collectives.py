@@ -265,7 +265,7 @@ class SharedMemoryCollectives:
         cuts = [np.arange(self._size + 1) * b.size for b in buffers]
         is_plain = _are_plain_arrays(buffers)
         prepared = self._prepare_from_rounds(
-            key, _rounds.ring_allgather, whole, None, (), cuts, is_plain
+            key, _rounds.pass_around, whole, None, (), cuts, is_plain
         )
         prepared.shapes = [((self._size, *shape), dtype) for shape, dtype in _shapes(buffers)]
         if isinstance(prepared.plan, Moves):

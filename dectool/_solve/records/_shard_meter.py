@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from dectool._solve.arguments._among import Judged
     from dectool.backends._jobs._records import WallClock
     from dectool.communicator import Communicator
-    from dectool.communicator.operations._collectives import RunsRounds
     from dectool.problems import Problem
     from dectool.problems.torch.rounds._judged import Extras, JudgedModel, ModelJudge
 
@@ -295,7 +294,7 @@ class ShardMeter:
             return [np.divide(total, count, out=total) for total in totals]
         algorithm = "auto"
         # Without nodes, the algorithm for small messages has a name, and so serves any size.
-        if cast("RunsRounds", self._comm._operations).placement is None:
+        if self._comm._operations.placement is None:
             algorithm = choose_allreduce(vectors[0].nbytes, self._comm.size)
             length = len(vectors)
         parts = [np.array(vectors[k : k + length]) for k in range(0, len(vectors), length)]

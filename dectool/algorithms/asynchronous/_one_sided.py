@@ -28,13 +28,12 @@ class WindowAlgorithm(Algorithm):
     resumable: ClassVar[bool] = False
 
     def _window(self, comm: Communicator) -> Window:
-        name = self.name
         try:
-            return comm.windows[name]
+            return comm.windows[self.name]
         except KeyError:
             raise WindowError(
-                f"{self.name}: rank {comm.rank} has no open window {name!r}; call init on every "
-                "rank first"
+                f"{self.name}: rank {comm.rank} has no open window {self.name!r}; call init on "
+                "every rank first"
             ) from None
 
 

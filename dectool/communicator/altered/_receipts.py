@@ -6,7 +6,8 @@ message arrives or a background operation ends. Its random draws are the same on
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, final
 
@@ -15,14 +16,12 @@ from dectool.communicator.operations import Missing, Pending
 
 
 @final
+@dataclass(eq=False, slots=True)
 class AlteredReceipt(Pending):
     """A backend's receipt, and the function that alters its content."""
 
-    __slots__ = ("alter", "receipt")
-
-    def __init__(self, receipt: Pending, alter: Callable[[Any], Any]) -> None:
-        self.receipt = receipt
-        self.alter = alter
+    receipt: Pending
+    alter: Callable[[Any], Any]
 
 
 def of_backend(pending: Pending) -> Pending:
@@ -53,6 +52,3 @@ class LazyBuffers(Sequence[Buffer]):
 
     def __getitem__(self, index: Any) -> Any:
         return self._buffers[index]
-
-    def __iter__(self) -> Iterator[Buffer]:
-        return iter(self._buffers)

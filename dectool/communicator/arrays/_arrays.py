@@ -60,10 +60,6 @@ class Phantom:
         """Bytes that the data would take."""
         return self.size * self.itemsize
 
-    def segment(self, start: int, stop: int) -> Phantom:
-        """Return the part of a flat buffer between two positions."""
-        return Phantom((stop - start,), self.itemsize)
-
 
 Buffer = np.ndarray[Any, Any] | Phantom
 """A flat array, or its stand-in without data; where a caller asks for it, an ``OnDevice`` too."""
@@ -284,12 +280,8 @@ def close_array(buffer: Any, leaf: Leaf, lead_shape: tuple[int, ...] = ()) -> An
         torch = _torch()
         tensor = torch.from_numpy(np.ascontiguousarray(buffer).reshape(shape))
         return tensor.view(torch.bfloat16) if leaf.dtype == BFLOAT16 else tensor
-    array = buffer.reshape(shape)
-    if leaf.dtype == BFLOAT16:
-        import ml_dtypes
-
-        array = array.view(ml_dtypes.bfloat16)
-    if shape or leaf.origin in ("numpy", "torch"):
+    array = view_array(buffer, leaf, lead_shape)
+    if shape or leaf.origin == "numpy":
         return array
     return array.item() if leaf.origin == "scalar" else array[()]
 

@@ -221,8 +221,7 @@ class Buckets(_tree.ArrayGroup, Sequence[Bucket]):
             ContractError: Shapes, dtypes or structure differ.
         """
         if not isinstance(arrays, Buckets):
-            lead = len(self._buckets[0].lead) if self._buckets else 0
-            arrays = Buckets._of(arrays, self, lead)
+            arrays = self._filled_with(arrays)
         if self._signature() != arrays._signature():
             raise ContractError(
                 f"copy_from: got {arrays}, whose arrays do not match those of {self}; shapes, "
@@ -380,28 +379,24 @@ class Buckets(_tree.ArrayGroup, Sequence[Bucket]):
         ]
         return made
 
-    @classmethod
-    def _of(cls, arrays: Any, like: Buckets, lead: int) -> Self:
-        """Return arrays in buckets of the same layout as others."""
+    def _filled_with(self, arrays: Any) -> Self:
+        """Return arrays in new buckets of this layout."""
         found: list[tuple[Buffer | None, Leaf, tuple[int, ...]]] = []
-        structure = _tree.flatten(arrays, found, lead, open_spec)
-        wanted = sum(len(bucket.indices) for bucket in like)
+        _tree.flatten(arrays, found, len(self._buckets[0].lead) if self._buckets else 0, open_spec)
+        wanted = sum(len(bucket.indices) for bucket in self)
         if len(found) != wanted:
             raise ContractError(f"copy_from: got {len(found)} arrays for {wanted}")
-        made = object.__new__(cls)
-        made._structure, made.bucket_bytes = structure, like.bucket_bytes
-        made._buckets = []
-        for bucket in like:
-            members = [found[index] for index in bucket.indices]
-            for (_, leaf, _), mine in zip(members, bucket.layout.leaves, strict=True):
+        for bucket in self:
+            for index, mine in zip(bucket.indices, bucket.layout.leaves, strict=True):
+                _, leaf, _ = found[index]
                 if (leaf.dtype, leaf.shape) != (mine.dtype, mine.shape):
                     raise ContractError(
                         f"copy_from: got {leaf.dtype}{list(leaf.shape)} for "
                         f"{mine.dtype}{list(mine.shape)}"
                     )
-            group = bucket.layout.groups[0]
-            made._buckets.append(_make_bucket(group, bucket.indices, found, bucket.layout.align))
-        return made
+        return self._like(
+            [_make_bucket(b.layout.groups[0], b.indices, found, b.layout.align) for b in self]
+        )
 
     def _signature(self) -> Any:
         return [(bucket.layout.signature, bucket.lead, bucket.indices) for bucket in self._buckets]

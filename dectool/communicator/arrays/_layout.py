@@ -10,7 +10,6 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
@@ -45,22 +44,6 @@ class BufferLayout(NamedTuple):
         return sum(self.counts) < self.elements
 
 
-@dataclass(eq=False, repr=False, slots=True)
-class _BufferLayoutBuilder:
-    """A buffer to which arrays are still added."""
-
-    dtype: str
-    members: list[int] = field(default_factory=list)
-    starts: list[int] = field(default_factory=list)
-    counts: list[int] = field(default_factory=list)
-    elements: int = 0
-
-    def build(self) -> BufferLayout:
-        return BufferLayout(
-            self.dtype, tuple(self.members), tuple(self.starts), tuple(self.counts), self.elements
-        )
-
-
 def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) -> list[BufferLayout]:
     """Put arrays into flat buffers of one dtype each, in the order given.
 
@@ -73,28 +56,27 @@ def lay_out(leaves: Sequence[Leaf], align: int = 1, limit: int | None = None) ->
     Returns:
         The buffers; those of one dtype are in the order of their arrays.
     """
-    current: dict[tuple[str, bool], _BufferLayoutBuilder] = {}
-    buffers: list[_BufferLayoutBuilder] = []
+    # The index, start and count of each array in a buffer.
+    current: dict[tuple[str, bool], list[tuple[int, int, int]]] = {}
+    buffers = []
     for index, leaf in enumerate(leaves):
         count = math.prod(leaf.shape)
         key = (leaf.dtype, leaf.origin == "meta")
         buffer = current.get(key)
-        start = 0
-        if buffer is not None and buffer.elements:
-            start = buffer.elements
-            if align > 1:
-                step = max(1, align // itemsize(leaf.dtype))
-                start = -(-start // step) * step
-            if limit is not None and (start + count) * itemsize(leaf.dtype) > limit:
-                buffer, start = None, 0
+        start = 0 if buffer is None else sum(buffer[-1][1:])
+        if start and align > 1:
+            step = max(1, align // itemsize(leaf.dtype))
+            start = -(-start // step) * step
+        if start and limit is not None and (start + count) * itemsize(leaf.dtype) > limit:
+            buffer, start = None, 0
         if buffer is None:
-            buffer = current[key] = _BufferLayoutBuilder(leaf.dtype)
+            buffer = current[key] = []
             buffers.append(buffer)
-        buffer.members.append(index)
-        buffer.starts.append(start)
-        buffer.counts.append(count)
-        buffer.elements = start + count
-    return [buffer.build() for buffer in buffers]
+        buffer.append((index, start, count))
+    return [
+        BufferLayout(leaves[members[0]].dtype, members, starts, counts, starts[-1] + counts[-1])
+        for members, starts, counts in (zip(*arrays, strict=True) for arrays in buffers)
+    ]
 
 
 @lru_cache(maxsize=128)

@@ -17,7 +17,7 @@ import numpy as np
 
 from dectool.communicator.arrays._arrays import Leaf, columns
 from dectool.communicator.arrays._devices import is_on_device
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, join, unpack
+from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, join, row, unpack
 
 if TYPE_CHECKING:
     from dectool.compression import Compressor, Payload
@@ -96,7 +96,7 @@ class Coded:
         dense = []
         for payload, part in zip(self.payloads, near, strict=True):
             buffer = payload._decompress(self.compressor, _as_reference(payload, part))
-            dense.append(buffer if self.lead else _only_row(buffer))
+            dense.append(buffer if self.lead else row(buffer, 0))
         return self._fuse(dense)
 
     def received(self, wire: Sequence[Buffer], reference: Sequence[Buffer]) -> tuple[Buffer, ...]:
@@ -172,10 +172,6 @@ def _as_reference(payload: Payload, part: Buffer | None) -> Any:
     from dectool.compression._formats import widen
 
     return widen(part.reshape(len(payload.sizes), payload.count), payload.dtype)
-
-
-def _only_row(buffer: Buffer) -> Buffer:
-    return Phantom((buffer.size,), buffer.itemsize) if isinstance(buffer, Phantom) else buffer[0]
 
 
 def vectors(

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from typing import Any, cast, final
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
+from dectool._utils._scopes import set_attribute
 from dectool._utils._types import T
 from dectool.communicator.compressed._coded import is_payload
 from dectool.errors import UnsupportedOperation
@@ -46,15 +47,9 @@ class Scope:
 
     is_open = False
 
-    @contextmanager
-    def set(self, *, is_open: bool) -> Iterator[None]:
+    def set(self, *, is_open: bool) -> AbstractContextManager[None]:
         """Return a block that is inside or outside."""
-        before = self.is_open
-        self.is_open = is_open
-        try:
-            yield
-        finally:
-            self.is_open = before
+        return set_attribute(self, "is_open", is_open)
 
     def follows(self, *arguments: Any) -> bool:
         """Return whether a call must go through :func:`record`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn, final
 
 from dectool._utils._text import nearest
@@ -18,6 +18,7 @@ POLICIES = ("error", "renormalize", "self")
 
 
 @final
+@dataclass(eq=False, repr=False, slots=True)
 class Missing:
     """Placeholder of a lost message; reading any attribute of a message raises.
 
@@ -28,13 +29,10 @@ class Missing:
         told: Time at which the receiver was notified [s].
     """
 
-    __slots__ = ("key", "peer", "reason", "told")
-
-    def __init__(self, key: tuple[int, int, Any], reason: str, told: float, *, peer: bool) -> None:
-        self.key = key
-        self.reason = reason
-        self.told = told
-        self.peer = peer
+    key: tuple[int, int, Any]
+    reason: str
+    told: float
+    peer: bool = field(kw_only=True)
 
     def error(self, *, from_any: bool = False) -> MessageLostError:
         """Return the error that reading it raises; with ``from_any``, that of ``recv_any``."""

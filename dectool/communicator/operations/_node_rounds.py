@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._utils._grouping import group_by
 from dectool._utils._types import Ints
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._rounds import Round, either
@@ -42,10 +43,7 @@ class Placement:
 
     def __init__(self, nodes: Sequence[int]) -> None:
         self.nodes = nodes
-        members: dict[int, list[int]] = {}
-        for rank, node in enumerate(nodes):
-            members.setdefault(node, []).append(rank)
-        self.members = list(members.values())
+        self.members = list(group_by(range(len(nodes)), lambda rank: nodes[rank]).values())
 
     def of(self, ranks: Sequence[int]) -> Placement | None:
         """Return the placement of a group of these ranks, or ``None`` if it has no hierarchy."""

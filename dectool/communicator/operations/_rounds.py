@@ -64,26 +64,29 @@ def either(condition: Any, yes: Any, no: Any) -> Any:
     return np.where(condition, yes, no)
 
 
-def ring_reduce_scatter(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
-    """Pass partial sums around the ring; rank i ends with the sum of block i + 1."""
-    right, left = (rank + 1) % size, (rank - 1) % size
-    for step in range(size - 1):
-        out, into = (rank - step) % size, (rank - step - 1) % size
-        yield Round(right, left, (cuts[out], cuts[out + 1]), (cuts[into], cuts[into + 1]), True)
+def pass_around(
+    rank: Any, size: int, cuts: Any, first: int = 0, *, reduces: bool = False
+) -> Iterator[Round]:
+    """Pass blocks around the ring; rank i starts with block i + ``first``.
 
-
-def ring_allgather(rank: Any, size: int, cuts: Any, first: int = 0) -> Iterator[Round]:
-    """Pass complete blocks around the ring; rank i starts with block i + ``first``."""
+    This is an all-gather. With ``reduces`` it is a reduce-scatter, in which each rank ends with the
+    sum of the block after its first.
+    """
     right, left = (rank + 1) % size, (rank - 1) % size
     for step in range(size - 1):
         out, into = (rank - step + first) % size, (rank - step - 1 + first) % size
-        yield Round(right, left, (cuts[out], cuts[out + 1]), (cuts[into], cuts[into + 1]), False)
+        yield Round(right, left, (cuts[out], cuts[out + 1]), (cuts[into], cuts[into + 1]), reduces)
 
 
 def ring(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
     """Ring all-reduce: time 2(n-1)·latency + 2(n-1)/n·bytes/bandwidth. Patarasuk & Yuan (2009)."""
-    yield from ring_reduce_scatter(rank, size, cuts)
-    yield from ring_allgather(rank, size, cuts, first=1)
+    yield from pass_around(rank, size, cuts, reduces=True)
+    yield from pass_around(rank, size, cuts, first=1)
+
+
+def _distances(size: int) -> list[int]:
+    """Return the powers of two below ``size``, in ascending order."""
+    return [1 << exponent for exponent in range(int(size - 1).bit_length())]
 
 
 def _fold(rank: Any, size: int) -> tuple[int, int, Any]:
@@ -117,11 +120,9 @@ def recursive_doubling(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
     """Recursive doubling all-reduce: time log2(n)·(latency + bytes/bandwidth)."""
     power, rest, number = _fold(rank, size)
     yield from _send_in_pairs(rank, rest, cuts, reduces=True)
-    distance = 1
-    while distance < power:
+    for distance in _distances(power):
         peer = either(number >= 0, _unfold(number ^ distance, rest), -1)
         yield Round(peer, peer, (cuts[0], cuts[-1]), (cuts[0], cuts[-1]), True)
-        distance *= 2
     yield from _send_in_pairs(rank, rest, cuts, reduces=False)
 
 
@@ -164,8 +165,7 @@ def rabenseifner(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
 
 def binomial_reduce(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
     """Reduce to rank 0 along a binomial tree: time ceil(log2 n)·(latency + bytes/bandwidth)."""
-    distance = 1
-    while distance < size:
+    for distance in _distances(size):
         sends = rank % (2 * distance) == distance
         receives = (rank % (2 * distance) == 0) & (rank + distance < size)
         yield Round(
@@ -175,15 +175,12 @@ def binomial_reduce(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
             (cuts[0], cuts[-1]),
             True,
         )
-        distance *= 2
 
 
 def binomial_broadcast(rank: Any, size: int, cuts: Any, root: int = 0) -> Iterator[Round]:
     """Broadcast from ``root`` along a binomial tree: time ceil(log2 n)·(latency + bytes/B)."""
     number = (rank - root) % size
-    distance = 1 << max(size - 1, 0).bit_length()
-    while distance > 1:
-        distance //= 2
+    for distance in reversed(_distances(size)):
         sends = (number % (2 * distance) == 0) & (number + distance < size)
         receives = number % (2 * distance) == distance
         yield Round(
@@ -203,11 +200,9 @@ def tree(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
 
 def dissemination(rank: Any, size: int, cuts: Any) -> Iterator[Round]:
     """Barrier in ceil(log2 n) rounds of empty messages. Hensgen, Finkel & Manber (1988)."""
-    distance = 1
-    while distance < size:
+    for distance in _distances(size):
         empty = (cuts[0], cuts[0])
         yield Round((rank + distance) % size, (rank - distance) % size, empty, empty, False)
-        distance *= 2
 
 
 def pairwise(rank: Any, size: int) -> Iterator[tuple[Any, Any]]:

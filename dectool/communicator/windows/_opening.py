@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool.communicator._request import Owner
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.communicator.arrays._devices import SUMMED, resident_with
 from dectool.communicator.arrays._digest import digest
@@ -21,6 +20,7 @@ from dectool.errors import ArgumentError, ContractError, PeerLostError
 from dectool.topology import Topology
 
 if TYPE_CHECKING:
+    from dectool.communicator._communicator import Communicator
     from dectool.compression import Compressor
 
 _TEXT = 160
@@ -28,7 +28,7 @@ _GREETING = Layout((Leaf("numpy", "uint8", (256,)),), None)
 
 
 def open_window(
-    comm: Owner,
+    comm: Communicator,
     x: Any,
     name: str,
     topology: Topology,

@@ -17,7 +17,15 @@ import numpy as np
 
 from dectool.communicator.arrays._devices import MeanSpec, device_arrays, is_on_device
 from dectool.communicator.arrays._layout import share_layout
-from dectool.communicator.arrays._packing import Buffer, Layout, Phantom, add_scaled, room, scale
+from dectool.communicator.arrays._packing import (
+    Buffer,
+    Layout,
+    Phantom,
+    add_scaled,
+    room,
+    scale,
+    segment,
+)
 from dectool.communicator.compressed._coded import Coded
 from dectool.communicator.compressed._encode import encode
 from dectool.communicator.operations._block_exchange import RankExchange
@@ -133,8 +141,7 @@ def _among(
 
 
 def _part(buffer: Any, start: int, stop: int) -> Any:
-    start, stop = min(start, buffer.size), min(stop, buffer.size)
-    return buffer.segment(start, stop) if isinstance(buffer, Phantom) else buffer[start:stop]
+    return segment(buffer, min(start, buffer.size), min(stop, buffer.size))
 
 
 def _pad(buffer: Any, size: int) -> Any:
