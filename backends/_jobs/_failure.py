@@ -17,11 +17,10 @@ from dectool._utils._text import listing
 from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._jobs._endings import PeerFailed, StalledError
 from dectool.backends._jobs._pack import dumps
-from dectool.backends._jobs._report import deadlock
+from dectool.backends._jobs._report import PACKAGE_DIR, deadlock
 from dectool.communicator import left_by_exit
 from dectool.errors import BackendError, DeadlockError
 
-_PACKAGE_DIR = Path(__file__).resolve().parents[1]
 _EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _SHM_DIR = "/dev/shm"
 _FRAME = re.compile(r'File "(?P<file>[^"]+)", line (?P<line>\d+) in (?P<function>\S+)')
@@ -89,7 +88,7 @@ def _trim_backend_frames(error: BaseException) -> TracebackType | None:
     entry = error.__traceback__
     while (
         entry is not None
-        and _PACKAGE_DIR in Path(entry.tb_frame.f_code.co_filename).resolve().parents
+        and PACKAGE_DIR in Path(entry.tb_frame.f_code.co_filename).resolve().parents
     ):
         entry = entry.tb_next
     return entry or error.__traceback__
@@ -215,5 +214,5 @@ def line_of_stack(stack: str) -> str:
         'a.py:3 in f'
     """
     frames = [match.groupdict() for match in _FRAME.finditer(stack)]
-    outside = [f for f in frames if _PACKAGE_DIR not in Path(f["file"]).resolve().parents] or frames
+    outside = [f for f in frames if PACKAGE_DIR not in Path(f["file"]).resolve().parents] or frames
     return "{file}:{line} in {function}".format(**outside[0]) if outside else "an unknown line"

@@ -11,7 +11,7 @@ from dectool._utils._text import listing
 from dectool.communicator import Channel, describe_channel, source_line
 from dectool.communicator._report import ANY_RANK, describe_wait_for_any
 
-_PACKAGE_DIR = Path(__file__).resolve().parents[1]
+PACKAGE_DIR = Path(__file__).resolve().parents[1]
 _MAX_LINES = 16
 
 
@@ -37,7 +37,7 @@ def waiting(rank: int, missing: Sequence[Awaited], ended: Sequence[int]) -> str:
     wait = f"{describe_channel(missing[0].channel)} for rank {sources}{gone}"
     if missing[0].source == ANY_RANK:
         wait = describe_wait_for_any(missing[0].channel)
-    return f"rank {rank} waits in {wait}, at {source_line(sys._getframe(1), _PACKAGE_DIR)}"
+    return f"rank {rank} waits in {wait}, at {source_line(sys._getframe(1), PACKAGE_DIR)}"
 
 
 def deadlock(lines: Sequence[str], size: int) -> str:

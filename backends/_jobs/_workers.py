@@ -212,3 +212,12 @@ def call_in_new_process(function: Callable[..., T], *args: Any) -> T:
 
 def _lacks_memory(error: BaseException | None) -> bool:
     return isinstance(error, MemoryError) or hasattr(error, "bytes_needed")
+
+
+def can_send(value: object, dumps: Callable[[Any], object]) -> bool:
+    """Return whether ``dumps`` can serialize a value for a worker."""
+    try:
+        dumps(value)
+    except Exception:  # a value's own __reduce__ may raise anything
+        return False
+    return True

@@ -63,12 +63,12 @@ class _List(Table, list[Any]):
 
 @final
 class _Tuple(Table, tuple[Any, ...]):
-    pass
+    """The table of a tuple."""
 
 
 @final
 class _Dict(Table, dict[Any, Any]):
-    pass
+    """The table of a dict."""
 
 
 _TABLES: dict[type, Any] = {list: _List, tuple: _Tuple, dict: _Dict}

@@ -40,5 +40,3 @@ The modules are:
 """
 
 from __future__ import annotations
-
-__all__: list[str] = []

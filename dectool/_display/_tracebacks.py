@@ -99,8 +99,7 @@ def shell() -> Any:
 
 def find_origin(error: BaseException) -> Raised | None:
     """Return where an error comes from, if that was noted."""
-    found: Raised | None = vars(error).get(_MARK)
-    return found
+    return vars(error).get(_MARK)
 
 
 def chain(error: BaseException | None) -> Iterator[BaseException]:

@@ -22,6 +22,7 @@ from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
 from dectool.errors import DataError
 
@@ -139,10 +140,9 @@ def _build_named_tuple(about: Any, items: list[Any], like: object) -> Any:
 
 def find_named_tuple(module: str, name: str, fields: tuple[str, ...], like: object = None) -> Any:
     """Return the class of a named tuple as :func:`rebuild` does."""
-    for cls in list_classes(module, name, like):
-        if issubclass(cls, tuple) and getattr(cls, "_fields", None) == fields:
-            return cls
-    return _create_named_tuple(module, name, fields)
+    classes = (cls for cls in list_classes(module, name, like) if issubclass(cls, tuple))
+    alike = (cls for cls in classes if getattr(cls, "_fields", None) == fields)
+    return next(alike, None) or _create_named_tuple(module, name, fields)
 
 
 @functools.lru_cache(maxsize=256)
@@ -219,12 +219,8 @@ def _build_defaultdict(factory: str | None, entries: dict[Any, Any], like: objec
     return defaultdict(_FACTORIES[factory], entries)
 
 
-def _describe_dtype(dtype: np.dtype[Any]) -> Any:
-    return np.lib.format.dtype_to_descr(dtype)
-
-
 def _read_array(description: Any, shape: Any, data: bytes) -> Any:
-    dtype = np.lib.format.descr_to_dtype(description)
+    dtype = descr_to_dtype(description)
     if not dtype.itemsize:  # such as the empty string
         return np.zeros(shape, dtype)
     return np.frombuffer(data, dtype).reshape(shape).copy()  # it refuses dtypes with objects
@@ -258,12 +254,12 @@ KINDS: dict[str, Kind] = {
     "enum": Kind(_is_instance(Enum), lambda x: (name_class(x), (x.value,)), _build_member),
     "scalar": Kind(
         _is_instance(np.generic),
-        lambda x: (_describe_dtype(x.dtype), x.tobytes().hex()),
+        lambda x: (dtype_to_descr(x.dtype), x.tobytes().hex()),
         lambda dtype, digits, like: _read_array(dtype, (), bytes.fromhex(digits))[()],
     ),
     "ndarray": Kind(
         lambda x: isinstance(x, np.ndarray) and not x.dtype.hasobject,
-        lambda x: ((_describe_dtype(x.dtype), x.shape), np.frombuffer(x.tobytes(), np.uint8)),
+        lambda x: ((dtype_to_descr(x.dtype), x.shape), np.frombuffer(x.tobytes(), np.uint8)),
         lambda about, data, like: _read_array(about[0], about[1], memoryview(data).tobytes()),
     ),
     "complex": Kind(

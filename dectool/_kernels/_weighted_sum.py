@@ -34,7 +34,14 @@ except ImportError:  # installed without a C compiler
     _native = None
 
 
-_KINDS = {"float64": 0, "float32": 1, "float16": 2, "bfloat16": 3, "complex128": 0, "complex64": 1}
+SUM_KINDS = {
+    "float64": 0,
+    "float32": 1,
+    "float16": 2,
+    "bfloat16": 3,
+    "complex128": 0,
+    "complex64": 1,
+}
 """Number of each dtype that the C kernel supports; a complex number is two reals."""
 
 _MOST_TERMS = 64
@@ -62,7 +69,7 @@ def weighted_sum(
     """
     if len(weights) != len(buffers):
         raise ValueError(f"{len(weights)} weights were given for {len(buffers)} buffers")
-    kind = _KINDS.get(dtype)
+    kind = SUM_KINDS.get(dtype)
     if _native is not None and kind is not None and len(buffers) <= _MOST_TERMS:
         total = np.empty_like(buffers[0]) if out is None else out
         if _native(kind, total, tuple(weights), list(buffers)):
@@ -84,7 +91,7 @@ def product_in_place(W: Sequence[Sequence[float]], X: Sequence[Array], dtype: st
         >>> X
         [array([1.]), array([3.])]
     """
-    kind = _KINDS.get(dtype)
+    kind = SUM_KINDS.get(dtype)
     if _native is not None and kind is not None and len(X) <= _MOST_TERMS:
         _in_place(kind, np.array(W, np.float64).tobytes(), list(X))
         return
@@ -250,8 +257,7 @@ def sparse_product(matrix: sp.csr_array, stacked: Array, dtype: str) -> Array:
 def _times(matrix: sp.csr_array, wide: Array) -> Array:
     """Return ``matrix @ wide`` without SciPy's checks, which take longer than a small product."""
     if _csr_matvecs is None:
-        checked: Array = matrix @ wide
-        return checked
+        return matrix @ wide
     (rows, columns), (given, width) = matrix.shape, wide.shape
     if given != columns:
         raise ValueError(f"matrix has {columns} columns, but the array has {given} rows")

@@ -23,6 +23,7 @@ from dectool._utils._types import T
 from dectool.algorithms._rank_states import find_stream
 from dectool.algorithms._states import ByRank, map_leaves
 from dectool.communicator import Clock, Communicator, seeded_process
+from dectool.communicator.operations._types import SHARED
 
 if TYPE_CHECKING:
     from dectool.sim._global_rng import RNGState
@@ -31,7 +32,6 @@ UNUSED: dict[str, Any] = {"comm": {}, "global": {}}
 """The streams of a rank that has drawn nothing."""
 
 _OWN = "a random generator of its own"
-SHARED = "(shared) "
 
 
 @final

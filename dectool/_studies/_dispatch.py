@@ -24,7 +24,7 @@ from dectool._utils._warnings import warn
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
 from dectool.backends._jobs._worker_messages import Job, Part
-from dectool.backends._jobs._workers import ResidentWorker, Results, WorkerPool
+from dectool.backends._jobs._workers import ResidentWorker, Results, WorkerPool, can_send
 from dectool.errors import ArgumentError
 
 _submitted: dict[str, tuple[int, Sequence[Job]]] = {}
@@ -96,7 +96,7 @@ class Dispatcher:
         count = len(self._changes)
         for module, name in variables:
             value = prepare_to_send(getattr(sys.modules[module], name), module)
-            if _can_send(value):
+            if can_send(value, dumps):
                 self._changes[module, name] = value
         return len(self._changes) > count
 
@@ -128,19 +128,11 @@ class Dispatcher:
         try:
             return pack_code(value, self._changes)
         except Exception as error:
-            names = (name for name, part in self._parts.items() if not _can_send(part))
+            names = (name for name, part in self._parts.items() if not can_send(part, dumps))
             raise ArgumentError(
                 f"{next(names, 'an argument')} cannot be sent to another process ({error}); create "
                 "its unpicklable attributes lazily, or pass processes=1"
             ) from error
-
-
-def _can_send(value: Any) -> bool:
-    try:
-        dumps(value)
-    except Exception:
-        return False
-    return True
 
 
 # -- in the process of a worker --------------------------------------------------------------------

@@ -53,15 +53,12 @@ def read(
         DataError: A line has too many or too few cells, a cell is not a number, or a value is
             missing. The message gives the file, the line, the offending value and the fix.
     """
-    if _size(source) >= _LARGE and shape.delimiter != " " and len(texts) <= 1:
+    is_large = not source.plain or os.path.getsize(source.plain) >= _LARGE
+    if is_large and shape.delimiter != " " and len(texts) <= 1:
         columns = _read_in_bulk(source, shape, numbers, texts)
         if columns is not None:
             return columns
     return _read_by_line(source, shape, numbers, texts, gaps)
-
-
-def _size(source: Source) -> int:
-    return os.path.getsize(source.plain) if source.plain else _LARGE
 
 
 def _read_in_bulk(

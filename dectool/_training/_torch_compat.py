@@ -17,6 +17,7 @@ from torch.utils import _device, _python_dispatch
 
 from dectool._training import _script_patches
 from dectool._utils import _patches
+from dectool._utils._scopes import set_attribute
 from dectool._utils._torch_compat import RUN_BACKWARD, walk_nodes
 from dectool.errors import UnsupportedOperation
 
@@ -373,8 +374,7 @@ def in_backward_node() -> bool:
 
 def find_accumulating_parameter() -> torch.Tensor | None:
     """Return the parameter whose gradient hooks are running, if any."""
-    parameter: torch.Tensor | None = getattr(_torch._C._current_autograd_node(), "variable", None)
-    return parameter
+    return getattr(_torch._C._current_autograd_node(), "variable", None)
 
 
 def place_function_mode(mode: object, *, active: bool) -> bool:
@@ -544,11 +544,8 @@ class LoaderRequests:
                 seen[:] = indices, (found := replace and replace(indices)) is None
                 return load(indices) if found is None else found[0]
 
-            iterator._dataset_fetcher = SimpleNamespace(fetch=fetch)
-            try:
+            with set_attribute(iterator, "_dataset_fetcher", SimpleNamespace(fetch=fetch)):
                 return run(), *seen
-            finally:
-                iterator._dataset_fetcher = fetcher
         number = min(iterator._task_info, default=-1)
         indices, self._holds = self._indices.pop(number, None), hold
         found = replace(indices) if replace and number in self._held else None

@@ -450,8 +450,7 @@ def export_state(owner: CacheOwner) -> dict[str, Any]:
 def get_cache_files(owner: CacheOwner) -> ReadFiles | None:
     """Return the files from which an object's caches were filled."""
     watch = vars(owner).get("_edit_watch")
-    files: ReadFiles | None = vars(owner).get("_copied_files") if watch is None else watch.files
-    return files
+    return vars(owner).get("_copied_files") if watch is None else watch.files
 
 
 def note_files(owner: CacheOwner) -> AbstractContextManager[None]:

@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._scopes import set_attribute
 from dectool._utils._seed_use import note_seed_use
 
 
@@ -77,11 +78,9 @@ class when_imported:  # noqa: N801 (it is called as a function is)
         """Find the module through the other finders, and call the function after its execution."""
         if name != self._name or self._searching:
             return None
-        self._searching = True  # it stays installed, as the caller may only look for the module
-        try:
+        # It stays installed, as the caller may only look for the module.
+        with set_attribute(self, "_searching", True):
             spec = importlib.util.find_spec(name)
-        finally:
-            self._searching = False
         if spec is None or spec.loader is None:
             return spec
         execute = spec.loader.exec_module

@@ -142,10 +142,8 @@ def parse_value(text: str) -> Any:
     if "," in text:
         return tuple(parse_value(part) for part in text.split(","))
     for convert in (int, float, units.seconds):
-        try:
+        with suppress(ValueError):
             return convert(text)
-        except ValueError:
-            continue
     return {"true": True, "false": False}.get(text.lower(), text)
 
 

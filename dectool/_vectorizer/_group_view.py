@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 Request = tuple[str, Any]
 """The name of a call, and the arguments that all its rows have in common."""
 ORACLE = "oracle"
+"""A call of the oracle; its arguments are the method, and the form of its own arguments."""
 _WAIT = "wait"
 
 

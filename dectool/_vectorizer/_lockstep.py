@@ -25,6 +25,7 @@ from dectool._batched._values import RANKS, Batched, are_alike, combine
 from dectool._user_code._generators import OwnGenerators
 from dectool._utils._greenlets import create_greenlet
 from dectool._vectorizer._fallbacks import note_hidden
+from dectool._vectorizer._group_view import ORACLE
 from dectool._vectorizer._subset import SubsetOracle
 from dectool._vectorizer._vectorize import VectorizedCommunicator
 from dectool.algorithms._states import _like, _parts
@@ -41,8 +42,6 @@ from dectool.sim.stacked._plan import OwnWeights
 RETURN, RECEIVE, WAIT, REFUSE = "return", "receive", "wait", "refuse"
 """Calls besides those of the oracle and the communicator's operations, which go by their names."""
 
-ORACLE = "oracle"
-"""A call of the oracle; its arguments are the method, and the form of its own arguments."""
 WEIGHTS = ("self_weight", "src_weights", "dst_weights")
 WEIGHTED = "weighted"
 """An average whose value is x with a rank's own :data:`WEIGHTS`; its argument is the method."""

@@ -10,9 +10,9 @@ from typing import Any, ClassVar, NoReturn, final
 import numpy as np
 
 from dectool._batched._stops import NotVectorized
+from dectool._vectorizer._group_view import ORACLE
 from dectool._vectorizer._lockstep import (
     BY_ITSELF,
-    ORACLE,
     REFUSE,
     WAIT,
     WEIGHTED,

@@ -216,8 +216,7 @@ class _AllCounts:
 
     @property
     def number(self) -> list[int]:
-        numbers: list[int] = self._oracle.numbers.tolist()
-        return numbers
+        return self._oracle.numbers.tolist()
 
     @property
     def evaluations(self) -> IndexArray:

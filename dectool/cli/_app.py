@@ -83,7 +83,7 @@ def _entry(
     debug: options.Debug = False,
 ) -> None:
     """Decentralized optimization and data parallel training, simulated or on real processes."""
-    _errors.show_tracebacks(debug)
+    _errors.shows_tracebacks = debug
 
 
 def main() -> None:

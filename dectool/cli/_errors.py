@@ -30,13 +30,8 @@ _NOT_USERS = (
     *(os.path.realpath(Path(__file__).parents[1] / one) for one in ("", "sim", "backends")),
 )
 
-_tracebacks = False
-
-
-def show_tracebacks(wanted: bool) -> None:
-    """Set whether errors of later commands show a traceback."""
-    global _tracebacks
-    _tracebacks = wanted
+shows_tracebacks = False
+"""Whether ``--debug`` was given before the command."""
 
 
 def report_errors(command: Callable[..., None]) -> Callable[..., None]:
@@ -64,7 +59,7 @@ def report_errors(command: Callable[..., None]) -> Callable[..., None]:
 
 def print_error(error: Exception, *, debug: bool) -> None:
     """Print an error as one paragraph, or with its traceback if any ``--debug`` asks for that."""
-    if debug or _tracebacks:
+    if debug or shows_tracebacks:
         traceback.print_exception(error, file=sys.stderr)
     else:
         print_message("Error", describe(error))

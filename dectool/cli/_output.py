@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import math
 import sys
+from contextlib import AbstractContextManager, nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,11 @@ def console() -> Console:
 
     width = None if sys.stdout.isatty() else _PIPED_WIDTH
     return Console(width=width, highlight=False, markup=False, emoji=False)
+
+
+def divert_prints(as_json: bool) -> AbstractContextManager[object]:
+    """Send what the user's code prints to standard error, if standard output is for JSON."""
+    return redirect_stdout(sys.stderr) if as_json else nullcontext()
 
 
 def print_verdict(works: bool, good: str, bad: str) -> None:

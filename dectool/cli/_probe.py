@@ -71,13 +71,8 @@ def run_probe(
     return Comparison(runs, probe.about)
 
 
-def count_steps(probe: Comparison) -> int:
-    """Return the steps that a probe has taken."""
-    return _run.count_steps(probe.runs)
-
-
 def _name_steps(probe: Comparison) -> str:
-    steps = count_steps(probe)
+    steps = _run.count_steps(probe.runs)
     return "first step" if steps == 1 else f"first {steps} steps"
 
 
@@ -116,7 +111,7 @@ def print_cost(probe: Comparison, runs: int) -> None:
     else:
         text += f": {duration(seconds * 1000 * runs)} for every 1,000 steps of the script"
     typer.echo(format_row("cost", text))
-    if steps == count_steps(probe):  # the probe was a whole run
+    if steps == _run.count_steps(probe.runs):  # the probe was a whole run
         return
     if given_steps:
         advice = f"lower --steps {given_steps}"

@@ -12,12 +12,12 @@ from dectool import sim
 from dectool._utils import _units as units
 from dectool._utils._spec import (
     Convert,
-    Form as Form,
+    Form,
     explain_errors,
-    parse_bool as parse_bool,
+    parse_bool,
     parse_float as parse_float,
-    parse_int as parse_int,
-    parse_spec as parse_spec,
+    parse_int,
+    parse_spec,
     parse_value as parse_value,
     plain as plain,
 )

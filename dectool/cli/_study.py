@@ -24,6 +24,7 @@ from dectool._utils._text import listing
 from dectool.cli import _probe, _specs as specs, _survey
 from dectool.cli._errors import describe
 from dectool.comparison import Comparison
+from dectool.comparison._run import count_steps
 from dectool.integrations.script._state import Options, Trial
 
 DEFAULT_GPU = "a100"
@@ -111,7 +112,7 @@ class StudyRequest:
             if count_spawned(error) or self._needs_gpu(error):  # the command can correct these
                 raise
             return None
-        if not _probe.count_steps(probe):  # they have neither a scalar loss nor a metric
+        if not count_steps(probe.runs):  # they have neither a scalar loss nor a metric
             return None
         typer.echo(_probe.describe_wait(probe))
         return probe
@@ -166,8 +167,7 @@ class StudyRequest:
             typer.echo()
             return baseline
         strategies = self._select_safe(strategies, script, baseline)
-        typer.echo(_survey.format_row("trying", listing(strategies), "--strategy"), nl=False)
-        typer.echo("\n")
+        typer.echo(_survey.format_row("trying", listing(strategies), "--strategy") + "\n")
         return self._compare(["ddp", *strategies], "sim")
 
     def _probe_defaults(self) -> Comparison | None:
@@ -175,7 +175,7 @@ class StudyRequest:
         run = functools.partial(self._run_probe, ["ddp"])
         if (probe := self._try_probe(lambda: self._run_without_unused_gpu(run))) is None:
             return None
-        if _probe.count_steps(probe) == 1 and _probe.hardly_waits(probe):
+        if count_steps(probe.runs) == 1 and _probe.hardly_waits(probe):
             probe = self._try_probe(lambda: run(_probe.PAST_WARMUP)) or probe
         # Faults may make DDP wait later.
         if _probe.hardly_waits(probe) and not self.simulated["faults"]:

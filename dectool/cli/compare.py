@@ -9,7 +9,7 @@ import pkgutil
 import sys
 import tempfile
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, redirect_stdout, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any
@@ -26,7 +26,7 @@ from dectool.cli import _options as options, _recipe, _script, _specs as specs
 from dectool.cli._errors import FAILED, describe, print_message
 from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._options import make_option
-from dectool.cli._output import check_target, new_figure, save_figure
+from dectool.cli._output import check_target, divert_prints, new_figure, save_figure
 from dectool.cli._study import DEFAULT_GPU, StudyRequest, count_spawned
 from dectool.cli._survey import format_row
 from dectool.cli._tables import print_json, save_table
@@ -242,9 +242,7 @@ def compare(
     }
     if ".py:" not in file:
         require_posix("running a script")
-    with ExitStack() as stack:
-        if json:  # the user's code may print
-            stack.enter_context(redirect_stdout(sys.stderr))
+    with divert_prints(json), ExitStack() as stack:
         directory = output or _claim_default_directory(stack)
         subject: Any = file
         common: dict[str, Any] = {

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from contextlib import ExitStack, redirect_stdout
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -18,7 +17,13 @@ from dectool._utils._text import nearest
 from dectool._utils._units import seconds
 from dectool.cli import _options as options, _recipe, _specs as specs
 from dectool.cli._options import make_option
-from dectool.cli._output import check_distinct_files, check_target, new_figure, save_figure
+from dectool.cli._output import (
+    check_distinct_files,
+    check_target,
+    divert_prints,
+    new_figure,
+    save_figure,
+)
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
 from dectool.integrations.script._source import parse
@@ -220,9 +225,7 @@ def plan(
             "as in --sites 2 --gpu 8xh100 --uplink 1Gbps"
         )
     slow = specs.parse_assignments("--straggler", straggler or (), specs.parse_float)
-    with ExitStack() as stack:
-        if json:  # the user's code may print
-            stack.enter_context(redirect_stdout(sys.stderr))
+    with divert_prints(json), ExitStack() as stack:
         given: Any = model
         inputs = None
         if model.endswith(".py") or ".py:" in model:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, redirect_stdout
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -22,7 +22,13 @@ from dectool._utils._text import nearest
 from dectool.cli import _check, _elastic, _options as options, _script, _specs as specs
 from dectool.cli._faults import check_detection, parse_faults
 from dectool.cli._options import make_option
-from dectool.cli._output import check_distinct_files, check_target, console, format_number
+from dectool.cli._output import (
+    check_distinct_files,
+    check_target,
+    console,
+    divert_prints,
+    format_number,
+)
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _source
@@ -203,8 +209,7 @@ def run(
         what = module and file, args, function, strategy, compat, workers, curve, trace
         _elastic.set_fingerprint(chosen, Path(source).read_bytes(), *what)
         ending = _elastic.report_ending(as_json=as_json, debug=debug)
-    # With --json, standard output must hold only JSON, so the ranks print to standard error.
-    with ending, redirect_stdout(sys.stderr) if as_json else nullcontext(), _elastic.print_log():
+    with ending, divert_prints(as_json), _elastic.print_log():
         if is_script:
             report = launch(script, None, chosen, settings, last=_script.owns_process)
             result = report.result

@@ -278,8 +278,12 @@ def solve(
         save_figure(figure, plot)
     files = {"history": save, "picture": plot}
     written = {what: str(path) for what, path in files.items() if path is not None}
-    about = {"algorithm": str(chosen), "topology": graph.name, "backend": backend}
-    about["device"] = history.about["device"]
+    about = {
+        "algorithm": str(chosen),
+        "topology": graph.name,
+        "backend": backend,
+        "device": history.about["device"],
+    }
     if as_json:
         report = None if history.faults is None else history.faults.to_dict()
         result = {"status": history.status, **history.last, "rate": history.rate()}

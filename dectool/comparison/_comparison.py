@@ -673,8 +673,7 @@ class Comparison:
             MissingDependencyError: matplotlib is not installed.
         """
         path = expand_home(path)
-        text = _report.html(self, self.ranking())
-        write_text(path, text, errors="replace")
+        write_text(path, _report.html(self, self.ranking()), errors="replace")
         return Path(path)
 
     def save(self, path: str | os.PathLike[str]) -> Path:
@@ -694,8 +693,7 @@ class Comparison:
             self.ranking()._list_speedups()
         if self._bandwidths.times:
             content["bandwidths"] = self._bandwidths.to_json()
-        text = json.dumps(content, allow_nan=False)
-        write_text(path, text)
+        write_text(path, json.dumps(content, allow_nan=False))
         return Path(path)
 
     @classmethod

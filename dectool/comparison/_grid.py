@@ -127,8 +127,7 @@ class Grid:
 
     def to_text(self) -> str:
         """Return the table for a terminal."""
-        lines = format_table([[self._title, *self.list_titles()], *self._list_rows()])
-        return "\n".join(line.rstrip() for line in lines)
+        return "\n".join(format_table([[self._title, *self.list_titles()], *self._list_rows()]))
 
     def to_html(self) -> str:
         """Return the table for a notebook, where bytes have a unit."""

@@ -10,6 +10,7 @@ import numpy as np
 
 from dectool._display._html import find_varying, format_entry, panel, picture_of, table_of
 from dectool._utils._columns import KEYS
+from dectool._utils._grouping import group_by
 from dectool._utils._text import listing
 from dectool.comparison._run import REACHED, Run
 from dectool.comparison._tuning import Tuning
@@ -119,15 +120,16 @@ def _name(run: Run) -> str:
     return f"{run.algorithm}{f' ({swept})' if swept else ''} on {run.topology}"
 
 
+def _find_reason(run: Run) -> str:
+    return run.error or (_ended_by(run.records) if run.records else "no record")
+
+
 def _reasons(failed: Sequence[Run]) -> list[str]:
     """Return a line for each reason for which runs were refused or diverged, with these runs."""
-    by_reason: dict[tuple[str, str], list[Run]] = {}
-    for run in failed:
-        reason = run.error or (_ended_by(run.records) if run.records else "no record")
-        by_reason.setdefault((run.status, reason), []).append(run)
-    lines = []
-    for (status, reason), runs in by_reason.items():
-        names = list(dict.fromkeys(map(_name, runs)))
-        lines.append(f"{status}: {listing(names, most=3)}: {reason}")
+    groups = group_by(failed, lambda run: (run.status, _find_reason(run)))
+    lines = [
+        f"{status}: {listing([*dict.fromkeys(map(_name, runs))], most=3)}: {reason}"
+        for (status, reason), runs in groups.items()
+    ]
     more = len(lines) - _MOST_REASONS
     return lines if more <= 0 else [*lines[:_MOST_REASONS], f"... and {more} more reasons"]

@@ -321,11 +321,13 @@ class Tuning:
 
     def describe_limits(self) -> Iterator[str]:
         """Yield what else a reader of a table must know: early stops, and the runs' warnings."""
-        for group in self.best:
-            is_cut = any(run.stop and run.status == "stopped" for run in group)
-            if is_cut and not self.get_target(group[0]).origin and not self.reaches(group):
-                yield "stop has ended runs before the target, which they may have reached later."
-                break
+        cut = (
+            group
+            for group in self.best
+            if any(run.stop and run.status == "stopped" for run in group)
+        )
+        if any(not self.get_target(group[0]).origin and not self.reaches(group) for group in cut):
+            yield "stop has ended runs before the target, which they may have reached later."
         yield from self._about.get("assumptions", ())
 
     def check_direction(self) -> None:

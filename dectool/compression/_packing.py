@@ -84,8 +84,7 @@ def _unpack_tile(data: Array, count: int, bits: int) -> Array:
     if bits == 8:
         return data
     if bits in (2, 4):
-        codes: Array = _split(data, bits)[:, :count]
-        return codes
+        return _split(data, bits)[:, :count]
     stream = np.unpackbits(data, axis=1, bitorder="little")[:, : count * bits]
     if bits == 1:
         return stream

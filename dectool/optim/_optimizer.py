@@ -220,8 +220,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
         """The parameter groups of the wrapped optimizer."""
-        groups: list[dict[str, Any]] = self._inner.param_groups
-        return groups
+        return self._inner.param_groups
 
     @property
     def state(self) -> Any:  # type: ignore[override]
@@ -231,8 +230,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
     @property
     def defaults(self) -> dict[str, Any]:  # type: ignore[override]
         """The default options of the wrapped optimizer."""
-        defaults: dict[str, Any] = self._inner.defaults
-        return defaults
+        return self._inner.defaults
 
     @property
     def _replica(self) -> Replica:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 import torch
 
-from dectool.communicator import Communicator, Window
+from dectool.communicator import Window
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._packing import Buffer, pack
 from dectool.communicator.windows._cells import update_mean
@@ -24,7 +24,7 @@ def settle_means(r: Replica) -> None:
     """
     for window in r.windows.values():
         if window._mean is not None:
-            comm = cast(Communicator, window._comm)
+            comm = window._comm
             complete = allreduce_survivors(comm, float(window._mean.count_complete()), "min")
             window._mean.catch_up(int(complete))
             run_among_survivors(comm, lambda group: group.barrier())

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _USUAL = (NOTHING, COMPRESSED, RARE)
 """The changes with which large models are commonly trained, from the least to the most."""
 
-_WORTH_A_RISK = 1.25
+WORTH_A_RISK = 1.25
 """Speedup from which another kind of candidate is advised."""
 
 _PORT = 29400
@@ -44,7 +44,7 @@ def choose(plan: Plan, scenario: Scenario) -> Prediction | None:
     fastest = min(p.step_time for p in able)
     limit = max(_search.ABOUT * _search.find_allowed_step(scenario), TIE * fastest)
     usual = [p for p in able if _rank_change(p) < len(_USUAL)]
-    if usual and min(p.step_time for p in usual) <= _WORTH_A_RISK * fastest:
+    if usual and min(p.step_time for p in usual) <= WORTH_A_RISK * fastest:
         able = usual
         limit = max(limit, TIE * min(p.step_time for p in able))
 

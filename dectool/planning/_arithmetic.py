@@ -11,6 +11,7 @@ import dataclasses
 import functools
 import warnings
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -138,11 +139,8 @@ def _run(
                 parameter.grad = gradient
             comm.elapse(1.0)
             before, meter.paused = comm.bytes_sent, k < first or comm.rank > 0
-            if meter.paused:
+            with nullcontext() if meter.paused else meter:
                 optimizer.step()
-            else:
-                with meter:
-                    optimizer.step()
             sent.append(comm.bytes_sent - before)
         optimizer._lifecycle.finish_average()
         return sent, operators

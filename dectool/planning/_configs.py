@@ -6,7 +6,7 @@ import copy
 import json
 import re
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -23,14 +23,6 @@ _TURNED_OFF = {"layerdrop", "encoder_layerdrop", "decoder_layerdrop"}
 _TURNED_OFF |= {"mask_time_prob", "mask_feature_prob"}
 
 _PREDICTS_TOKENS = re.compile("ForCausalLM|LMHead|MaskedLM|ConditionalGeneration")
-
-
-class Example(NamedTuple):
-    """The keyword arguments of a model, its tokens per sample if any, and what is assumed."""
-
-    inputs: dict[str, Any]
-    tokens: int | None
-    notes: list[str]
 
 
 def _import_transformers() -> Any:
@@ -130,8 +122,14 @@ def _attend(layer: Any, q: Any, k: Any, v: Any, *mask: Any, **options: Any) -> t
     return out.transpose(1, 2).contiguous(), None
 
 
-def make_example(module: Any, batch: tuple[int, ...] | None) -> Example:
-    """Return a batch of texts, images or recordings; its second number is the size of each."""
+def make_example(
+    module: Any, batch: tuple[int, ...] | None
+) -> tuple[dict[str, Any], int | None, list[str]]:
+    """Return a batch of texts, images or recordings; its second number is the size of each.
+
+    Returns:
+        The keyword arguments of the model, its tokens per sample if any, and what is assumed.
+    """
     config, main = module.config, getattr(module, "main_input_name", "input_ids")
     samples, length = (*(batch or [1]), None)[:2]
     assert samples is not None
@@ -153,19 +151,19 @@ def make_example(module: Any, batch: tuple[int, ...] | None) -> Example:
             if "decoder_input_ids" in accepted:
                 inputs["decoder_input_ids"] = inputs["labels"]
             notes.append(f"Assumed: {_TRANSCRIPT} tokens of text per image.")
-        return Example(inputs, None, notes)
+        return inputs, None, notes
     if main == "input_values":
         audio = torch.empty(samples, length or _AUDIO, device="meta")
-        return Example({main: audio}, None, assume(f"{_AUDIO:,} audio samples each", _AUDIO))
+        return {main: audio}, None, assume(f"{_AUDIO:,} audio samples each", _AUDIO)
     if main == "input_features" and hasattr(config, "num_mel_bins"):
         frames = 2 * config.max_source_positions  # the encoder halves them
         inputs = {main: torch.empty(samples, config.num_mel_bins, frames, device="meta")}
         if "decoder_input_ids" not in accepted:
-            return Example(inputs, None, [])
+            return inputs, None, []
         is_trained = _PREDICTS_TOKENS.search(type(module).__name__)
         inputs["labels" if is_trained else "decoder_input_ids"] = make_tokens(length or _TRANSCRIPT)
         notes = assume(f"{_TRANSCRIPT} tokens of text per recording", _TRANSCRIPT)
-        return Example(inputs, length or _TRANSCRIPT, notes)
+        return inputs, length or _TRANSCRIPT, notes
     text = getattr(config, "text_config", None) or config
     limits = (getattr(text, key, None) for key in ("max_position_embeddings", "n_positions"))
     count = length or min([_TOKENS, *filter(None, limits)])
@@ -183,7 +181,7 @@ def make_example(module: Any, batch: tuple[int, ...] | None) -> Example:
         inputs["pixel_values"] = _make_images(config, samples, None)
     if config.is_encoder_decoder:
         notes.append("Assumed: targets are as long as inputs.")
-    return Example(inputs, count, notes)
+    return inputs, count, notes
 
 
 def _make_images(config: Any, samples: int, side: int | None) -> torch.Tensor:

@@ -46,7 +46,7 @@ def _arithmetic(scenario: Scenario, candidate: Candidate, traffic: TrafficPeriod
         least = model.nbytes / codec.compress + model.nbytes / codec.decompress
     if not gpus and fabric.sum_bandwidth == math.inf:
         return [least] * fabric.size
-    operators = record_arithmetic(candidate, fabric, scenario.optimizer, model, traffic)
+    operators = record_arithmetic(candidate, fabric, scenario.recipe.optimizer, model, traffic)
     if not gpus:  # a sum reads two arrays and writes one
         seconds = sum(one.nbytes for one in operators) / (3 * float(fabric.sum_bandwidth))
         return [max(least, seconds)] * fabric.size

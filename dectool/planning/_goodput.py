@@ -221,7 +221,7 @@ class _Episodes:
             module = torch.nn.ParameterList(
                 torch.empty(one.shape, dtype=one.dtype, device="meta") for one in self._tensors
             )
-            local = accepted_optimizer(list(module), strategy, self._scenario.optimizer)
+            local = accepted_optimizer(list(module), strategy, self._scenario.recipe.optimizer)
             for parameter in module:
                 parameter.grad = parameter.detach()
             local.step()  # creates the state, which a rejoining rank receives

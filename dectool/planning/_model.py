@@ -281,13 +281,13 @@ def _of_config(
     if inputs is not None:
         found = _of_given(module, inputs, batch, passes)
     else:
-        example = _configs.make_example(module, batch)
-        found = _of_module(module, example.inputs, passes)
+        example, tokens, assumed = _configs.make_example(module, batch)
+        found = _of_module(module, example, passes)
         if found.profile is not None:
-            found = replace(found, has_batch=batch is not None, length=example.tokens)
-            notes += example.notes
+            found = replace(found, has_batch=batch is not None, length=tokens)
+            notes += assumed
         elif batch is not None:  # it takes other inputs, or needs values
-            found = replace(found, samples=batch[0], length=example.tokens)
+            found = replace(found, samples=batch[0], length=tokens)
     return replace(found, notes=(*found.notes, *notes))
 
 

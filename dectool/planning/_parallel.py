@@ -8,11 +8,11 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING
 
-import cloudpickle
+from cloudpickle import dumps
 
 from dectool._utils._cores import simulation_cores
 from dectool.backends._jobs._forkserver import preload_libraries
-from dectool.backends._jobs._workers import Results, WorkerPool
+from dectool.backends._jobs._workers import Results, WorkerPool, can_send
 
 if TYPE_CHECKING:
     from dectool.planning._candidates import Candidate
@@ -37,7 +37,7 @@ def predict_all(
     for done, name in enumerate(candidates):
         count = min(simulation_cores(), left := len(jobs) - done)
         is_slow = done > 0 and (time.process_time() - start) / done * left > _WORTH
-        if is_portable and is_slow and count > 1 and (is_portable := _can_send(jobs)):
+        if is_portable and is_slow and count > 1 and (is_portable := can_send(jobs, dumps)):
             break
 
         def tell(note: str, done: int = done, name: str = name) -> None:
@@ -53,11 +53,3 @@ def predict_all(
         for finished, (number, result) in enumerate(results, done + 1):
             advance(finished, f"on {count} cores")
             yield done + number, result
-
-
-def _can_send(value: object) -> bool:
-    try:
-        cloudpickle.dumps(value)
-    except Exception:
-        return False
-    return True

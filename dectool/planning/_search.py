@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from dectool import optim
@@ -57,19 +57,18 @@ def find_allowed_step(scenario: Scenario) -> float:
     return max(computing / BUSY, TIE * time_unhindered(scenario))
 
 
-def search(scenario: Scenario, predictions: Iterable[Prediction]) -> list[Any]:
+def search(scenario: Scenario, predictions: Sequence[Prediction]) -> list[Any]:
     """Return for each strategy with rounds the shortest one, with the mildest compressor for it.
 
     Returns:
         Nothing if the exact all-reduce keeps the GPUs busy.
     """
-    known = list(predictions)
     allowed = find_allowed_step(scenario)
-    if any(p.changes == NOTHING and p.step_time <= ABOUT * allowed for p in known):
+    if any(p.changes == NOTHING and p.step_time <= ABOUT * allowed for p in predictions):
         return []
     tuned = [
         _Tuned(strategy, probe)
-        for probe in known
+        for probe in predictions
         if probe.changes == RARE
         for strategy in _tune(scenario, probe, allowed)
     ]

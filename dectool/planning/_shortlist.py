@@ -9,6 +9,7 @@ import torch
 
 from dectool import optim, sim
 from dectool.optim._parsing import parse_candidate
+from dectool.planning._advice import WORTH_A_RISK
 from dectool.planning._candidates import Candidate, workers
 from dectool.planning._model import ModelSpec, Tensor
 from dectool.planning._result import TIE
@@ -16,8 +17,6 @@ from dectool.planning._simulation import Scenario
 
 _EIGHT_BITS = "ddp:compressor=minmax8"
 
-_WORTH_A_RISK = 1.25
-"""Speedup from which a strategy that changes training more is tried beside a milder one."""
 
 _LEAST_ROUNDS = 10
 _LEAST_OUTER_STEPS = 100
@@ -60,12 +59,12 @@ def shortlist(
     rounds = _list_rounds(steps)
     times = {text: predict(text) for text in (_EIGHT_BITS, "powersgd:4", gossip, *rounds)}
     chosen = [_EIGHT_BITS]
-    if times["powersgd:4"] * _WORTH_A_RISK < times[_EIGHT_BITS]:
+    if times["powersgd:4"] * WORTH_A_RISK < times[_EIGHT_BITS]:
         chosen.append("powersgd:4")
     chosen.append(gossip)
     if rounds:
         fastest = min(times[text] for text in rounds)
-        chosen.append(next(text for text in rounds if times[text] < _WORTH_A_RISK * fastest))
+        chosen.append(next(text for text in rounds if times[text] < WORTH_A_RISK * fastest))
     baseline = scenario.predict("", Candidate(optim.AllReduce())).step_time
     return [text for text in chosen if times[text] * TIE < baseline]
 

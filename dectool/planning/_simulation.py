@@ -37,7 +37,7 @@ from dectool.planning._arithmetic import TrafficPeriod, accepted_optimizer, find
 from dectool.planning._candidates import Candidate, steps_of
 from dectool.planning._mirror import is_uniform, one_per_group, one_rail, run_timed
 from dectool.planning._model import ModelSpec, Source
-from dectool.planning._recipe import Factory, Recipe
+from dectool.planning._recipe import Recipe
 from dectool.planning._result import Prediction
 from dectool.planning._sharding import Collectives
 from dectool.planning._step import Step, Update, record_update, step_without_values, time_steps
@@ -99,11 +99,6 @@ class Scenario:
     seed: int = 0
     failures: _goodput.Failures | None = None
     choices: tuple[str, ...] = ()
-
-    @property
-    def optimizer(self) -> Factory:
-        """The function that makes the optimizer."""
-        return self.recipe.optimizer  # type: ignore[no-any-return]
 
     @functools.cached_property
     def shards(self) -> int:
@@ -306,7 +301,7 @@ class Scenario:
         """Return the steps before the strategy's work repeats, and its period."""
         strategy = candidate.between
         if candidate.is_custom:
-            warmup, period = find_traffic_period(candidate, self.simulated, self.optimizer)
+            warmup, period = find_traffic_period(candidate, self.simulated, self.recipe.optimizer)
             return TrafficPeriod(max(1, warmup), period or _UNKNOWN_PERIOD)
         every = int(np.max(getattr(strategy, "every", getattr(strategy, "period", 1)) or 1))
         return TrafficPeriod(1 if candidate.traits.settles else every, every)
@@ -391,7 +386,7 @@ class Scenario:
             module = torch.nn.ParameterList(
                 torch.empty(one.shape, dtype=one.dtype, device="meta") for one in model.tensors
             )
-            local = accepted_optimizer(list(module), strategy, self.optimizer)
+            local = accepted_optimizer(list(module), strategy, self.recipe.optimizer)
             if candidate.is_custom:  # it may read the optimizer's state
                 for parameter in module:
                     parameter.grad = parameter.detach()

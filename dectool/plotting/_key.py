@@ -60,8 +60,8 @@ def draw_legend(axes: Axes, parts: Sequence[LegendSection]) -> None:
         return
     if figure.get_layout_engine() is None:
         figure.figure.set_layout_engine("constrained")  # a subfigure's is its root
-    around = _Margins.of(axes)
-    wide, high = around.free * 72.0, _SHARE * figure.bbox.height / figure.dpi * 72.0
+    free, left, below = _measure_margins(axes)
+    wide, high = free * 72.0, _SHARE * figure.bbox.height / figure.dpi * 72.0
     widths, heights = _measure_labels(axes, parts)
     most = max(len(part.entries) for part in parts)
     narrow = figure.bbox.width < figure.dpi * _NARROW
@@ -73,8 +73,8 @@ def draw_legend(axes: Axes, parts: Sequence[LegendSection]) -> None:
         if (lines + _has_titles(parts)) * (heights + _ABOVE) * size <= high:
             break
     legend = _create_legend(axes, columns, size)
-    centered = _legend_width(columns, widths) * size <= wide - 72.0 * around.left
-    _place(axes, legend, around.below, centered=centered)
+    centered = _legend_width(columns, widths) * size <= wide - 72.0 * left
+    _place(axes, legend, below, centered=centered)
 
 
 def wrap_label(axes: Axes, name: str) -> str:
@@ -89,25 +89,18 @@ def wrap_label(axes: Axes, name: str) -> str:
     return as_label(re.sub("\0\1*", lambda _: formulas.pop(0), "\n".join(lines)) or name)
 
 
-class _Margins(NamedTuple):
-    """Width available for the legend, and margins left of and below the axes [inch]."""
+def _measure_margins(axes: Axes) -> tuple[float, float, float]:
+    """Return the width available for the legend, and the axes' left and lower margins [inch]."""
+    from matplotlib.layout_engine import TightLayoutEngine
 
-    free: float
-    left: float
-    below: float
-
-    @classmethod
-    def of(cls, axes: Axes) -> _Margins:
-        from matplotlib.layout_engine import TightLayoutEngine
-
-        figure: Any = axes.figure
-        tight = isinstance(figure.get_layout_engine(), TightLayoutEngine)
-        across, up = axes.xaxis.get_tightbbox(), axes.yaxis.get_tightbbox()
-        below = 0.0 if across is None else axes.bbox.y0 - across.y0
-        right = 0.0 if across is None else across.x1 - axes.bbox.x1
-        left = 0.0 if up is None else axes.bbox.x0 - up.x0
-        left, right, below = (max(0.0, length) / figure.dpi for length in (left, right, below))
-        return cls(_cell_width(axes) - right - (0.32 if tight else 0.12), left, below)
+    figure: Any = axes.figure
+    tight = isinstance(figure.get_layout_engine(), TightLayoutEngine)
+    across, up = axes.xaxis.get_tightbbox(), axes.yaxis.get_tightbbox()
+    below = 0.0 if across is None else axes.bbox.y0 - across.y0
+    right = 0.0 if across is None else across.x1 - axes.bbox.x1
+    left = 0.0 if up is None else axes.bbox.x0 - up.x0
+    left, right, below = (max(0.0, length) / figure.dpi for length in (left, right, below))
+    return _cell_width(axes) - right - (0.32 if tight else 0.12), left, below
 
 
 def _cell_width(axes: Axes) -> float:

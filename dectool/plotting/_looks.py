@@ -87,10 +87,9 @@ class CurveStyles:
             # The first value has no marker, unless the fill is needed to tell colors apart.
             number = mark + self.marked * more if repeats else mark - 1
             look.update(marker=_marker(number), fillstyle=_FILLS[filling], linestyle=dash(dashes))
-        elif repeats:
-            look.update(marker=_marker(again - 1), linestyle=dash(dashes))
         else:
-            again, dashes = divmod(dashes, len(_DASHES))
+            if not repeats:
+                again, dashes = divmod(dashes, len(_DASHES))
             look.update(marker=_marker(again - 1), linestyle=dash(dashes))
         return look
 

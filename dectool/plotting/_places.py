@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
 
 import numpy as np
 
@@ -15,23 +14,19 @@ _AXES = ((1.0, 0.0), (0.0, 1.0), (0.37, 0.26), (1.75, 0.5), (0.45, 1.8), (3.9, 0
 """2-D projection of each axis of a hypercube."""
 
 
-class GraphLayout(NamedTuple):
-    """Positions of the ranks, shape (n, 2), and a mask of the wraparound edges of a grid."""
-
-    at: Floats
-    around: Bools
-
-
-def arrange(size: int, first: Ints, second: Ints) -> GraphLayout:
+def arrange(size: int, first: Ints, second: Ints) -> tuple[Floats, Bools]:
     """Lay out a graph whose undirected edges are listed once each.
 
     Grids and tori are drawn as grids, hypercubes in projection, trees from their center outward,
     and other graphs on a circle, from the top clockwise.
 
+    Returns:
+        The positions of the ranks, shape (n, 2), and a mask of the wraparound edges of a grid.
+
     Example:
         >>> import numpy as np
-        >>> square = arrange(4, np.array([0, 0, 1, 2]), np.array([1, 2, 3, 3]))
-        >>> square.at.tolist()
+        >>> square, _ = arrange(4, np.array([0, 0, 1, 2]), np.array([1, 2, 3, 3]))
+        >>> square.tolist()
         [[0.0, 0.0], [1.0, 0.0], [0.0, -1.0], [1.0, -1.0]]
     """
     found = _lay_out_grid(size, first, second)
@@ -43,7 +38,7 @@ def arrange(size: int, first: Ints, second: Ints) -> GraphLayout:
     if at is None:
         angle = np.pi / 2 - 2 * np.pi * np.arange(size) / size
         at = np.stack([np.cos(angle), np.sin(angle)], axis=1)
-    return GraphLayout(at, np.zeros(len(first), bool))
+    return at, np.zeros(len(first), bool)
 
 
 def complete_positions(positions: Floats, first: Ints, second: Ints) -> Floats:
@@ -63,7 +58,7 @@ def complete_positions(positions: Floats, first: Ints, second: Ints) -> Floats:
     return at
 
 
-def _lay_out_grid(size: int, first: Ints, second: Ints) -> GraphLayout | None:
+def _lay_out_grid(size: int, first: Ints, second: Ints) -> tuple[Floats, Bools] | None:
     """Return a grid layout if the graph is a complete grid or torus in row-major order."""
     for rows in range(math.isqrt(size), 1, -1):
         if size % rows == 0:
@@ -77,7 +72,7 @@ def _lay_out_grid(size: int, first: Ints, second: Ints) -> GraphLayout | None:
                 if complete and (inside | around).all():
                     rank = np.arange(size)
                     at = np.stack([rank % wide, -(rank // wide)], axis=1).astype(np.float64)
-                    return GraphLayout(at, around)
+                    return at, around
     return None
 
 

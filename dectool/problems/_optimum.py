@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple, final
 
 import numpy as np
@@ -80,11 +81,11 @@ def minimize(f: Smooth, dim: int, find_L: Callable[[], float], what: str) -> Vec
 
 
 @final
+@dataclass(eq=False)
 class _Budget:
     """The number of evaluations that a solver has left."""
 
-    def __init__(self, calls: int) -> None:
-        self.left = calls
+    left: int
 
     def limit(self, f: Smooth) -> Smooth:
         """Return the function, which raises ``_BudgetError`` when no evaluation is left."""

@@ -50,11 +50,8 @@ class Draw(NamedTuple):
 
     def standard_normal(self, purpose: str, rows: int, dim: int) -> FloatArray:
         """Return ``dim`` standard normal numbers from the generator of each row."""
-        generators: Iterable[Any]
-        if self.generators is None:
-            generators = [self.generator(j, purpose) for j in range(rows)]
-        else:
-            generators = self.generators(purpose)
+        by_row = (self.generator(j, purpose) for j in range(rows))
+        generators = by_row if self.generators is None else self.generators(purpose)
         numbers = np.empty((rows, dim))
         for rng, row in zip(generators, numbers, strict=True):
             rng.standard_normal(out=row)

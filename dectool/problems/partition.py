@@ -167,10 +167,8 @@ class ByClass(Partitioner):
                 f"classes_per_rank={each} with {count} classes on {n} ranks must be from {least} "
                 f"to {count}; with fewer, some class belongs to no rank"
             )
-        holders: list[list[int]] = [[] for _ in range(count)]
-        for rank in range(n):
-            for j in range(each):
-                holders[(rank * each + j) % count].append(rank)
+        # Slot s belongs to rank s // each, and holds class s % count.
+        holders = [np.arange(label, n * each, count) // each for label in range(count)]
         pieces: list[list[NDArray[np.intp]]] = [[] for _ in range(n)]
         for label, ranks in enumerate(holders):
             cut = np.array_split(np.flatnonzero(inverse == label), len(ranks))

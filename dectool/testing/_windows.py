@@ -409,7 +409,7 @@ def an_error_frees_windows(runner: Runner) -> None:
     """The program's own error is raised, without waiting for other ranks."""
 
     class MistakeError(ArgumentError):
-        pass
+        """An error that only this check raises."""
 
     def program(comm: Any, x: Any) -> Any:
         with comm.window(x, name="w") as win:

@@ -12,15 +12,13 @@ from dectool.history import History
 from dectool.theory._bound import Assumption, Bound
 from dectool.theory._facts import Facts, first_of, steps_of
 
-_ERROR = "consensus_error"
-
 
 def gossip_bounds(f: Facts) -> Iterator[Bound]:
     """Yield the contraction of plain gossip per step, or per period of a schedule."""
 
     def envelope(history: History) -> Floats:
         most: Floats = f.rho ** np.floor(steps_of(history) / f.period)
-        return first_of(history, _ERROR) * most
+        return first_of(history, "consensus_error") * most
 
     # Within a period only nonnegative weights ensure that nothing expands.
     within = () if f.period == 1 else (f.nonnegative(),)
@@ -31,7 +29,7 @@ def gossip_bounds(f: Facts) -> Iterator[Bound]:
         f.rho ** (1.0 / f.period),
         "L. Xiao & S. Boyd, Systems & Control Letters 53(1), 2004",
         (f.stochastic(), f.contracts(), *within),
-        _ERROR,
+        "consensus_error",
         envelope,
     )
 
@@ -52,7 +50,7 @@ def chebyshev_bounds(f: Facts) -> Iterator[Bound]:
     def envelope(history: History) -> Floats:
         k = steps_of(history)
         most: Floats = 2.0 * q**k / (1.0 + q ** (2.0 * k))
-        return first_of(history, _ERROR) * most
+        return first_of(history, "consensus_error") * most
 
     inside = low - 1e-12 <= f.lambda_min and f.lambda_2 <= high + 1e-12
     spectrum = Assumption(
@@ -66,7 +64,7 @@ def chebyshev_bounds(f: Facts) -> Iterator[Bound]:
         q,
         "M. Arioli & J. Scott, Numerical Algorithms 66, 2014; K. Scaman et al., ICML 2017",
         (f.symmetric(), f.stochastic(), f.contracts(), spectrum),
-        _ERROR,
+        "consensus_error",
         envelope,
     )
 
@@ -78,7 +76,7 @@ def shift_register_bounds(f: Facts) -> Iterator[Bound]:
     def envelope(history: History) -> Floats:
         k = steps_of(history)
         most: Floats = q**k * (1.0 + k * slope)
-        return first_of(history, _ERROR) * most
+        return first_of(history, "consensus_error") * most
 
     yield f.bound(
         "contraction",
@@ -86,7 +84,7 @@ def shift_register_bounds(f: Facts) -> Iterator[Bound]:
         q,
         "S. Muthukrishnan, B. Ghosh & M. Schultz, Theory of Computing Systems 31, 1998",
         (f.symmetric(), f.stochastic(), f.contracts()),
-        _ERROR,
+        "consensus_error",
         envelope,
     )
 

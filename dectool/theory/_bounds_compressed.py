@@ -14,7 +14,6 @@ from dectool.history import History
 from dectool.theory._bound import Assumption, Bound
 from dectool.theory._facts import Facts, first_of, steps_of
 
-_ERROR = "consensus_error"
 _KOLOSKOVA = "A. Koloskova, S. Stich & M. Jaggi, ICML 2019"
 _LIU = "X. Liu, Y. Li, R. Wang, J. Tang & M. Yan, ICLR 2021"
 
@@ -38,9 +37,8 @@ def choco_bounds(f: Facts) -> Iterator[Bound]:
 
     def envelope(history: History) -> Floats:
         # Replicas start at zero, and the first message only reduces their error.
-        first = first_of(history, _ERROR) ** 2 + float(np.sum(f.start(history) ** 2))
-        most: Floats = np.sqrt(first * square ** steps_of(history))
-        return most
+        first = first_of(history, "consensus_error") ** 2 + float(np.sum(f.start(history) ** 2))
+        return np.sqrt(first * square ** steps_of(history))
 
     yield f.bound(
         "contraction",
@@ -55,7 +53,7 @@ def choco_bounds(f: Facts) -> Iterator[Bound]:
                 abs(given - gamma) <= 1e-9 * given,
             ),
         ),
-        _ERROR,
+        "consensus_error",
         envelope,
     )
 

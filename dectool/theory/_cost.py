@@ -9,10 +9,11 @@ each message size, after fixing the all-reduce algorithm that "auto" would choos
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from typing import Any, Literal, final
 
 import numpy as np
@@ -31,7 +32,8 @@ from dectool.theory._predict import Prediction, predict
 from dectool.theory._round_time import ITEM, check_network, rounds_to_time
 from dectool.topology import Schedule, Topology, as_schedule
 
-_MARCH = 2**14
+_BLOCKS = (0, *(1 << k for k in range(6, 15)))
+"""Bounds of the blocks of steps that are predicted at a time."""
 _LEAST = 64
 _SHARE = 16
 _Record = dict[str, float]
@@ -236,11 +238,11 @@ class _Runs:
         end = len(history) - 1
         before = end if steps <= end else end - rounds
         again, rest = divmod(steps - before, rounds)
-        found = []
-        for name in ("time", "bytes", "messages"):
-            column = history[name].astype(np.float64)
-            found.append(float(column[before + rest] + again * (column[end] - column[before])))
-        seconds, sent, messages = found
+        columns = (history[name].astype(np.float64) for name in ("time", "bytes", "messages"))
+        seconds, sent, messages = (
+            float(column[before + rest] + again * (column[end] - column[before]))
+            for column in columns
+        )
         size = self.graph.size
         factor = self._scale(math.prod(history.x0.shape[1:]))
         return seconds, sent * factor / size, messages / size
@@ -292,22 +294,14 @@ def _distances(prediction: Prediction, X: Any) -> Any:
 
 
 def _count_steps(prediction: Prediction, eps: float) -> int:
-    """Return the first predicted step within eps, extrapolating by the rate after _MARCH steps."""
+    """Return the first predicted step within eps, extrapolating by the rate after _BLOCKS."""
     target = eps * float(_distances(prediction, prediction.x0[None])[0])
-    for steps in _blocks():
-        apart = _distances(prediction, prediction.iterates(steps))
+    for start, stop in pairwise(_BLOCKS):
+        apart = _distances(prediction, prediction.iterates(range(start, stop)))
         hits = np.flatnonzero(apart <= target)
         if len(hits):
-            return steps[int(hits[0])]
-    return steps[-1] + math.ceil(math.log(target / apart[-1]) / math.log(prediction.rate))
-
-
-def _blocks() -> Iterator[list[int]]:
-    """Yield the steps 0, 1, ... in blocks of doubling size."""
-    start, stop = 0, 64
-    while start < _MARCH:
-        yield list(range(start, stop))
-        start, stop = stop, 2 * stop
+            return start + int(hits[0])
+    return stop - 1 + math.ceil(math.log(target / apart[-1]) / math.log(prediction.rate))
 
 
 def _make_stop(eps: float) -> Callable[[_Record], bool]:

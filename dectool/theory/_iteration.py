@@ -304,8 +304,7 @@ def _core(matrix: Floats) -> Floats:
     Q, R, _ = scipy.linalg.qr(matrix, mode="economic", pivoting=True, check_finite=False)
     rank = len(R) - count_near_zero(R, 1e-14)
     basis = Q[:, :rank]
-    core: Floats = basis.T @ (matrix @ basis)
-    return core
+    return basis.T @ (matrix @ basis)
 
 
 def _count_conserved(core: Floats, tolerance: float) -> int:

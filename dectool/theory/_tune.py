@@ -364,12 +364,11 @@ class _Search:
 
     def find_stable(self, start: Values) -> Values:
         """Return the given values if they are stable, or else the nearest multiples that are."""
-        tried = 0
-        for values in _scale_values(start):
+        trials = [*_scale_values(start)]
+        for values in trials:
             if self._is_stable(values):
                 return values
-            tried += 1
-        if tried == len(self._errors):  # the step has no rate for any values
+        if len(trials) == len(self._errors):  # the step has no rate for any values
             raise self._errors[0]
         kind = "is stable" if isinstance(self._rates, _ProblemRates) else "has a proof"
         raise ArgumentError(

@@ -108,6 +108,11 @@ def to_matrix(edges: Edges, weight: float, diagonal: float | Floats | Ints) -> M
     return sparse.coo_array((entries, (rows, columns)), shape=(n, n)).tocsr()
 
 
+def with_data(W: Matrix, data: Floats) -> Matrix:
+    """Return a matrix with the entries of W set to ``data``; it shares the indices of W."""
+    return sparse.csr_array((data, W.indices, W.indptr), shape=W.shape)
+
+
 ARRAYS, NETWORKX = 90, 330
 """Peak bytes per edge during graph construction: with arrays, and with networkx."""
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from dectool.topology._edges import Floats, Matrix
+from dectool.topology._edges import Floats, Matrix, with_data
 from dectool.topology._validation import TOLERANCE, column_sums, row_sums
 
 _EXACT = 1e-12
@@ -44,14 +44,14 @@ def repair(W: Matrix) -> Matrix:
     errors = _FLOAT32 * np.abs(W.data) if divided else _rounding(W.data)
     if errors is None:
         return W
-    allowed: Matrix = sparse.csr_array((errors, W.indices, W.indptr), shape=W.shape)
+    allowed = with_data(W, errors)
     right = [_is_rounding(sums, allowed, axis) for axis, sums in ((1, rows), (0, columns))]
     if all(right):
         return _rebalance(W, allowed)
     if divided or not any(right):
         return W
     factors = np.repeat(1 / rows, np.diff(W.indptr)) if right[0] else (1 / columns)[W.indices]
-    return _with_data(W, W.data * factors)
+    return with_data(W, W.data * factors)
 
 
 def is_stochastic(W: Matrix) -> bool:
@@ -88,7 +88,7 @@ def _rounding(values: Floats) -> Floats | None:
 def _is_rounding(sums: Floats, allowed: Matrix, axis: int) -> bool:
     """Return whether rounding explains each sum's error; that takes two inexact entries or more."""
     add = row_sums if axis else column_sums
-    inexact = add(_with_data(allowed, (allowed.data > 0).astype(np.float64)))
+    inexact = add(with_data(allowed, (allowed.data > 0).astype(np.float64)))
     bound = np.where(inexact > 1, add(allowed), 0.0)
     return bool((np.abs(sums - 1) <= bound * (1 + 1e-9) + _EXACT).all())
 
@@ -107,7 +107,7 @@ def _rebalance(W: Matrix, allowed: Matrix) -> Matrix:
         if 0 < 2 * unequal <= W.nnz - np.count_nonzero(W.diagonal()):
             return W  # rounding keeps a symmetric matrix symmetric: some entries are wrong
         if symmetric:
-            W = _with_data(W, (W.data + T.data) / 2)
+            W = with_data(W, (W.data + T.data) / 2)
     n = W.shape[0]
     for _ in range(_REFINEMENTS):
         rows, columns = row_sums(W), column_sums(W)
@@ -120,10 +120,5 @@ def _rebalance(W: Matrix, allowed: Matrix) -> Matrix:
             break
         u = minres(sparse.csr_array(system), lack, rtol=1e-12)[0]
         v = u if symmetric else u[n:]
-        W = _with_data(W, W.data * (1 + (np.repeat(u[:n], np.diff(W.indptr)) + v[W.indices])))
+        W = with_data(W, W.data * (1 + (np.repeat(u[:n], np.diff(W.indptr)) + v[W.indices])))
     return W
-
-
-def _with_data(W: Matrix, data: Floats) -> Matrix:
-    matrix: Matrix = sparse.csr_array((data, W.indices, W.indptr), shape=W.shape)
-    return matrix

@@ -90,8 +90,7 @@ def row_sums(W: Matrix) -> Floats:
     """Return the sum of each row, shape (n,), by pairwise summation."""
     sums = np.zeros(W.shape[0])
     filled = np.diff(W.indptr) > 0
-    if filled.any():
-        sums[filled] = np.add.reduceat(W.data, W.indptr[:-1][filled])
+    sums[filled] = np.add.reduceat(W.data, W.indptr[:-1][filled])
     return sums
 
 

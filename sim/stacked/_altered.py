@@ -86,12 +86,6 @@ class AlteredRows(Altered):
         started = self.honest.start_coded_gather(coded, plan, operation, own)
         return self._alter_later(started, coded.layout, plan)
 
-    def start_coded_average(self, coded: Coded, plan: StackedPlan, own: Value | None) -> Started:
-        """Average the decompressed and then altered payloads."""
-        mine = coded.decompress_buffers() if own is None else own
-        pending, finish = self.start_coded_gather(coded, plan, "neighbor_allreduce", mine)
-        return pending, lambda got: self.honest.mix(finish(got), coded.layout, plan, mine)
-
     def allreduce(self, buffers: Sequence[Any], layout: Layout, op: str, algorithm: str) -> Value:
         """Return each rank's reduction of altered terms; the honest one if no term changes."""
         results: Sequence[Any] = copy_buffers(self.honest.allreduce(buffers, layout, op, algorithm))

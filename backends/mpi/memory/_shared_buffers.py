@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._kernels._weighted_sum import SUM_KINDS
 from dectool._utils._cores import usable_cores
 from dectool.backends.mpi.memory._shared_memory import (
     MOST_RANKS,
@@ -40,7 +41,6 @@ except ImportError:  # dectool was installed without a C compiler
 
 DONE, WAITING, BUSY, DISAGREE = range(4)
 SMALLEST = 1 << 16
-KINDS = {"float64": 0, "float32": 1, "float16": 2, "bfloat16": 3, "complex128": 0, "complex64": 1}
 
 
 class BufferTicket(NamedTuple):
@@ -85,12 +85,12 @@ def describe(layout: Layout, buffers: Sequence[Any]) -> SlotDescription:
 
     The layout is the structure, shapes and dtypes of the value. Receivers compare its digest with
     their own. ``kinds`` is ``None`` unless the C extension can sum the buffers: that takes 1 to 16
-    nonempty NumPy arrays, with dtypes in ``KINDS``.
+    nonempty NumPy arrays, with dtypes in ``SUM_KINDS``.
     """
     cached = _DESCRIBED.get(id(layout))
     if cached is not None and cached[0] is layout:
         return cached[1]
-    kinds = tuple(KINDS.get(dtype, -1) for dtype in layout.dtypes)
+    kinds = tuple(SUM_KINDS.get(dtype, -1) for dtype in layout.dtypes)
     are_nonempty_arrays = all(isinstance(buffer, np.ndarray) and buffer.size for buffer in buffers)
     can_sum_in_c = are_nonempty_arrays and 0 < len(kinds) <= 16 and min(kinds) >= 0
     description = SlotDescription(

@@ -84,8 +84,7 @@ class MPIClock(WallClock):
         engine = self._engine
         if self.alarm is None or engine.failed or not self._may_ring():
             return ()
-        self._is_ringing = True
-        try:
+        with set_attribute(self, "_is_ringing", True):
             self._note_wait(tuple if engine.is_receiving else engine.missing or tuple)
             self.alarm.take_records()
             if self.alarm.is_over:
@@ -93,8 +92,6 @@ class MPIClock(WallClock):
             elif engine.missing is None:  # a pause would restart the timeout of a wait
                 self.records.flush_if_due()
             self.records.stop_if_due()
-        finally:
-            self._is_ringing = False
         return ()
 
     def _discount(self, nbytes: int, messages: int = 1) -> None:

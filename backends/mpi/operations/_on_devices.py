@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, final
 
+from dectool._utils._scopes import set_attribute
 from dectool._utils._text import listing
 from dectool._utils._unpickling import unpickle
 from dectool.backends.devices._device import TRANSFER, DeviceCollective
@@ -197,12 +198,11 @@ class DeviceMessages:
         streams = self._session.arrays.streams
         checks: list[MPIReceipt] = []
         # Collect the checks, since waiting for them inside `work` would block the host.
-        self._ledger.deferred = checks
-        try:
-            with streams.on_side_stream(buffers[0].package, self.links.stream) as branch:
-                result = work(background_ops, copies)
-        finally:
-            self._ledger.deferred = None
+        with (
+            set_attribute(self._ledger, "deferred", checks),
+            streams.on_side_stream(buffers[0].package, self.links.stream) as branch,
+        ):
+            result = work(background_ops, copies)
         return _SideStreamReceipt(checks, streams, branch, result)
 
     def collective(

@@ -18,6 +18,7 @@ from dectool._batched._values import Batched
 from dectool._solve.execution._reporter import FIRST_REPORTS
 from dectool._user_code._changes import Holder, list_changes, take_snapshot
 from dectool._user_code._uses import Uses
+from dectool._utils._scopes import set_attribute
 from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import Algorithm
 from dectool.errors import UnsupportedOperation
@@ -108,11 +109,8 @@ class SharedVariables:
         self._checked: tuple[int, ...] = (0, 1) if self._is_by_rank or self._is_resumed else (1,)
         if any(self._recording_code):
             self._checked = _CHECKED_RECORDS
-        recorder.around_record = partial(self._watch_record, may_fall_back)
-        try:
+        with set_attribute(recorder, "around_record", partial(self._watch_record, may_fall_back)):
             yield
-        finally:
-            recorder.around_record = nullcontext
         self._judge_changes(may_fall_back=False)  # the recorder has ended
         self._advise()
 

@@ -59,7 +59,6 @@ class ImperfectSteps:
         self.operations = ImperfectOperations(comm, links, {} if lines is None else lines)
         self.on_idle: Callable[[Any], None] | None = None
         self._comm = comm
-        self._links = links
         self._counts = grad._counts
         self._due = min(last, _RULES_DUE)
         self._latest: Any = None, None

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from dectool._solve._streams import SHARED
 from dectool._user_code._global_generators import global_states, seed_globals, set_global_states
 from dectool.algorithms._states import list_leaves
 from dectool.communicator import generator, process_seed
+from dectool.communicator.operations._types import SHARED
 from dectool.errors import UnsupportedOperation
 
 if TYPE_CHECKING:

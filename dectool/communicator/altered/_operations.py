@@ -58,6 +58,12 @@ class Altered:
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self.honest, name, value)
 
+    def start_coded_average(self: Any, coded: Coded, plan: Any, own: Value | None) -> Started:
+        """Average the neighbors' decompressed and then altered payloads."""
+        mine = coded.decompress_buffers() if own is None else own
+        pending, finish = self.start_coded_gather(coded, plan, "neighbor_allreduce", mine)
+        return pending, lambda got: self.honest.mix(finish(got), coded.layout, plan, mine)
+
 
 @final
 class AlteredOperations(Altered):
@@ -217,12 +223,6 @@ class AlteredOperations(Altered):
         pending, finish = self.honest.start_coded_gather(coded, plan, operation, own)
         alter = self._row_receiver(coded.layout, plan.sources)
         return pending, lambda received: alter(finish(received))
-
-    def start_coded_average(self, coded: Coded, plan: NeighborPlan, own: Value | None) -> Started:
-        """Average the neighbors' decompressed and then altered payloads."""
-        mine = coded.decompress_buffers() if own is None else own
-        pending, finish = self.start_coded_gather(coded, plan, "neighbor_allreduce", mine)
-        return pending, lambda got: self.honest.mix(finish(got), coded.layout, plan, mine)
 
     def start_coded_scatter(
         self, buffers: Value, layout: Layout, compressor: Compressor, plan: NeighborPlan

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache, partial, reduce
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 import numpy as np
 
@@ -23,11 +23,8 @@ from dectool.communicator.arrays._packing import (
 )
 from dectool.communicator.arrays._wide import narrow_buffers, sum_dtypes, widen_buffers
 from dectool.communicator.operations import _rounds
-from dectool.communicator.operations._node_rounds import Grid, grid_of
+from dectool.communicator.operations._node_rounds import Grid, Placement, grid_of
 from dectool.errors import ArgumentError, ArgumentTypeError
-
-if TYPE_CHECKING:
-    from dectool.communicator.operations._operations import Operations
 
 _OPERATORS = ("mean", "sum", "max", "min", "prod")
 
@@ -41,8 +38,31 @@ class Divided(tuple[Buffer, ...]):
     __slots__ = ()
 
 
+class RunsRounds(Protocol):
+    """The part of ``Operations`` from which it derives its collectives."""
+
+    size: int
+    lead: tuple[int, ...]
+    placement: Placement | None
+
+    def _selecting_bytes(self, buffers: Sequence[Buffer]) -> float:
+        """Return the size by which the algorithm of a collective is selected [byte]."""
+
+    def run_rounds(
+        self,
+        rounds: _rounds.Rounds,
+        buffers: Sequence[Buffer],
+        dtypes: Sequence[str],
+        op: str | None,
+        operation: str,
+        layout: Layout | None = None,
+        cuts: Sequence[Any] | None = None,
+    ) -> Sequence[Buffer]:
+        """Run a collective algorithm on copies of the buffers."""
+
+
 def allreduce(
-    ops: Operations, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
+    ops: RunsRounds, buffers: Sequence[Buffer], layout: Layout, op: str, algorithm: str
 ) -> Sequence[Buffer]:
     """Reduce over all ranks; half precision is summed as float32 and rounded once at the end."""
     dtypes = _partial_dtypes(layout.dtypes, op)
@@ -94,14 +114,14 @@ def _select_algorithm(
     return name, f"allreduce({op}, {name})"
 
 
-def default_allreduce(ops: Operations, op: str, buffers: Sequence[Buffer]) -> str:
+def default_allreduce(ops: RunsRounds, op: str, buffers: Sequence[Buffer]) -> str:
     """Return the name of the operation that :func:`allreduce` runs for ``algorithm="auto"``."""
     nbytes = ops._selecting_bytes(buffers)
     return _select_algorithm(op, "auto", nbytes, ops.size, ops.placement is not None)[1]
 
 
 def broadcast(
-    ops: Operations, buffers: Sequence[Buffer], layout: Layout, root: int
+    ops: RunsRounds, buffers: Sequence[Buffer], layout: Layout, root: int
 ) -> Sequence[Buffer]:
     """Send the value of ``root`` to all ranks: along a binomial tree, or once to each node."""
     rounds, operation = _rounds_from(root)
@@ -124,14 +144,14 @@ def _rounds_from(root: int) -> tuple[_rounds.Rounds, str]:
     return partial(_rounds.binomial_broadcast, root=root), f"broadcast(root={root})"
 
 
-def barrier(ops: Operations) -> None:
+def barrier(ops: RunsRounds) -> None:
     """Wait until every rank has called this."""
     empty = (np.zeros((*ops.lead, 0), np.uint8),)
     ops.run_rounds(_rounds.dissemination, empty, ("uint8",), None, "barrier")
 
 
 def allgather(
-    ops: Operations, buffers: Sequence[Buffer], layout: Layout, rank: Any
+    ops: RunsRounds, buffers: Sequence[Buffer], layout: Layout, rank: Any
 ) -> Sequence[Buffer]:
     """Return buffers of shape (*lead, n, elements); ``rank`` is this rank, or the array of all."""
     rounds: _rounds.Rounds = _rounds.pass_around

@@ -26,6 +26,7 @@ from typing import Any, Generic, NamedTuple, final
 
 import numpy as np
 
+from dectool._utils._scopes import set_attribute
 from dectool._utils._types import T
 from dectool.communicator.arrays._packing import Message
 from dectool.communicator.operations._by_messages import ByMessages
@@ -283,11 +284,8 @@ class _Collective(Generic[T]):
         def work(members: Fallible, ranks: Sequence[int]) -> T:
             if self._background:
                 return self._work(members, ranks)
-            self._group.running = members, ranks
-            try:
+            with set_attribute(self._group, "running", (members, ranks)):
                 return self._work(members, ranks)
-            finally:
-                self._group.running = None
 
         return _run_among(ops, ranks, (tag, *self._context, self._name, self._number), work)
 

@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 Channel = tuple[Any, ...]
 """Key of a message besides its source: (context, operation, tag or number)."""
 
+SHARED = "(shared) "
+"""Prefix of the names of the random streams that all ranks share."""
+
 
 class Pending:
     """A receipt for a message or background operation, which a rank can wait for.
@@ -136,7 +139,7 @@ class Clock(abc.ABC):
 
     def shared_rng(self, purpose: str, number: int | None = None) -> Any:
         """Return the generator of (seed, ``purpose``), or with ``number`` a fresh one."""
-        name = f"(shared) {purpose}"  # checkpoints save it by this name, like a rank's own
+        name = SHARED + purpose  # checkpoints save it by this name, like a rank's own
         if number is not None:
             return generator(self.seed, NO_RANK, purpose, number)
         if self.on_shared is not None:

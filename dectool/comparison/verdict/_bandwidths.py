@@ -64,11 +64,11 @@ class Bandwidths:
         times: By run, factor and record, the times that have been computed [s].
     """
 
-    def __init__(self) -> None:
-        self.jobs: dict[str, Callable[[float], Any]] = {}
-        self.rates: dict[str, float | None] = {}
-        self.doubts: dict[str, str] = {}
-        self.times: dict[str, float] = {}
+    def __init__(self, jobs: Any = (), rates: Any = (), doubts: Any = (), times: Any = ()) -> None:
+        self.jobs: dict[str, Callable[[float], Any]] = dict(jobs)
+        self.rates: dict[str, float | None] = dict(rates)
+        self.doubts: dict[str, str] = dict(doubts)
+        self.times: dict[str, float] = dict(times)
 
     def add(self, run: Run, job: Callable[[float], Any], doubt: str) -> None:
         """Add a run."""
@@ -77,10 +77,7 @@ class Bandwidths:
             self.doubts[_name(run)] = doubt
 
     def __or__(self, other: Bandwidths) -> Bandwidths:
-        both = Bandwidths()
-        for name, own in vars(self).items():
-            setattr(both, name, vars(other)[name] | own)
-        return both
+        return Bandwidths(**{name: vars(other)[name] | own for name, own in vars(self).items()})
 
     def to_json(self) -> dict[str, Any]:
         """Return what a saved comparison keeps."""
@@ -89,10 +86,7 @@ class Bandwidths:
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> Bandwidths:
         """Return the times that :meth:`to_json` has kept."""
-        kept = cls()
-        for name in ("rates", "doubts", "times"):
-            setattr(kept, name, dict(content.get(name, {})))
-        return kept
+        return cls(**{name: content.get(name, {}) for name in ("rates", "doubts", "times")})
 
     def find_doubt(self, standings: Sequence[Standing]) -> str:
         """Return the first doubt about the runs of some standings, or nothing."""

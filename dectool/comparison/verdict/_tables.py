@@ -38,7 +38,7 @@ def summarize(ranking: Ranking) -> str:
             _wrap(place + " ".join([verdict.sentence, *verdict.caveats]), _SHORT_WIDTH)
         )
         if len(rows := _list_short_rows(ranking, judge)) > 2:
-            paragraphs.append("\n".join(line.rstrip() for line in format_table(rows)))
+            paragraphs.append("\n".join(format_table(rows)))
         is_command = verdict.decision == SWITCH and verdict.advice.startswith("dectool run ")
         advice = verdict.advice and f"{'Use it' if is_command else 'Next'}: {verdict.advice}"
         if "dectool " not in advice:  # a command stays on one line, to be copied

@@ -136,9 +136,7 @@ class TargetJudge(Judge):
                 f"the best other strategy, {describe(best)}, needs {1 / best.speedup:.3g} times "
                 f"as long to reach {self._goal}"
             )
-        if verdict := self._judge_few_rounds(reason):
-            return verdict
-        return self._judge_stay(reason)
+        return self._judge_few_rounds(reason) or self._judge_stay(reason)
 
     def _find_settling_time(self, standing: Standing) -> float:
         """Return the median time from which a strategy's runs stay at the target [s]."""

@@ -19,9 +19,7 @@ import torch
 
 from dectool.communicator import Communicator, process_seed
 from dectool.communicator.operations._site import Training
-
-_SHARED = "(shared) "
-"""Prefix of the purposes of the communicator's streams that all ranks share."""
+from dectool.communicator.operations._types import SHARED
 
 
 class IterationStart(NamedTuple):
@@ -113,12 +111,12 @@ class Iterations:
         for purpose in (
             name.removeprefix("comm ") for name in mark.streams if name.startswith("comm ")
         ):
-            comm.rng(purpose.removeprefix(_SHARED), shared=purpose.startswith(_SHARED))
+            comm.rng(purpose.removeprefix(SHARED), shared=purpose.startswith(SHARED))
         for name, rng in self._find_streams().items():
             # A generator is common if it is a shared one of the communicator, or had the same state
             # as the peer's at the start of the loop.
             began_equal = self._origins.get(name, "") == mark.origins.get(name)
-            if name in mark.streams and (is_own or began_equal or _SHARED in name):
+            if name in mark.streams and (is_own or began_equal or SHARED in name):
                 _set_rng_state(rng, mark.streams[name])
             else:
                 _seed_rng(

@@ -7,14 +7,13 @@ loaded takes effect at the next collective call, where the ranks first agree on 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, cast, final
+from typing import Any, final
 
 import numpy as np
 import torch
 
 from dectool._utils._warnings import Advice, warn
 from dectool.algorithms import State
-from dectool.communicator import Communicator
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentError, ContractError, DataError, MessageLostError
 from dectool.optim._checkpoint._round_trip import restore_aliases
@@ -192,8 +191,7 @@ class Lifecycle:
             window.flush()
         if windows:  # not Window.fence, which also waits for neighbors that rejoin at a later step
             # Under PerNode, only the first rank of each node has windows.
-            comm = cast(Communicator, windows[0]._comm)
-            run_among_survivors(comm, lambda group: group.barrier())
+            run_among_survivors(windows[0]._comm, lambda group: group.barrier())
         settle_means(self._r)
 
     def rejoin(self, received: dict[str, Any]) -> None:

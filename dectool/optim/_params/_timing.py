@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple, final
 
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import Clock, Communicator
 from dectool.communicator._timeline import Number, Stamp
 
@@ -89,11 +90,9 @@ class Costs:
         if self._paused is not None:
             yield
             return
-        start = self._paused = self._clock.stamp()
-        try:
+        start = self._clock.stamp()
+        with set_attribute(self, "_paused", start):
             yield
-        finally:
-            self._paused = None
         end = self._clock.stamp()
         self._seconds += end.time - start.time
         self._bytes += end.bytes - start.bytes

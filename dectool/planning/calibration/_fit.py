@@ -15,8 +15,9 @@ from typing import Any
 
 from dectool._utils._grouping import group_by
 from dectool._utils._text import listing
+from dectool._utils._warnings import warn
 from dectool.errors import DataError
-from dectool.planning.calibration._records import Record, Series, Speeds, Throughput, warn
+from dectool.planning.calibration._records import Record, Series, Speeds, Throughput
 from dectool.sim import GPU, Codec, CollectiveTimes, Fabric, Link
 from dectool.sim.fabric._collective import OPERATIONS, predict
 from dectool.sim.fabric._link import from_zero

@@ -8,9 +8,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from dectool._io._source import FilePath, Source
+from dectool._utils._warnings import warn
 from dectool.errors import DataError
 from dectool.planning.calibration import _iperf, _nccl
-from dectool.planning.calibration._records import Record, warn
+from dectool.planning.calibration._records import Record
 
 _EXPECTED = "expected the output of nccl-tests (such as all_reduce_perf) or of iperf3"
 MAX_CHARACTERS = 256 << 20

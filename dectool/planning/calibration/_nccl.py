@@ -17,8 +17,9 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from dectool._utils._grouping import group_by
+from dectool._utils._warnings import warn
 from dectool.errors import DataError
-from dectool.planning.calibration._records import Series, warn
+from dectool.planning.calibration._records import Series
 
 _USED = ("allreduce", "sendrecv", "allgather", "reduce_scatter", "alltoall")
 _UNUSED = ("broadcast", "reduce", "gather", "scatter", "hypercube")

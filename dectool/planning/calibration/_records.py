@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -61,8 +60,3 @@ class Speeds(NamedTuple):
 
 
 Record = Series | Throughput | Speeds | GPU
-
-
-def warn(text: str) -> None:
-    """Report a flaw of the input that does not prevent a fit."""
-    warnings.warn(text, RuntimeWarning, stacklevel=2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import zip_longest
 
 from dectool._io._source import Source
 from dectool._tables import Shape
@@ -114,11 +115,8 @@ def find_features(
 def follow_categories(shape: Shape, known: Reading) -> Shape:
     """Return a shape with the categorical columns of another file, even if they lack words here."""
     names = {column.name for column in known.columns if column.kind == "text"} - {""}
-    kinds = [*shape.kinds]
-    for place, name in enumerate(shape.names):
-        if name in names:
-            kinds[place] = "text"
-    return replace(shape, kinds=tuple(kinds))
+    columns = zip_longest(shape.names, shape.kinds, fillvalue="")
+    return replace(shape, kinds=tuple("text" if name in names else kind for name, kind in columns))
 
 
 def describe_categorical(source: Source, shape: Shape, place: int, label: int) -> str:

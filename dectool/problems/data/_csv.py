@@ -88,7 +88,7 @@ def load_csv(
         >>> data, data.X.tolist(), data.reading.delimiter
         (Dataset(tiny, 2 samples, 1 features, classes: cat, dog), [[1.5], [2.5]], 'semicolon')
     """
-    data = read_table(
+    return read_table(
         Source(path, encoding),
         label_column,
         header=header,
@@ -99,7 +99,6 @@ def load_csv(
         categories=categories,
         like=like,
     )
-    return align_to(data, like)
 
 
 def read_table(
@@ -181,7 +180,7 @@ def read_table(
         tuple(notes),
     )
     classes, labels = np.unique(y, return_inverse=True) if named else ((), tidy_labels(y))
-    return Dataset(
+    data = Dataset(
         X,
         labels,
         source.title,
@@ -189,6 +188,7 @@ def read_table(
         tuple(titles) if shape.names or texts else (),
         reading,
     )
+    return align_to(data, like)
 
 
 def _warn_similar_classes(source: Source, names: NDArray[Any]) -> None:

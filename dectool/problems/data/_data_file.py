@@ -67,7 +67,7 @@ def load_data(
                 f"features={features} is a number of features, which applies only to sparse data; "
                 f"{source.name} is a table: pass a list of columns"
             )
-        data = read_table(
+        return read_table(
             source,
             label_column,
             header=header,
@@ -78,7 +78,6 @@ def load_data(
             categories=categories,
             like=like,
         )
-        return align_to(data, like)
     for name, given in (
         ("label_column", label_column),
         ("header", header),

@@ -71,41 +71,20 @@ def _is_missing(label: Any) -> bool:
         return True
 
 
-def find_classes(labels: NDArray[Any], least: int = 2) -> NDArray[Any]:
+def find_classes(labels: NDArray[Any]) -> NDArray[Any]:
     """Return the sorted classes in the labels.
 
     Raises:
-        DataError: There are fewer than ``least`` classes.
+        DataError: There are fewer than two classes.
 
     Example:
         >>> find_classes(np.array([3, 1, 3]))
         array([1, 3])
     """
     known = np.unique(labels)
-    if known.size < least:
+    if known.size < 2:
         raise DataError(
             f"y contains {known.size} class ({listing(known.tolist())}) in {labels.size} samples; "
-            f"classification needs at least {least}: include samples of other classes"
+            "classification needs at least 2: include samples of other classes"
         )
     return known
-
-
-def signs(labels: NDArray[Any], classes: NDArray[Any]) -> NDArray[np.float64]:
-    """Return -1 for the first of two classes and +1 for the second.
-
-    Example:
-        >>> signs(np.array([0, 1, 1]), np.array([0, 1]))
-        array([-1.,  1.,  1.])
-    """
-    return np.where(labels == classes[1], 1.0, -1.0)
-
-
-def one_hot(labels: NDArray[Any], classes: NDArray[Any]) -> NDArray[np.float64]:
-    """Return rows with a one in the column of the label's class.
-
-    Example:
-        >>> one_hot(np.array([5, 2]), np.array([2, 5]))
-        array([[0., 1.],
-               [1., 0.]])
-    """
-    return np.asarray(labels[:, None] == classes[None, :], dtype=np.float64)

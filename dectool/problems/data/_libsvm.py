@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -139,11 +140,11 @@ def read_libsvm(
     )
 
 
+@dataclass(eq=False)
 class _Lines:
     """Adapter from lines of text to the binary file object that scikit-learn expects."""
 
-    def __init__(self, lines: Iterable[str]) -> None:
-        self._lines = lines
+    _lines: Iterable[str]
 
     def __iter__(self) -> Iterator[bytes]:
         return (line.encode() for line in self._lines)
@@ -156,11 +157,8 @@ class _Lines:
 def _has_names(source: Source) -> bool:
     """Return whether the first label is a name."""
     with source.text() as stream:
-        for line in stream:
-            words = _words(line)
-            if words:
-                return _is_name(words[0])
-    return False
+        words = next(filter(None, map(_words, stream)), None)
+    return words is not None and _is_name(words[0])
 
 
 def _encode_labels(lines: Iterable[str], names: dict[str, int]) -> Iterator[str]:

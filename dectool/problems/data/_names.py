@@ -146,8 +146,7 @@ def _relabel(data: Dataset, own: Names, names: Names, argument: str) -> NDArray[
             f"{listing([*names.classes])}; correct or remove those samples, or load all files with "
             "like=, a Dataset that has every class"
         )
-    labels: NDArray[Any] = np.array([*names.classes.values()])[places][inverse]
-    return labels
+    return np.array([*names.classes.values()])[places][inverse]
 
 
 def _get_title(name: str) -> str:

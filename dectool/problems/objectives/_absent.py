@@ -31,10 +31,13 @@ class NoProblem(Problem):
         return self._run
 
     def _values(self, X: FloatArray, rows: Rows) -> NoReturn:
-        raise _missing()
+        raise ArgumentError(
+            "the algorithm calls grad, but solve has no problem for it to evaluate; pass one, as "
+            "in solve(algorithm, problems.from_functions(loss, data, shape=...)), or compute the "
+            "gradient from the algorithm's own data"
+        )
 
-    def _grads(self, X: FloatArray, rows: Rows) -> NoReturn:
-        raise _missing()
+    _grads = _values
 
     def _metrics(self, X: FloatArray) -> dict[str, Any]:
         return {"objective": np.full(X.shape[1], np.nan)}
@@ -47,11 +50,3 @@ class NoProblem(Problem):
             f"optimum=True, but {self._run} has no problem to minimize; omit optimum, and record "
             "the distance to a known solution with metrics={'distance': ...}"
         )
-
-
-def _missing() -> ArgumentError:
-    return ArgumentError(
-        "the algorithm calls grad, but solve has no problem for it to evaluate; pass one, as in "
-        "solve(algorithm, problems.from_functions(loss, data, shape=...)), or compute the gradient "
-        "from the algorithm's own data"
-    )

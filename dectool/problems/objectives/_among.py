@@ -17,6 +17,7 @@ from dectool.problems._problem import Curvature, Problem
 from dectool.problems.objectives._absent import NoProblem
 from dectool.problems.objectives._composite import Composite
 from dectool.problems.objectives._data_problem import DataProblem
+from dectool.problems.objectives._derived import Derived
 
 
 def among(problem: Problem, ranks: Iterable[int]) -> Problem:
@@ -29,7 +30,7 @@ def among(problem: Problem, ranks: Iterable[int]) -> Problem:
 
 
 @final
-class Among(Problem):
+class Among(Derived):
     r"""Minimize the mean of the local functions of a subset A of the ranks, such as the survivors.
 
     .. math:: \min_x \frac{1}{|A|} \sum_{i \in A} f_i(x)
@@ -73,39 +74,15 @@ class Among(Problem):
         self._is_costly = problem._is_costly
 
     @property
-    def has_optimum(self) -> bool:
-        """Whether the optimum of the whole problem is known."""
-        return self._whole.has_optimum
-
-    @property
-    def _has_curvature(self) -> bool:
-        return self._whole._has_curvature and not self._whole._redefined
-
-    @property
-    def _takes_batches(self) -> bool:
-        return super()._takes_batches and self._whole._takes_batches
-
-    @property
-    def _is_editable(self) -> bool:
-        return self._whole._is_editable
+    def _inner(self) -> Problem:
+        return self._whole
 
     @property
     def _caches_data(self) -> bool:
         return overrides(self._whole, "grad") and not self._whole._redefined
 
-    @property
-    def _has_own_code(self) -> bool:
-        return self._whole._has_own_code
-
-    @property
-    def _source(self) -> Problem:
-        return self._whole._source
-
     def __repr__(self) -> str:
         return f"Among({self._whole!r}, {self._chosen.tolist()})"
-
-    def _explain_cpu_only(self) -> str:
-        return super()._explain_cpu_only() or self._whole._explain_cpu_only()
 
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         return values_of(self._whole, X, self._chosen[rows])

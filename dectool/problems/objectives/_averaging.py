@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, final
+from typing import final
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -48,10 +48,7 @@ class Averaging(Problem):
         return f"Averaging(n={self.size}, shape={self.shape})"
 
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
-        gap = self._grads(X, rows)
-        gap *= gap
-        total: FloatArray = 0.5 * gap.sum(axis=-1)
-        return total
+        return _halve_square(self._grads(X, rows))
 
     def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
         (v,) = self._v.take(rows, X)
@@ -85,13 +82,14 @@ class Averaging(Problem):
         return np.asarray(v.mean(axis=0), dtype=np.float64)
 
     def _gradient(self, X: FloatArray) -> FloatArray:
-        return X - np.asarray(self._center(X.dtype), like=X)
+        return X - np.asarray(self.optimum.reshape(-1), X.dtype, like=X)
 
     def _gap(self, X: FloatArray) -> FloatArray:
-        away = self._gradient(X)
-        away *= away
-        total: FloatArray = 0.5 * away.sum(axis=-1)
-        return total
+        return _halve_square(self._gradient(X))
 
-    def _center(self, dtype: np.dtype[Any]) -> FloatArray:
-        return self.optimum.reshape(-1).astype(dtype, copy=False)
+
+def _halve_square(away: FloatArray) -> FloatArray:
+    """Return half the squared norm along the last axis, overwriting ``away``."""
+    away *= away
+    total: FloatArray = 0.5 * away.sum(axis=-1)
+    return total

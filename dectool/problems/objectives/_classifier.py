@@ -12,6 +12,7 @@ from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray
 from dectool.problems._calling import enter_point
 from dectool.problems.data._dataset import Dataset
+from dectool.problems.data._labels import find_classes, label_array
 from dectool.problems.data._names import align
 from dectool.problems.objectives._data_problem import DataProblem
 from dectool.problems.objectives._shards import Samples
@@ -55,6 +56,11 @@ class Classifier(DataProblem):
         counted = s.w[:, None] > 0
         right = (self._hits(call.X, s) & counted).sum(axis=-1) / counted.sum(axis=-1)
         return call._replace(dtype=np.dtype(np.float64)).answer(right, ())
+
+    def _read_targets(self, y: ArrayLike, samples: int) -> NDArray[Any]:
+        labels = label_array(y, samples)
+        self._classes = find_classes(labels)
+        return labels
 
     def _one_shard(self, data: Dataset, dtype: DTypeLike) -> Samples:
         data = align(data, self._names, "data")

@@ -16,9 +16,10 @@ from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, Rows
 from dectool.problems._optimum import TOLERANCE
-from dectool.problems._overrides import gradient_of, grads_of, hessians_of, objective_of, values_of
-from dectool.problems._problem import Curvature, Problem
+from dectool.problems._overrides import gradient_of, objective_of, values_of
+from dectool.problems._problem import Problem
 from dectool.problems._regularizers import Box, Regularizer
+from dectool.problems.objectives._derived import Derived
 
 _STEPS = 200_000
 _ADAPTIVE_STEPS = 20_000
@@ -28,7 +29,7 @@ _ROUNDING = 1e-6
 
 
 @final
-class Composite(Problem):
+class Composite(Derived):
     r"""Minimize the mean of smooth local functions plus a shared, possibly nonsmooth regularizer.
 
     .. math:: \min_x \frac1n \sum_i f_i(x) + r(x)
@@ -106,40 +107,18 @@ class Composite(Problem):
         return self._smooth._is_editable or not is_builtin(type(self._regularizer))
 
     @property
-    def _has_own_code(self) -> bool:
-        return self._smooth._has_own_code
-
-    @property
     def _takes_batches(self) -> bool:
-        is_known = is_builtin(type(self._regularizer))
-        return is_known and super()._takes_batches and self._smooth._takes_batches
+        return is_builtin(type(self._regularizer)) and super()._takes_batches
 
     @property
-    def _has_curvature(self) -> bool:
-        return self._smooth._has_curvature and not self._smooth._redefined
-
-    @property
-    def _source(self) -> Problem:
-        return self._smooth._source
+    def _inner(self) -> Problem:
+        return self._smooth
 
     def __repr__(self) -> str:
         return f"Composite({self._smooth!r}, {self._regularizer!r})"
 
-    def _explain_cpu_only(self) -> str:
-        return super()._explain_cpu_only() or self._smooth._explain_cpu_only()
-
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         return np.asarray(values_of(self._smooth, X, rows) + self._regularizer.value(X))
-
-    def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return grads_of(self._smooth, X, rows)
-
-    def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return hessians_of(self._smooth, X, rows)
-
-    def _curvature(self) -> Curvature:
-        p = self._smooth
-        return Curvature(L=p.L, L_max=p.L_max, mu=p.mu, mu_min=p.mu_min)
 
     def _inverses(
         self,

@@ -44,6 +44,7 @@ class LeastSquares(DataProblem):
     """
 
     _is_quadratic = True
+    _bend = 1.0
 
     def _read_targets(self, y: ArrayLike, samples: int) -> NDArray[Any]:
         return label_array(real_array(y, "y"), samples)
@@ -71,9 +72,6 @@ class LeastSquares(DataProblem):
 
     def _loss_product(self, X: FloatArray, V: FloatArray, s: Samples) -> FloatArray:
         return s.A.back(s.A.times(V) * s.w[:, None])
-
-    def _bend(self) -> float:
-        return 1.0
 
     def _inverses(
         self,

@@ -9,7 +9,6 @@ from numpy.typing import ArrayLike, NDArray
 
 from dectool.errors import DataError
 from dectool.problems._arrays import FloatArray
-from dectool.problems.data._labels import find_classes, label_array, signs
 from dectool.problems.objectives._classifier import Classifier
 from dectool.problems.objectives._features import Features
 from dectool.problems.objectives._shards import Samples
@@ -41,9 +40,10 @@ class LogisticRegression(Classifier):
         (np.float64(0.6931471805599453), np.float64(1.0))
     """
 
+    _bend = 0.25
+
     def _read_targets(self, y: ArrayLike, samples: int) -> NDArray[Any]:
-        labels = label_array(y, samples)
-        self._classes = find_classes(labels)
+        labels = super()._read_targets(y, samples)
         if self._classes.size > 2:
             raise DataError(
                 f"y contains {self._classes.size} classes; logistic regression requires two: use "
@@ -52,7 +52,7 @@ class LogisticRegression(Classifier):
         return labels
 
     def _encode(self, A: Features, labels: NDArray[Any]) -> tuple[Features, FloatArray]:
-        t = signs(labels, self._classes)
+        t = np.where(labels == self._classes[1], 1.0, -1.0)
         # The loss depends only on the product y a, so that is stored in place of a.
         A.scale(t)
         return A, t
@@ -86,9 +86,6 @@ class LogisticRegression(Classifier):
     def _loss_product(self, X: FloatArray, V: FloatArray, s: Samples) -> FloatArray:
         return s.A.back(s.A.times(V) * _hessian_weights(X, s))
 
-    def _bend(self) -> float:
-        return 0.25
-
     def _hits(self, X: FloatArray, s: Samples) -> NDArray[np.bool_]:
         z = s.A.times(X)
         # A score of zero counts as the second class.
@@ -98,5 +95,4 @@ class LogisticRegression(Classifier):
 def _hessian_weights(X: FloatArray, s: Samples) -> FloatArray:
     # The second derivative is even in the score, and exp(-|z|) cannot overflow.
     e = np.exp(-np.abs(s.A.times(X)))
-    bends: FloatArray = s.w[:, None] * e / ((1.0 + e) * (1.0 + e))
-    return bends
+    return s.w[:, None] * e / ((1.0 + e) * (1.0 + e))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, final
 
 import numpy as np
@@ -14,8 +15,8 @@ from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array
 from dectool.problems._differentiable import Differentiable
 from dectool.problems._finite_sum import FiniteSum
 from dectool.problems._overrides import (
+    difference_hessians,
     gradient_of,
-    grads_of,
     hessians_of,
     objective_of,
     values_of,
@@ -24,16 +25,12 @@ from dectool.problems._problem import MODIFIERS, Curvature, Problem
 from dectool.problems._products import differentiate_along, products_of
 from dectool.problems._sampling import Draw, batch_grads_of, batch_values_of
 from dectool.problems.objectives._composite import Composite
+from dectool.problems.objectives._derived import Derived
 
 _CONSTANTS = ("L", "L_max", "mu", "mu_min")
 
 
-def _keep_regularizer(problem: Problem, smooth: Problem) -> Problem:
-    """Return ``smooth`` with the regularizer of ``problem``, if that has one."""
-    return smooth if problem.regularizer is None else Composite(smooth, problem.regularizer)
-
-
-class _Modified(FiniteSum):
+class _Modified(Derived, FiniteSum):
     """A problem that equals another one, except for what a subclass overrides."""
 
     def __init__(self, base: Problem, name: str) -> None:
@@ -55,21 +52,8 @@ class _Modified(FiniteSum):
         return self._base.initial(rank)
 
     @property
-    def has_optimum(self) -> bool:
-        """Whether the optimum of the unmodified problem is known."""
-        return self._base.has_optimum
-
-    @property
-    def _is_editable(self) -> bool:
-        return self._base._is_editable
-
-    @property
-    def _has_own_code(self) -> bool:
-        return self._base._has_own_code
-
-    @property
-    def _takes_batches(self) -> bool:
-        return super()._takes_batches and self._base._takes_batches
+    def _inner(self) -> Problem:
+        return self._base
 
     @property
     def _takes_tiles(self) -> bool:
@@ -84,24 +68,14 @@ class _Modified(FiniteSum):
         base = self._base
         return base._has_curvature and not any(map(base._is_outdated, _CONSTANTS))
 
-    @property
-    def _source(self) -> Problem:
-        return self._base._source
-
     def _count_samples(self, rows: Rows | Sequence[int]) -> IndexArray | None:
         return self._base._count_samples(rows)
 
     def _count_largest(self) -> int:
         return self._base._count_largest()
 
-    def _explain_cpu_only(self) -> str:
-        return super()._explain_cpu_only() or self._base._explain_cpu_only()
-
     def _values(self, X: FloatArray, rows: Rows) -> FloatArray:
         return values_of(self._base, X, rows)
-
-    def _grads(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return grads_of(self._base, X, rows)
 
     def _batch_values(self, X: FloatArray, rows: Rows, chosen: IndexArray) -> FloatArray:
         return batch_values_of(self._base, X, rows, chosen)
@@ -117,10 +91,6 @@ class _Modified(FiniteSum):
 
     def _gradient(self, X: FloatArray) -> FloatArray:
         return gradient_of(self._base, X)
-
-    def _curvature(self) -> Curvature:
-        p = self._base
-        return Curvature(L=p.L, L_max=p.L_max, mu=p.mu, mu_min=p.mu_min)
 
 
 @final
@@ -150,9 +120,6 @@ class Noisy(_Modified):
         xi = draw.standard_normal(purpose, len(X), self.dim)
         noise = np.asarray(self._std[rows] * xi, X.dtype, like=X)
         return self._base._estimates(X, rows, draw) + noise[:, None]
-
-    def _hessians(self, X: FloatArray, rows: Rows) -> FloatArray:
-        return hessians_of(self._base, X, rows)
 
     def _inverses(self, Y: Any, weight: Any, near: Any, rows: Rows) -> Any:
         return self._base._invert(Y, weight, near, rows)
@@ -251,7 +218,7 @@ class Penalized(_Modified):
 
     def _hessians(self, X: FloatArray, rows: Rows) -> Any:
         if self._own is not None:
-            return super()._hessians(X, rows)
+            return difference_hessians(self, X, rows)
         bends = self._compute_bends(X)
         return hessians_of(self._base, X, rows) + bends[..., None] * np.eye(self.dim, dtype=X.dtype)
 
@@ -287,18 +254,10 @@ class Penalized(_Modified):
         return Curvature(L + 2 * w, L_max + 2 * w, max(0.0, mu - w / 2), mu_min - w / 2)
 
 
-def _add_penalty(
-    problem: Problem,
-    weight: float,
-    penalty: Callable[[Any], Any] | None,
-    grad: Callable[[Any], Any] | None,
-    check: bool,
-) -> Problem:
-    return _keep_regularizer(problem, Penalized(problem.smooth, weight, penalty, grad, check))
+def _modify(kind: Callable[..., Problem], problem: Problem, *arguments: Any) -> Problem:
+    """Modify the smooth part of ``problem``, and keep its regularizer."""
+    smooth = kind(problem.smooth, *arguments)
+    return smooth if problem.regularizer is None else Composite(smooth, problem.regularizer)
 
 
-def _add_noise(problem: Problem, std: ArrayLike) -> Problem:
-    return _keep_regularizer(problem, Noisy(problem.smooth, std))
-
-
-MODIFIERS.update(penalty=_add_penalty, noise=_add_noise)
+MODIFIERS.update(penalty=partial(_modify, Penalized), noise=partial(_modify, Noisy))

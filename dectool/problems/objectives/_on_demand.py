@@ -97,24 +97,28 @@ class Loader(CacheOwner):
     def __init__(self, function: Callable[[int], Any], seed: int) -> None:
         self.function = function
         self.seed = seed
-        self.shards: dict[int, Any] = {}
-        self.files: dict[int, ReadFiles] = {}
-        self.single: dict[int, Any] = {}
-        self.whole: Problem | None = None
-        self.largest: int | None = None
         self.sharers: int | None = None
-        self.common: list[Any] | None = None
-        self.names: Names | None = None
         self.sent_names: Names | None = None
-        self.test: Any = None
-        self._is_compared = False
-        self._generators: OwnGenerators | None = None
         self._draws = DrawLog()
         self._edit_watch = None
         self._orphans: dict[int, Any] = {}  # the shards whose source has been freed
         if type(function) is KeptResults and function.until_edit:
             self.function = function.function
             self._orphans = function.results
+        self._reset()
+
+    def _reset(self) -> None:
+        """Start without shards, and without all that is derived from them."""
+        self.shards: dict[int, Any] = {}
+        self.files: dict[int, ReadFiles] = {}
+        self.single: dict[int, Any] = {}
+        self.whole: Problem | None = None
+        self.largest: int | None = None
+        self.common: list[Any] | None = None
+        self.names: Names | None = None
+        self.test: Any = None
+        self._is_compared = False
+        self._generators: OwnGenerators | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         function = self.function
@@ -151,16 +155,7 @@ class Loader(CacheOwner):
         self._draws.note_edit()
         if self.shards:
             self._orphans = {}
-            self.shards.clear()
-            self.files.clear()
-            self.single.clear()
-            self.whole = None
-            self.largest = None
-            self.common = None
-            self.names = None
-            self.test = None
-            self._is_compared = False
-            self._generators = None
+            self._reset()
 
     def _has_edited_files(self) -> bool:
         # Any file outdates all shards: behind a cache of the user's, one rank reads it for all.

@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import Any, final
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from dectool.problems._arrays import FloatArray
 from dectool.problems._memory import check_memory
-from dectool.problems.data._labels import find_classes, label_array, one_hot
 from dectool.problems.objectives._classifier import Classifier
 from dectool.problems.objectives._features import Features
 from dectool.problems.objectives._shards import Samples
@@ -44,10 +43,7 @@ class SoftmaxRegression(Classifier):
         ((1, 3), ('a', 'b', 'c'), 1.098612288668)
     """
 
-    def _read_targets(self, y: ArrayLike, samples: int) -> NDArray[Any]:
-        labels = label_array(y, samples)
-        self._classes = find_classes(labels)
-        return labels
+    _bend = 0.5
 
     def _encode(self, A: Features, labels: NDArray[Any]) -> tuple[Features, FloatArray]:
         # The float64 targets exist three times while they are sharded.
@@ -58,7 +54,7 @@ class SoftmaxRegression(Classifier):
             "if y holds identifiers, select another label with label_column= (--label); if it "
             "holds quantities, use LeastSquares; otherwise merge rare classes",
         )
-        return A, one_hot(labels, self._classes)
+        return A, np.asarray(labels[:, None] == self._classes, np.float64)  # one-hot
 
     def _loss(self, X: FloatArray, s: Samples) -> FloatArray:
         Z = self._scores(X, s)
@@ -93,9 +89,6 @@ class SoftmaxRegression(Classifier):
         R = P * (S - (P * S).sum(axis=-1, keepdims=True))
         R *= s.w[:, None, :, None]
         return self._back(R, X, s)
-
-    def _bend(self) -> float:
-        return 0.5
 
     def _hits(self, X: FloatArray, s: Samples) -> NDArray[np.bool_]:
         chosen = self._scores(X, s).argmax(axis=-1)

@@ -129,10 +129,8 @@ def read_field(outputs: Any, name: str) -> Any:
 def find_loss(outputs: Any) -> torch.Tensor | None:
     """Return the loss that a model has computed itself: by its name, or the first output."""
     first = outputs[0] if isinstance(outputs, list | tuple) else outputs
-    for item in (read_field(outputs, "loss"), first):
-        if isinstance(item, torch.Tensor) and item.shape in ((), (1,)):
-            return item
-    return None
+    tensors = (one for one in (read_field(outputs, "loss"), first) if isinstance(one, torch.Tensor))
+    return next((tensor for tensor in tensors if tensor.shape in ((), (1,))), None)
 
 
 def find_logits(outputs: Any) -> torch.Tensor | None:

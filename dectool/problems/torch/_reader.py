@@ -238,7 +238,6 @@ def open_fixed_samples(dataset: Any, name: str, dtype: DTypeLike) -> Any:
 
 def _count_local_processes() -> int:
     """Return the number of processes that a launcher has started on this node."""
-    for name in _LOCAL_SIZES:
-        if count := re.match(r"\d+", os.environ.get(name, "")):  # Slurm writes "8(x2),7"
-            return int(count[0])
-    return 1
+    # Slurm writes "8(x2),7".
+    counts = (re.match(r"\d+", os.environ.get(name, "")) for name in _LOCAL_SIZES)
+    return next((int(count[0]) for count in counts if count), 1)

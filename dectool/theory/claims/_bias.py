@@ -235,11 +235,12 @@ def bias_is_proportional_to_heterogeneity(
     most = max(factors)
     hardest = _rescale(graph.size, most)
     reach = float(np.linalg.norm(hardest.optimum) * np.sqrt(graph.size))
-    for algorithm, where in _exact_methods(lr, graph):
-        bias = _run(algorithm, hardest, where, steps).last["distance"]
+    for name in ("EXTRA", "ExactDiffusion", "NIDS", "D2", "ATCGradientTracking", "RelaySGD"):
+        where = path(graph.size) if name == "RelaySGD" else graph
+        bias = _run(algorithms.get(name, lr=lr), hardest, where, steps).last["distance"]
         checks.append(
             Check.equal(
-                f"{algorithm.name}: bias with s = {most:g} (relative to the optimum)",
+                f"{name}: bias with s = {most:g} (relative to the optimum)",
                 bias,
                 0.0,
                 tolerance=1e-8,
@@ -371,11 +372,3 @@ def _rescale(size: int, scale: float) -> Quadratic:
     h = np.resize(CURVATURES, size)
     g = np.cos(1.0 + np.arange(size))
     return Quadratic(h=h[:, None], b=(h - scale * (g - g.mean()))[:, None])
-
-
-def _exact_methods(lr: float, graph: Topology) -> list[tuple[Algorithm, Topology]]:
-    names = ("EXTRA", "ExactDiffusion", "NIDS", "D2", "ATCGradientTracking")
-    found: list[tuple[Algorithm, Topology]] = [
-        (algorithms.get(name, lr=lr), graph) for name in names
-    ]
-    return [*found, (algorithms.RelaySGD(lr=lr), path(graph.size))]

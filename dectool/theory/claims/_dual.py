@@ -11,7 +11,12 @@ from dectool.problems import Problem
 from dectool.theory._evidence import Check, Evidence
 from dectool.theory._iteration import rate
 from dectool.theory.claims._given import resolve_quadratic, resolve_topology
-from dectool.theory.claims._linear import blocks, collect_evidence, compare_run, predict_iterates
+from dectool.theory.claims._linear import (
+    blocks,
+    collect_evidence,
+    compare_primal_dual,
+    compare_run,
+)
 from dectool.topology import Topology, ring
 from dectool.topology._edges import to_matrix
 
@@ -64,12 +69,7 @@ def admm_is_its_block_matrix(
     A, eye = np.kron(adjacency, np.eye(quadratic.dim)), np.eye(len(b))
     M, plus, minus = np.linalg.inv(H + 2 * c * D), D + A, D - A
     matrix = np.block([[c * M @ plus, -M], [c**2 * minus @ M @ plus, eye - c * minus @ M]])
-    optimum = np.tile(quadratic.optimum, graph.size)
-    x0 = quadratic.initial(quadratic.ranks).ravel()
-    s = np.concatenate([x0 - optimum, H @ optimum - b])
-    iterates = [x0, *predict_iterates(matrix, s, optimum, steps)]
-    algorithm = DecentralizedADMM(penalty=c)
-    found = compare_run(algorithm, quadratic, graph, np.array(iterates), matrix)
+    found = compare_primal_dual(DecentralizedADMM(penalty=c), quadratic, graph, matrix, steps)
     return collect_evidence(
         f"D-ADMM on {graph.name} with penalty {c:g} is its block matrix (Shi, Ling, Yuan, Wu & Yin "
         "2014)",

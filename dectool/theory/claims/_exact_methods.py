@@ -16,11 +16,12 @@ from dectool.problems import Problem, Quadratic
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._iteration import rate
 from dectool.theory._stability import largest_stable_lr
-from dectool.theory.claims._given import resolve_quadratic, resolve_topology
+from dectool.theory.claims._given import resolve_quadratic, resolve_stochastic, resolve_topology
 from dectool.theory.claims._linear import (
     BlockForm,
     blocks,
     collect_evidence,
+    compare_primal_dual,
     compare_run,
     largest_step,
     predict_iterates,
@@ -148,12 +149,8 @@ def linearized_admm_is_its_block_matrix(
     M, eye = np.diag(1.0 / (2.0 * c * degrees + 1.0 / alpha)), np.eye(size)
     descend = eye - M @ (q.H + c * laplacian)
     matrix = np.block([[descend, -M], [c * laplacian @ descend, eye - c * laplacian @ M]])
-    optimum = np.tile(quadratic.optimum, graph.size)
-    x0 = np.asarray(quadratic.initial(quadratic.ranks)).ravel()
-    s = np.concatenate([x0 - optimum, q.H @ optimum - q.b])
-    iterates = [x0, *predict_iterates(matrix, s, optimum, steps)]
     dlm = algorithms.DLM(lr=alpha, penalty=c)
-    found = compare_run(dlm, quadratic, graph, np.array(iterates), matrix)
+    found = compare_primal_dual(dlm, quadratic, graph, matrix, steps)
     return collect_evidence(
         f"DLM on {graph.name} with lr={alpha:g} and penalty {c:g} is a power of its block matrix "
         "(Ling, Shi, Wu & Ribeiro 2015)",
@@ -334,10 +331,11 @@ def _companion(name: str, q: BlockForm, alpha: float) -> Floats:
 
 
 def _check_inputs(topology: Topology | None, problem: Problem | None) -> tuple[Topology, Quadratic]:
-    graph = resolve_topology(topology, ring(8))
-    if not (graph.is_symmetric and graph.is_doubly_stochastic):
-        raise TopologyError(
-            f"{graph.name} has weights that are not symmetric and doubly stochastic, which these "
-            "methods need; use an undirected graph with weights='metropolis_hastings'"
-        )
+    graph = resolve_stochastic(
+        topology,
+        ring(8),
+        symmetric=True,
+        reason="which these methods need; use an undirected graph with "
+        "weights='metropolis_hastings'",
+    )
     return graph, resolve_quadratic(problem, graph.size)

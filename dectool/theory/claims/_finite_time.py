@@ -197,16 +197,15 @@ def _check_exact(schedule: Schedule, rounds: int, starts: range) -> Evidence:
     """Check that gossip from each starting step averages exactly in ``rounds``, and no sooner."""
     found = [_count_rounds(_shift(schedule, start), rounds + 2) for start in starts]
     number, errors = max(found, key=lambda run: abs(run[0] - rounds))
-    name = schedule.name
     where = f"from each of {len(starts)} starts (worst)" if len(starts) > 1 else "from step 0"
     return Evidence(
-        f"gossip on {name} averages exactly in {rounds} rounds",
+        f"gossip on {schedule.name} averages exactly in {rounds} rounds",
         (
             Check.equal(
                 f"rounds to an error of {_EXACT:g}, {where}", float(number), rounds, tolerance=0.0
             ),
         ),
-        (Curve(name, np.arange(len(errors), dtype=np.float64), errors),),
+        (Curve(schedule.name, np.arange(len(errors), dtype=np.float64), errors),),
         x="round",
     )
 

@@ -28,6 +28,22 @@ def resolve_topology(topology: Topology | None, default: Topology) -> Topology:
     return found
 
 
+def resolve_stochastic(
+    topology: Topology | None, default: Topology, *, symmetric: bool, reason: str
+) -> Topology:
+    """Like :func:`resolve_topology`, for weights that must be doubly stochastic.
+
+    Raises:
+        TopologyError: They are not, or not symmetric if that is required. ``reason`` ends the
+            message.
+    """
+    graph = resolve_topology(topology, default)
+    if not graph.is_doubly_stochastic or (symmetric and not graph.is_symmetric):
+        needed = "symmetric and doubly stochastic" if symmetric else "doubly stochastic"
+        raise TopologyError(f"{graph.name} has weights that are not {needed}, {reason}")
+    return graph
+
+
 def resolve_topologies(
     topologies: Sequence[Topology] | None, default: Sequence[Topology]
 ) -> list[Topology]:

@@ -14,7 +14,7 @@ from dectool.algorithms import Algorithm, ChebyshevGossip, Gossip, ShiftRegister
 from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Averaging
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
-from dectool.theory.claims._given import resolve_topology
+from dectool.theory.claims._given import resolve_stochastic
 from dectool.theory.claims._trajectories import iterates
 from dectool.topology import Topology, ring
 
@@ -302,13 +302,13 @@ def _check_polynomial(
 
 
 def _check_symmetric(topology: Topology | None) -> Topology:
-    graph = resolve_topology(topology, ring(16))
-    if not (graph.is_symmetric and graph.is_doubly_stochastic):
-        raise TopologyError(
-            f"{graph.name} has weights that are not symmetric and doubly stochastic, and rho is "
-            "reached from an eigenvector only then; for other weights see "
-            "topology.consensus_rate"
-        )
+    graph = resolve_stochastic(
+        topology,
+        ring(16),
+        symmetric=True,
+        reason="and rho is reached from an eigenvector only then; for other weights see "
+        "topology.consensus_rate",
+    )
     if graph.size < 2:
         raise TopologyError(f"{graph.name} has one rank, with nothing to average; use 2 or more")
     return graph

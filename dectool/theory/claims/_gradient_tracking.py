@@ -9,11 +9,15 @@ import numpy as np
 from dectool import algorithms
 from dectool._utils._checks import check_count, check_positive
 from dectool._utils._types import Floats
-from dectool.errors import TopologyError
 from dectool.problems import Problem, Quadratic
 from dectool.theory._evidence import Curve, Evidence, check_worst
 from dectool.theory._linearize import local_gradients
-from dectool.theory.claims._given import resolve_problem, resolve_quadratic, resolve_topology
+from dectool.theory.claims._given import (
+    resolve_problem,
+    resolve_quadratic,
+    resolve_stochastic,
+    resolve_topology,
+)
 from dectool.theory.claims._linear import (
     BlockForm,
     PowerChecks,
@@ -66,12 +70,12 @@ def gradient_tracking_is_its_block_matrix(
         A. Nedić, A. Olshevsky & W. Shi, SIAM J. Optim. 27(4), 2017; P. Di Lorenzo & G. Scutari,
         IEEE T-SIPN 2(2), 2016; J. Xu, S. Zhu, Y. C. Soh & L. Xie, CDC 2015.
     """
-    graph = resolve_topology(topology, ring(8))
-    if not graph.is_doubly_stochastic:
-        raise TopologyError(
-            f"{graph.name} has weights that are not doubly stochastic, which these methods need; "
-            "see push_pull_is_its_block_matrix for directed graphs"
-        )
+    graph = resolve_stochastic(
+        topology,
+        ring(8),
+        symmetric=False,
+        reason="which these methods need; see push_pull_is_its_block_matrix for directed graphs",
+    )
     quadratic = resolve_quadratic(problem, graph.size)
     found = _compare(ON_ONE, graph, graph, quadratic, check_positive("lr", lr), steps)
     return collect_evidence(
@@ -246,11 +250,10 @@ def tracked_gradients_sum_to_the_gradients(
             "relative to what is summed)"
         )
         checks.append(check_worst(quantity, apart, 0.0, tolerance=1e-12, scale=scale))
-        places = np.arange(steps + 1.0)
         curves.append(
             Curve(
                 name,
-                places,
+                np.arange(steps + 1.0),
                 np.linalg.norm(tracked, axis=1),
                 np.linalg.norm(gradients, axis=1),
             )

@@ -14,7 +14,7 @@ from dectool.errors import TopologyError
 from dectool.problems import Problem
 from dectool.theory._evidence import Check, Curve, Evidence, check_worst
 from dectool.theory._linearize import local_gradients
-from dectool.theory.claims._given import resolve_problem, resolve_topology
+from dectool.theory.claims._given import resolve_problem, resolve_stochastic, resolve_topology
 from dectool.theory.claims._trajectories import iterates
 from dectool.topology import Topology, complete, exponential, path, ring
 
@@ -55,12 +55,9 @@ def uncompressed_methods_are_their_originals(
         compression, ICLR 2021; H. Zhao, B. Li, Z. Li, P. Richtárik & Y. Chi, BEER, NeurIPS 2022;
         K. Huang & S. Pu, CEDAS, 2023; A. Koloskova, S. U. Stich & M. Jaggi, ICML 2019.
     """
-    graph = resolve_topology(topology, ring(8))
-    if not (graph.is_symmetric and graph.is_doubly_stochastic):
-        raise TopologyError(
-            f"{graph.name} has weights that are not symmetric and doubly stochastic, which "
-            "compressed methods need"
-        )
+    graph = resolve_stochastic(
+        topology, ring(8), symmetric=True, reason="which compressed methods need"
+    )
     alpha = check_positive("lr", lr)
 
     def plain(name: str, **parameters: float) -> Algorithm:
@@ -121,11 +118,9 @@ def push_methods_are_their_undirected_ones(
         S. Pu, W. Shi, J. Xu & A. Nedić, Push-pull gradient methods for distributed optimization
         in networks, IEEE TAC 66(1), 2021; M. Assran, N. Loizou, N. Ballas & M. Rabbat, ICML 2019.
     """
-    graph = resolve_topology(topology, exponential(8))
-    if not graph.is_doubly_stochastic:
-        raise TopologyError(
-            f"{graph.name} has weights that are not doubly stochastic, so R = C = W is not possible"
-        )
+    graph = resolve_stochastic(
+        topology, exponential(8), symmetric=False, reason="so R = C = W is not possible"
+    )
     functions = resolve_problem(problem, graph.size)
     a = check_positive("lr", lr)
     return _compare_pairs(
@@ -288,8 +283,7 @@ def _compare_pairs(
 
 def _random_points(problem: Problem) -> Floats:
     """Return distinct points, so that averaging has an effect from the first step."""
-    points: Floats = np.random.default_rng(0).normal(size=(problem.size, problem.dim))
-    return points
+    return np.random.default_rng(0).normal(size=(problem.size, problem.dim))
 
 
 def _check_iterates(name: str, of: str, found: Floats, expected: Floats) -> Check:

@@ -74,6 +74,18 @@ def compare_run(
     )
 
 
+def compare_primal_dual(
+    algorithm: Algorithm, quadratic: Quadratic, graph: Topology, matrix: Floats, steps: int
+) -> PowerChecks:
+    """Compare a run with powers of a matrix that acts on the errors of x and its multipliers."""
+    _, H, b = blocks(quadratic, graph)
+    optimum = np.tile(quadratic.optimum, graph.size)
+    x0 = np.asarray(quadratic.initial(quadratic.ranks)).ravel()
+    s = np.concatenate([x0 - optimum, H @ optimum - b])
+    iterates = [x0, *predict_iterates(matrix, s, optimum, steps)]
+    return compare_run(algorithm, quadratic, graph, np.array(iterates), matrix)
+
+
 def collect_evidence(claim: str, runs: Sequence[PowerChecks], *more: Check) -> Evidence:
     """Return the checks and curves of some runs, followed by further checks."""
     checks = (*(check for run in runs for check in run.checks), *more)

@@ -18,7 +18,7 @@ from dectool.errors import ArgumentError, TopologyError
 from dectool.problems import Quadratic
 from dectool.theory._evidence import Check, Curve, Evidence
 from dectool.theory._noise import steady_state
-from dectool.theory.claims._given import resolve_topologies, resolve_topology
+from dectool.theory.claims._given import resolve_stochastic, resolve_topologies
 from dectool.theory.claims._samples import DEVIATIONS
 from dectool.theory.claims._trajectories import take_steps
 from dectool.topology import Topology, complete, exponential, ring
@@ -71,13 +71,13 @@ def noise_has_a_floor_in_each_mode(
     References:
         A. H. Sayed, Foundations and Trends in Machine Learning 7(4-5), 2014, chapter 11.
     """
-    graph = resolve_topology(topology, ring(8))
-    if not (graph.is_symmetric and graph.is_doubly_stochastic):
-        raise TopologyError(
-            f"{graph.name} has weights that are not symmetric and doubly stochastic, which is "
-            "required for each mode to have its own noise floor; see theory.steady_state for "
-            "others"
-        )
+    graph = resolve_stochastic(
+        topology,
+        ring(8),
+        symmetric=True,
+        reason="which is required for each mode to have its own noise floor; see "
+        "theory.steady_state for others",
+    )
     values, vectors = np.linalg.eigh(graph.to_dense())
     a, h = check_positive("lr", lr), check_positive("curvature", curvature)
     sigma, flat = check_positive("noise", noise), _flat(graph.size, h, copies)
@@ -257,5 +257,4 @@ def _noisy_iterates(
 def _standard_errors(decay: Floats, samples: int) -> Floats:
     """Return relative standard errors of variances that are estimated from correlated samples."""
     squares = decay**2
-    errors: Floats = np.sqrt(2.0 / samples * (1.0 + squares) / (1.0 - squares))
-    return errors
+    return np.sqrt(2.0 / samples * (1.0 + squares) / (1.0 - squares))

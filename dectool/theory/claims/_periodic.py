@@ -275,12 +275,10 @@ def _end_of_rounds(problem: Quadratic, lr: float, period: int) -> Floats:
     for _ in range(period):
         total, way = step @ total + lr * b, step @ way
     whole_way = np.tile(np.eye(d), n) @ (np.eye(n * d) - way) @ np.tile(np.eye(d), n).T
-    end: Floats = np.linalg.solve(whole_way, total.reshape(n, d).sum(axis=0))
-    return end
+    return np.linalg.solve(whole_way, total.reshape(n, d).sum(axis=0))
 
 
 def _max_drift(algorithm: Algorithm, problem: Quadratic, graph: Topology, steps: int) -> float:
     """Return the largest disagreement in the last period of a run."""
-    last = algorithm.period
     history = solve(algorithm, problem, topology=graph, steps=steps, progress=False)
-    return float(history["consensus_error"][-last:].max())
+    return float(history["consensus_error"][-algorithm.period :].max())

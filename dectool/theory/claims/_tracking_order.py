@@ -56,7 +56,7 @@ def gradient_tracking_needs_one_over_p_steps(
     condition = check_float("condition", condition, least=1)
     graphs = _check_topologies(topologies)
     h = np.array([1.0, condition])
-    found = [_best(_spectrum(graph), h) for graph in graphs]
+    found = [_best(graph, h) for graph in graphs]
     first, lr = graphs[0], found[0][1]
     n = first.size
     problem = Quadratic(h=np.tile(h, (n, 1)), b=np.zeros((n, 2)))
@@ -93,13 +93,9 @@ def _check_topologies(topologies: Sequence[Topology] | None) -> list[Topology]:
     return graphs
 
 
-def _spectrum(graph: Topology) -> Floats:
-    """Return the eigenvalues of W, ascending."""
-    return np.linalg.eigvalsh(graph.to_dense()).astype(np.float64)
-
-
-def _best(values: Floats, h: Floats) -> tuple[float, float]:
+def _best(graph: Topology, h: Floats) -> tuple[float, float]:
     """Return the smallest rate over all step sizes, and its step size."""
+    values = np.linalg.eigvalsh(graph.to_dense()).astype(np.float64)  # ascending
     line = values[:-1, None]
 
     def factor(log_lr: float) -> float:

@@ -226,5 +226,4 @@ def _exact_diffusion(values: Floats, terms: Floats, lr: float, steps: int) -> Fl
         c = np.einsum("nij,nj->ni", A, c) + c
         Q = A @ Q @ A.swapaxes(1, 2) + Q
         A, steps = A @ A, steps // 2
-    squares: Floats = m[:, 0] ** 2 + C[:, 0, 0]
-    return squares
+    return m[:, 0] ** 2 + C[:, 0, 0]

@@ -81,9 +81,13 @@ class BlockAnalysis:
         h = self._mu * (1.0 - levels) / 2 + self._L * (1.0 + levels) / 2
         schedule = self._phases.schedule
         topology = schedule.at(0) if schedule.period == 1 else schedule
-        if not self.system.uses_gradient:
-            return SlowestProblem(h, topology, rate, "minimizers")
-        return SlowestProblem(h, topology, rate, "common" if self.limit.common_start else "apart")
+        return SlowestProblem(
+            h,
+            topology,
+            rate,
+            uses_gradient=self.system.uses_gradient,
+            common_start=self.limit.common_start,
+        )
 
     def find_best(self) -> tuple[BlockCertificate, float]:
         """Return the best certificate, and an infinite rate for other graphs."""

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._utils._origin import is_builtin
 from dectool.compression import BlockTopK, Compressor, RandomK, TopK
-from dectool.theory.proofs._operators import Operator
+from dectool.theory.proofs._operators import Kind, Operator
 from dectool.theory.proofs._symbols import Refusal
 
 _LENGTHS = (*range(1, 256), *np.geomspace(256, 2**40, 256).astype(np.int64).tolist())
@@ -51,9 +51,8 @@ def _read_constants(compressor: Compressor, dim: int | None) -> Operator:
     if type(compressor) is RandomK and dim is not None:
         spread = math.sqrt(error * (1.0 - error))
         return Operator("unbiased", 1.0 - error, spread, compressor=compressor)
-    if type(compressor) in (TopK, BlockTopK):
-        return Operator("projection", 1.0, math.sqrt(error), compressor=compressor)
-    return Operator("contractive", 1.0, math.sqrt(error), compressor=compressor)
+    kind: Kind = "projection" if type(compressor) in (TopK, BlockTopK) else "contractive"
+    return Operator(kind, 1.0, math.sqrt(error), compressor=compressor)
 
 
 def _read_error(compressor: Compressor, length: int) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any, Literal, final
+from typing import Any, final
 
 import numpy as np
 
@@ -47,7 +47,9 @@ class SlowestProblem(Problem):
         h: Floats,
         topology: Topology | Schedule,
         rate: float,
-        start: Literal["common", "apart", "minimizers"],
+        *,
+        uses_gradient: bool,
+        common_start: bool,
     ) -> None:
         super().__init__(len(h), (1,), "slowest quadratic")
         self.h = h
@@ -55,7 +57,7 @@ class SlowestProblem(Problem):
         self.rate = rate
         # Arbitrary values excite every mode. Gossip solves the problem only from the minimizers.
         self._centers, offsets = np.random.default_rng(0).normal(size=(2, len(h)))
-        self._x0 = self._centers if start == "minimizers" else 4.0 + (start == "apart") * offsets
+        self._x0 = 4.0 + (not common_start) * offsets if uses_gradient else self._centers
 
     def __repr__(self) -> str:
         h = np.array2string(self.h, precision=6, threshold=10, separator=", ")
@@ -109,10 +111,12 @@ def find_slowest(
     if unequal and system.uses_gradient and mu < L:
         search.try_unequal(mu, L)
     topology = schedule if mixing.changes else schedule.at(0)
-    if not system.uses_gradient:
-        return SlowestProblem(search.h, topology, search.rate, "minimizers")
     return SlowestProblem(
-        search.h, topology, search.rate, "common" if limit.common_start else "apart"
+        search.h,
+        topology,
+        search.rate,
+        uses_gradient=system.uses_gradient,
+        common_start=limit.common_start,
     )
 
 

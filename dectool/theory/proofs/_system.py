@@ -234,10 +234,8 @@ def _measure_signals(system: LinearSystem, mu: float, L: float) -> list[Floats]:
     sizes = {step: np.zeros(len(step.x)) for step in steps}
 
     def answer(call: Mixing | Operator, sent: Floats) -> Floats:
-        if isinstance(call, Operator) and call.kind == "branch":
+        if isinstance(call, Operator) and call.kind in ("branch", "noise"):
             return call.gain * sent
-        if isinstance(call, Operator) and call.kind == "noise":
-            return 0.0 * sent
         return weights * sent
 
     run = system.run(x0, h, L * center, lambda k: answer)

@@ -8,7 +8,7 @@ from scipy import sparse
 from dectool._utils._checks import check_float, check_index
 from dectool.topology._edges import ARRAYS, NETWORKX, check_memory, directed
 from dectool.topology._topology import Topology
-from dectool.topology.graphs._random import draw
+from dectool.topology.graphs._random import build_random
 from dectool.topology.graphs._undirected import build
 from dectool.topology.weights._rules import Weights
 
@@ -105,10 +105,10 @@ def random_digraph(n: int, p: float, *, seed: int = 0, weights: Weights = "unifo
     n, p = check_index("n", n, 1), check_float("p", p, least=0, most=1, bools=True)
     name = f"random digraph of {n} (p={p:g})"
     check_memory(name, n * (n - 1) * p, NETWORKX, n)
-    edges = draw(
+    return build_random(
         lambda s: nx.fast_gnp_random_graph(n, p, seed=s, directed=True),
         seed,
         name,
         f"use p well above ln(n)/n = {np.log(n) / n:.3g}, such as {min(1, 2 * np.log(n) / n):.2g}",
+        weights,
     )
-    return build(edges, weights, name)

@@ -93,8 +93,7 @@ def complete_bipartite(first: int, second: int, *, weights: Weights = DEFAULT) -
     first, second = check_index("first", first, 1), check_index("second", second, 1)
     name = f"complete bipartite graph of {first} and {second}"
     check_memory(name, 2 * first * second, NETWORKX, first + second)
-    graph = nx.complete_bipartite_graph(first, second)
-    return build(of_graph(graph), weights, name)
+    return build(of_graph(nx.complete_bipartite_graph(first, second)), weights, name)
 
 
 def barbell(clique: int, between: int = 0, *, weights: Weights = DEFAULT) -> Topology:
@@ -117,8 +116,7 @@ def barbell(clique: int, between: int = 0, *, weights: Weights = DEFAULT) -> Top
     clique, between = check_index("clique", clique, 2), check_index("between", between, 0)
     name = f"barbell of 2 x {clique} and {between} between"
     check_memory(name, 2 * clique * (clique - 1) + 2 * between, NETWORKX, 2 * clique + between)
-    graph = nx.barbell_graph(clique, between)
-    return build(of_graph(graph), weights, name)
+    return build(of_graph(nx.barbell_graph(clique, between)), weights, name)
 
 
 def tree(n: int, branching: int = 2, *, weights: Weights = DEFAULT) -> Topology:
@@ -141,5 +139,4 @@ def tree(n: int, branching: int = 2, *, weights: Weights = DEFAULT) -> Topology:
     n, branching = check_index("n", n, 1), check_index("branching", branching, 1)
     name = f"{branching}-ary tree of {n}"
     check_memory(name, 2 * n, NETWORKX, n)
-    graph = nx.full_rary_tree(branching, n)
-    return build(of_graph(graph), weights, name)
+    return build(of_graph(nx.full_rary_tree(branching, n)), weights, name)

@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import NETWORKX, Edges, check_memory, of_graph
+from dectool.topology._edges import NETWORKX, check_memory, of_graph
 from dectool.topology._topology import Topology
 from dectool.topology.graphs._undirected import DEFAULT, build
 from dectool.topology.io._positions import read_positions
@@ -57,13 +57,13 @@ def random_regular(n: int, degree: int, *, seed: int = 0, weights: Weights = DEF
         )
     name = f"random {degree}-regular graph of {n}"
     check_memory(name, n * degree, NETWORKX, n)
-    edges = draw(
+    return build_random(
         lambda s: nx.random_regular_graph(degree, n, seed=s),
         seed,
         name,
         "use degree=3 or more, which is connected with high probability",
+        weights,
     )
-    return build(edges, weights, name)
 
 
 def erdos_renyi(n: int, p: float, *, seed: int = 0, weights: Weights = DEFAULT) -> Topology:
@@ -88,13 +88,13 @@ def erdos_renyi(n: int, p: float, *, seed: int = 0, weights: Weights = DEFAULT) 
     n, p = check_index("n", n, 1), check_float("p", p, least=0, most=1, bools=True)
     name = f"Erdos-Renyi graph of {n} (p={p:g})"
     check_memory(name, n * (n - 1) * p, NETWORKX, n)
-    edges = draw(
+    return build_random(
         lambda s: nx.fast_gnp_random_graph(n, p, seed=s),
         seed,
         name,
         f"use p well above ln(n)/n = {np.log(n) / n:.3g}, such as {min(1, 2 * np.log(n) / n):.2g}",
+        weights,
     )
-    return build(edges, weights, name)
 
 
 def geometric(n: int, radius: float, *, seed: int = 0, weights: Weights = DEFAULT) -> Topology:
@@ -137,9 +137,11 @@ def draw_geometric(n: int, radius: float, seed: int) -> tuple[nx.Graph[Any], str
     return draw_graph(lambda s: nx.random_geometric_graph(n, radius, seed=s), seed, name, fix), name
 
 
-def draw(make: Callable[[int], nx.Graph[Any]], seed: int, name: str, fix: str) -> Edges:
-    """Return the edges of ``draw_graph``."""
-    return of_graph(draw_graph(make, seed, name, fix))
+def build_random(
+    make: Callable[[int], nx.Graph[Any]], seed: int, name: str, fix: str, weights: Weights
+) -> Topology:
+    """Return the topology of ``draw_graph``."""
+    return build(of_graph(draw_graph(make, seed, name, fix)), weights, name)
 
 
 def draw_graph(

@@ -10,8 +10,8 @@ from dectool._utils._checks import check_float, check_index
 from dectool.errors import ArgumentError
 from dectool.topology._edges import NETWORKX, check_memory
 from dectool.topology._topology import Topology
-from dectool.topology.graphs._random import draw
-from dectool.topology.graphs._undirected import DEFAULT, build
+from dectool.topology.graphs._random import build_random
+from dectool.topology.graphs._undirected import DEFAULT
 from dectool.topology.weights._rules import Weights
 
 
@@ -44,8 +44,9 @@ def barabasi_albert(n: int, m: int, *, seed: int = 0, weights: Weights = DEFAULT
         raise ArgumentError(f"m must be below n, got m={m} with n={n}")
     name = f"Barabasi-Albert graph of {n} (m={m})"
     check_memory(name, 2 * n * m, NETWORKX, n)
-    edges = draw(lambda s: nx.barabasi_albert_graph(n, m, seed=s), seed, name, "use another seed")
-    return build(edges, weights, name)
+    return build_random(
+        lambda s: nx.barabasi_albert_graph(n, m, seed=s), seed, name, "use another seed", weights
+    )
 
 
 def watts_strogatz(
@@ -83,13 +84,13 @@ def watts_strogatz(
         )
     name = f"Watts-Strogatz graph of {n} (neighbors={neighbors}, p={p:g})"
     check_memory(name, n * neighbors, NETWORKX, n)
-    edges = draw(
+    return build_random(
         lambda s: nx.watts_strogatz_graph(n, neighbors, p, seed=s),
         seed,
         name,
         "use neighbors=4 or more, or a smaller p",
+        weights,
     )
-    return build(edges, weights, name)
 
 
 def stochastic_block(
@@ -134,10 +135,10 @@ def stochastic_block(
     name = f"stochastic block graph of {blocks} (p_in={inside:g}, p_out={between:g})"
     each = np.array(sizes, np.float64)
     check_memory(name, float(each @ chances @ each), NETWORKX, sum(sizes))
-    edges = draw(
+    return build_random(
         lambda s: nx.stochastic_block_model(sizes, chances.tolist(), seed=s),
         seed,
         name,
         "increase p_in or p_out",
+        weights,
     )
-    return build(edges, weights, name)

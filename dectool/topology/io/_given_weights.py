@@ -106,8 +106,7 @@ def read_adjacency(A: Any) -> tuple[Edges, tuple[Any, ...] | None, Matrix]:
     """
     values, names = unpack_table(A)
     matrix = as_csr(values)
-    senders = np.repeat(np.arange(matrix.shape[0]), np.diff(matrix.indptr))
-    receivers = matrix.indices.astype(np.int64)
+    senders, receivers = np.array(matrix.nonzero(), np.int64)
     return directed(matrix.shape[0], senders, receivers), names, matrix
 
 

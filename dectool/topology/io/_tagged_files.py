@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import re
+from contextlib import suppress
 from typing import Any
 
 from dectool.errors import DataError
@@ -94,10 +95,8 @@ def _parse_value(token: str) -> Any:
     if token[0] == '"':
         return _ENTITY.sub(lambda entity: html.unescape(entity[0]), token[1:-1])
     for kind in (int, float):
-        try:
+        with suppress(ValueError):
             return kind(token)
-        except ValueError:
-            pass
     return token
 
 

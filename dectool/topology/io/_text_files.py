@@ -81,12 +81,11 @@ def read_text(name: str, text: str) -> Listed | Named:
     found = counted.records
     mark = marks(cell for _, cells in found for cell in cells)
     decimal = "," if mark.comma is not None and mark.point is None else "."
-    matrix = None
     if not _names_edges(found[0][1]):
-        matrix = _parse_matrix(found, decimal)
-        if matrix is None:
-            _check_entries(name, found, decimal)
-    return _parse_edges(name, counted, decimal) if matrix is None else matrix
+        if (matrix := _parse_matrix(found, decimal)) is not None:
+            return matrix
+        _check_entries(name, found, decimal)
+    return _parse_edges(name, counted, decimal)
 
 
 def _count_titles(found: Sequence[Record]) -> int:

@@ -129,13 +129,9 @@ def factors(n: int, most: int) -> tuple[int, ...] | None:
     """Return the fewest factors, each at most ``most``, whose product is n, ascending."""
     if n == 1:
         return ()
-    found = None
-    for factor in range(min(n, most), 1, -1):
-        if n % factor == 0:
-            rest = factors(n // factor, factor)
-            if rest is not None and (found is None or len(rest) + 1 < len(found)):
-                found = (*rest, factor)
-    return found
+    rests = {last: factors(n // last, last) for last in range(min(n, most), 1, -1) if n % last == 0}
+    found = [(*rest, last) for last, rest in rests.items() if rest is not None]
+    return min(found, key=len, default=None)
 
 
 def _hyper_hypercube(ranks: Iterable[int], k: int) -> list[Links]:

@@ -23,6 +23,7 @@ from dectool.topology.schedules._steps import (
     as_members,
     greedy_matching,
     mix_half,
+    name_members,
 )
 
 if TYPE_CHECKING:
@@ -66,9 +67,8 @@ def periodic(topologies: Sequence[Topology | Any]) -> Schedule:
         <Schedule: ring of 4 / star of 4, period 2>
     """
     members = as_members(topologies)
-    names = [member.name for member in members]
-    shown = " / ".join(names if len(names) <= 3 else [*names[:2], f"... ({len(names)} in all)"])
-    return Schedule(Cycle(members), size=members[0].size, period=len(members), name=shown)
+    name = name_members(members, " / ")
+    return Schedule(Cycle(members), size=members[0].size, period=len(members), name=name)
 
 
 def one_peer_exponential(n: int, *, symmetric: bool = False) -> Schedule:
@@ -199,13 +199,9 @@ class _OnePeer:
 
     def __call__(self, k: int) -> Topology:
         ranks = np.arange(self.size)
-        if self.size == 1:
-            sources = ranks
-        elif self.symmetric:
-            sources = ranks ^ (1 << k)
-        else:
-            sources = (ranks - (1 << k)) % self.size
-        return mix_half(sources, f"{self.name}, hop {1 << k}")
+        hop = 1 << k
+        sources = ranks ^ hop if self.symmetric else ranks - hop
+        return mix_half(sources % self.size, f"{self.name}, hop {hop}")
 
 
 @dataclass(frozen=True)

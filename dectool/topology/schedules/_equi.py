@@ -130,12 +130,8 @@ class _EquiDyn:
 
     def __call__(self, k: int) -> Topology:
         rng = np.random.default_rng([self.seed, k])
-        n, hop = self.size, int(rng.choice(self.hops))
-        if self.directed:
-            sources = (np.arange(n) - hop) % n
-        else:
-            sources = _exchange(n, hop, int(rng.integers(n)))
-        return self._step(sources, f"{self.name}, hop {hop}")
+        hop = int(rng.choice(self.hops))
+        return self._step(hop, 0 if self.directed else int(rng.integers(self.size)))
 
     def _list_hops(self) -> tuple[Ints, Floats]:
         """Return the hops that give different steps, and their probabilities."""
@@ -147,32 +143,30 @@ class _EquiDyn:
 
     def list_steps(self, most: int) -> list[tuple[float, Topology]]:
         """Return each step with its probability, or nothing if there are more than ``most``."""
-        n = self.size
         hops, chances = self._list_hops()
-        starts = 1 if self.directed else n
+        starts = 1 if self.directed else self.size
         if len(hops) * starts > most:
             return []
-        steps = []
-        for hop, chance in zip(hops.tolist(), chances.tolist(), strict=True):
-            for start in range(starts):
-                sources = (np.arange(n) - hop) % n if self.directed else _exchange(n, hop, start)
-                steps.append((chance / starts, self._step(sources, f"{self.name}, hop {hop}")))
-        return steps
+        return [
+            (chance / starts, self._step(hop, start))
+            for hop, chance in zip(hops.tolist(), chances.tolist(), strict=True)
+            for start in range(starts)
+        ]
 
     def law(self) -> Law:
         hops, chances = self._list_hops()
+        matrices = [self._step(hop, 0).W for hop in hops.tolist()]
+        few = Few.of(self.size, matrices, chances)
         if self.directed:
-            steps = [self._step((np.arange(self.size) - hop) % self.size, "") for hop in hops]
-            few = Few.of(self.size, [step.W for step in steps], chances)
             back = None if few.symmetric else few.backward
             return Law(few.mean, few.forward, back, rotations=True)
-        steps = [self._step(_exchange(self.size, int(hop), 0), "") for hop in hops]
-        matrices = [step.W for step in steps]
-        turned = _Turned(Few.of(self.size, matrices, chances), matrices, chances)
+        turned = _Turned(few, matrices, chances)
         return Law(turned.mean, turned.forward, rotations=True)
 
-    def _step(self, sources: Ints, name: str) -> Topology:
-        return mix_with(sources, self.eta * (self.size - 1) / self.size, name, "one peer")
+    def _step(self, hop: int, start: int) -> Topology:
+        n = self.size
+        sources = (np.arange(n) - hop) % n if self.directed else _exchange(n, hop, start)
+        return mix_with(sources, self.eta * (n - 1) / n, f"{self.name}, hop {hop}", "one peer")
 
 
 @dataclass(frozen=True)

@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
-from scipy import sparse
 
 from dectool._utils._checks import check_flag
 from dectool._utils._text import listing, nearest
 from dectool._utils._types import Array
 from dectool._utils._warnings import Advice, warn
 from dectool.errors import ArgumentError
+from dectool.topology._edges import Edges, to_matrix
 from dectool.topology._schedule import Schedule, check_schedule_seed, create_random_schedule
 from dectool.topology._topology import Topology
 from dectool.topology.io._one_graph import convert_graph
@@ -235,8 +235,7 @@ def _advise_of_dead_links(links: Links, name: str) -> None:
         return
     from scipy.sparse.csgraph import connected_components  # slow to import
 
-    left = sparse.csr_array((1.0 * delivers, (receivers, senders)), shape=links.graph.W.shape)
-    left.eliminate_zeros()
+    left = to_matrix(Edges(links.graph.size, receivers[delivers], senders[delivers]), 1.0, 1.0)
     if (parts := connected_components(left, directed=False)[0]) > 1:
         warn(Advice(f"{name} has {parts} parts between which no message ever arrives"))
     elif "newest" in links.rules and (links.loss == 1).all(0).any():

@@ -27,13 +27,10 @@ def find_dependence(graphs: Sequence[Topology], draws: Ints) -> str | None:
     """Describe evidence that the steps ``graphs[draws[k]]`` are not IID; None if there is none."""
     draws = draws[:_TESTED]
     graphs = graphs[: draws.max() + 1]
-    weights = np.array([_sketch(graph) for graph in graphs])[draws]
-    # What all links have in common is too weak to show among the single weights.
-    traces = np.array([[graph.W.trace()] for graph in graphs])[draws]
     # Differences of IID steps have random signs. No period divides both offsets.
     differences = [
         features[:offset] - features[offset : 2 * offset]
-        for features in (weights, traces)
+        for features in _list_features(graphs, draws)
         for offset in (len(draws) // 2, len(draws) // 2 - 1)
     ]
     if any(map(_has_drift, differences)):
@@ -53,10 +50,8 @@ def score_persistence(graphs: Sequence[Topology], draws: Ints) -> float:
 
     This approximate test finds a weak Markov dependence that the tail bounds miss.
     """
-    weights = np.array([_sketch(graph) for graph in graphs])[draws]
-    traces = np.array([[graph.W.trace()] for graph in graphs])[draws]
     scores = [0.0]
-    for features in (weights, traces):
+    for features in _list_features(graphs, draws):
         centered = features - features.mean(axis=0)
         if np.abs(centered).max() > 1e-9:
             terms = (centered[1:] * centered[:-1]).sum(axis=1)
@@ -64,6 +59,13 @@ def score_persistence(graphs: Sequence[Topology], draws: Ints) -> float:
             variance = max(terms @ terms, np.square(centered.T @ centered).sum() / len(draws))
             scores.append(abs(terms.sum()) / math.sqrt(variance))
     return max(scores)
+
+
+def _list_features(graphs: Sequence[Topology], draws: Ints) -> list[Floats]:
+    """Return the sketches of the drawn graphs' weights, (steps, b), and the traces, (steps, 1)."""
+    # What all links have in common is too weak to show among the single weights.
+    traces = np.array([[graph.W.trace()] for graph in graphs])
+    return [np.array([*map(_sketch, graphs)])[draws], traces[draws]]
 
 
 def _sketch(graph: Topology) -> Floats:

@@ -357,20 +357,22 @@ class Few:
 
     def forward(self, X: Floats) -> Floats:
         """Return E[W X Wᵀ]."""
-        total = X + self.change @ X + (self.change @ X.T).T
-        for same in self.small:
-            same.add(total, X)
-        for chance, change in self.large:
-            total += chance * (change @ (change @ X).T).T
-        return np.asarray(total)
+        return _expect(X, self.change, self.small, self.large)
 
     def backward(self, X: Floats) -> Floats:
         """Return E[Wᵀ X W]."""
-        back: Matrix = self.change.T.tocsr()
-        total = X + back @ X + (back @ X.T).T
-        for same in self.small:
-            same.transpose_blocks().add(total, X)
-        for chance, change in self.large:
-            turned = change.T
-            total += chance * (turned @ (turned @ X).T).T
-        return np.asarray(total)
+        small = [same.transpose_blocks() for same in self.small]
+        large = [(chance, change.T) for chance, change in self.large]
+        return _expect(X, self.change.T.tocsr(), small, large)
+
+
+def _expect(
+    X: Floats, mean: Any, small: Sequence[_Same], large: Sequence[tuple[float, Any]]
+) -> Floats:
+    """Return E[(I + D) X (I + D)ᵀ], for the changes D of ``Few`` and their ``mean``."""
+    total = X + mean @ X + (mean @ X.T).T
+    for same in small:
+        same.add(total, X)
+    for chance, change in large:
+        total += chance * (change @ (change @ X).T).T
+    return np.asarray(total)

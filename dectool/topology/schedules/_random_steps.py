@@ -15,7 +15,7 @@ from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
 from dectool.topology.schedules._basic import one_peer_exponential
 from dectool.topology.schedules._law import Few, Law, check_probabilities
-from dectool.topology.schedules._steps import as_members
+from dectool.topology.schedules._steps import as_members, name_members
 from dectool.topology.spectra._circulant import is_circulant
 
 if TYPE_CHECKING:
@@ -51,9 +51,7 @@ def random_choice(
     """
     members = as_members(topologies)
     chances = check_probabilities(members, probabilities)
-    names = [member.name for member in members]
-    shown = ", ".join(names if len(names) <= 3 else [*names[:2], f"... ({len(names)} in all)"])
-    return _make_random(members, chances, seed, f"random one of {shown}")
+    return _make_random(members, chances, seed, f"random one of {name_members(members, ', ')}")
 
 
 def random_one_peer(n: int, *, symmetric: bool = False, seed: int | None = None) -> Schedule:
@@ -157,8 +155,7 @@ class _Broadcast:
     def law(self) -> Law:
         n = self.base.size
         few = Few.of(n, [self._step(rank).W for rank in range(n)], np.full(n, 1.0 / n))
-        turns = is_circulant(self.base.edges)
-        return Law(few.mean, few.forward, few.backward, rotations=turns)
+        return Law(few.mean, few.forward, few.backward, rotations=is_circulant(self.base.edges))
 
     def _step(self, rank: int) -> Topology:
         n, near = self.base.size, np.array(self.base.out_neighbors(rank), np.int64)

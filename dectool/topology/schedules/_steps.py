@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -56,6 +56,12 @@ def as_members(topologies: Any) -> tuple[Topology, ...]:
         if members[k] is not given[k]:
             members[k] = match_labels(members[k], members[named[0]], f"topologies[{k}]")
     return tuple(members)
+
+
+def name_members(members: Sequence[Topology], separator: str) -> str:
+    """Return the names of up to three topologies, or those of the first two and their number."""
+    names = [member.name for member in members]
+    return separator.join(names if len(names) <= 3 else [*names[:2], f"... ({len(names)} in all)"])
 
 
 def mix_half(sources: Ints, name: str) -> Topology:

@@ -7,20 +7,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dectool.topology._edges import Edges, Matrix
+from dectool.topology._edges import Edges, Matrix, to_matrix
 
 _ROUNDING = 1e-14
 
 
 def is_circulant(edges: Edges) -> bool:
     """Return whether all ranks have their in-neighbors at the same hops."""
-    n, degrees = edges.size, edges.in_degrees
-    if not (degrees == degrees[0]).all():
-        return False
-    order = np.argsort(edges.receivers, kind="stable")
-    hops = (edges.senders - edges.receivers)[order].reshape(n, int(degrees[0])) % n
-    hops.sort(axis=1)
-    return bool((hops == hops[0]).all())
+    return circulant_eigenvalues(to_matrix(edges, 1.0, 1.0)) is not None
 
 
 def circulant_eigenvalues(W: Matrix) -> NDArray[np.complexfloating[Any]] | None:

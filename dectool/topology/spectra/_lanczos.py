@@ -96,8 +96,7 @@ def positive_factor(A: sparse.csc_array[np.float64]) -> Operator | None:
     # With symmetric pivoting, A is positive definite exactly if all pivots are positive.
     if not np.array_equal(lu.perm_r, lu.perm_c) or not (lu.U.diagonal() > 0).all():
         return None
-    solve: Operator = lu.solve
-    return solve
+    return lu.solve
 
 
 def gap_by_factor(W: Matrix, top: Floats) -> float | None:

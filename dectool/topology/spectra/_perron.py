@@ -29,12 +29,10 @@ def _find_closed_class(A: Matrix) -> Ints:
     """Return the ranks of the closed communicating class, which must be unique."""
     from scipy.sparse.csgraph import connected_components
 
-    number, member = connected_components(A.copy(), directed=True, connection="strong")
+    _, member = connected_components(A.copy(), directed=True, connection="strong")
     entries = A.tocoo()
-    hands_on = np.zeros(number, dtype=bool)
     origin, target = member[entries.col], member[entries.row]
-    hands_on[origin[origin != target]] = True
-    closed = np.flatnonzero(~hands_on)
+    closed = np.setdiff1d(member, origin[origin != target])
     if closed.size > 1:
         first, second = (int(np.flatnonzero(member == part)[0]) for part in closed[:2])
         raise TopologyError(

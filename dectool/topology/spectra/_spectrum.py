@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from scipy import sparse
 
 from dectool.errors import TopologyError
-from dectool.topology._edges import Floats, Matrix
+from dectool.topology._edges import Floats, Matrix, with_data
 from dectool.topology._validation import TOLERANCE
 from dectool.topology.spectra._arnoldi import estimate_rate
 from dectool.topology.spectra._certainty import (
@@ -286,8 +286,7 @@ def symmetrize(W: Matrix) -> tuple[Matrix, Floats] | None:
     mirrored = T.data * root[W.indices] / left
     if not np.isfinite(values).all() or np.abs(values - mirrored).max() > TOLERANCE:
         return None
-    S: Matrix = sparse.csr_array(((values + mirrored) / 2, W.indices, W.indptr), shape=W.shape)
-    return S, root / np.linalg.norm(root)
+    return with_data(W, (values + mirrored) / 2), root / np.linalg.norm(root)
 
 
 def _log_measure(W: Matrix, T: Matrix) -> Floats:

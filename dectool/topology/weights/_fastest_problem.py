@@ -350,8 +350,7 @@ class Directed(WeightProblem):
 def _at(n: int, ends: Ints, value: float) -> Matrix:
     """Return the matrix (n, m) with ``value`` at the end of each edge."""
     entries = (np.full(ends.size, value), (ends, np.arange(ends.size)))
-    matrix: Matrix = sparse.coo_array(entries, shape=(n, ends.size)).tocsr()
-    return matrix
+    return sparse.coo_array(entries, shape=(n, ends.size)).tocsr()
 
 
 def _solve_lp(n: int, A: Matrix, c: Floats) -> Floats:

@@ -17,7 +17,7 @@ from dectool._display._progress import search_progress
 from dectool._utils._checks import check_float
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, TopologyError
-from dectool.topology._edges import Floats, Ints, list_pairs, mirror_pairs
+from dectool.topology._edges import Edges, Floats, Ints, list_pairs, mirror_pairs, to_matrix
 from dectool.topology._topology import Topology
 from dectool.topology.io._convert import undirected_base
 from dectool.topology.spectra._quantities import rounds_within
@@ -160,20 +160,15 @@ class _EdgeSearch:
 
     def connected(self, used: Any) -> bool:
         """Return whether some edges connect all ranks."""
-        from scipy import sparse
         from scipy.sparse.csgraph import connected_components
 
-        n = self.base.size
-        entries = (np.ones(int(used.sum())), (self.first[used], self.second[used]))
-        links = sparse.coo_array(entries, shape=(n, n))
-        return int(connected_components(links.tocsr(), directed=False)[0]) == 1
+        links = to_matrix(Edges(self.base.size, self.first[used], self.second[used]), 1.0, 1.0)
+        return int(connected_components(links, directed=False)[0]) == 1
 
     def round_time(self, used: Any) -> float:
         """Return the seconds of a round over some edges."""
-        if not used.any():
-            return 0.0
         if self.port == "parallel":
-            return float(self.times[used].max())
+            return float(self.times[used].max(initial=0.0))
         return float(self.at_ranks(used).max())
 
     def at_ranks(self, used: Any) -> Floats:
@@ -212,9 +207,8 @@ class _EdgeSearch:
 
     def finish(self, bound: float) -> ConsensusPlan:
         """Return the best plan, with a bound on all others."""
-        best = self.best
-        assert best is not None
-        return replace(best, bound=min(bound, best.seconds))
+        assert self.best is not None
+        return replace(self.best, bound=min(bound, self.best.seconds))
 
     def parallel(self) -> ConsensusPlan:
         """Search the thresholds on edge time; a higher threshold never increases the optimal ρ."""
@@ -279,5 +273,4 @@ class _EdgeSearch:
         least = np.full(self.base.size, math.inf)
         for ends in (self.first[used], self.second[used]):
             np.minimum.at(least, ends, self.times[used])
-        finite = least[np.isfinite(least)]
-        return float(finite.max()) if finite.size else 0.0
+        return float(least[np.isfinite(least)].max(initial=0.0))

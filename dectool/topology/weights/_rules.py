@@ -77,8 +77,7 @@ def uniform_push(edges: Edges) -> Matrix:
     Kempe, Dobra & Gehrke, FOCS 2003.
     """
     turned = Edges(edges.size, receivers=edges.senders, senders=edges.receivers)
-    matrix: Matrix = uniform(turned).T.tocsr()
-    return matrix
+    return uniform(turned).T.tocsr()
 
 
 _SYMMETRIC: dict[str, Callable[[Edges], Matrix]] = {
@@ -128,8 +127,7 @@ def fill(edges: Edges, values: Floats) -> Matrix:
     data = np.concatenate([values, diagonal[kept]])
     rows = np.concatenate([edges.receivers, kept])
     columns = np.concatenate([edges.senders, kept])
-    matrix: Matrix = sparse.coo_array((data, (rows, columns)), shape=shape).tocsr()
-    return matrix
+    return sparse.coo_array((data, (rows, columns)), shape=shape).tocsr()
 
 
 def _constant(edges: Edges, value: float) -> Matrix:
@@ -175,9 +173,8 @@ def _from_mapping(edges: Edges, weights: Mapping[tuple[int, int], float]) -> Mat
     values = np.array([_number(key, value) for key, value in weights.items()])
     rows, columns = np.array(list(weights), dtype=np.int64).reshape(-1, 2).T
     given: Matrix = sparse.coo_array((values, (rows, columns)), shape=(n, n)).tocsr()
-    missing = np.setdiff1d(np.arange(n), rows[rows == columns])
-    diagonal = np.zeros(n)
-    diagonal[missing] = 1.0 - row_sums(given)[missing]
+    diagonal = 1.0 - row_sums(given)
+    diagonal[rows[rows == columns]] = 0.0  # these are given
     return as_csr(given + sparse.diags_array(diagonal))
 
 

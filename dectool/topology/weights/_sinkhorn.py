@@ -6,7 +6,7 @@ import numpy as np
 from scipy import sparse
 
 from dectool.errors import TopologyError
-from dectool.topology._edges import Edges, Floats, Matrix, to_matrix
+from dectool.topology._edges import Edges, Floats, Matrix, to_matrix, with_data
 from dectool.topology._validation import column_sums, row_sums
 
 _SWEEPS = 300
@@ -59,9 +59,7 @@ def _check_circuits(A: Matrix, edges: Edges) -> None:
 def _rescale(A: Matrix, x: Floats, y: Floats) -> Matrix:
     """Return diag(e^x) A diag(e^y)."""
     left = np.repeat(x, np.diff(A.indptr))
-    data = A.data * np.exp(left + y[A.indices])
-    W: Matrix = sparse.csr_array((data, A.indices, A.indptr), shape=A.shape)
-    return W
+    return with_data(A, A.data * np.exp(left + y[A.indices]))
 
 
 def _newton(A: Matrix, x: Floats, y: Floats) -> tuple[Floats, Floats]:

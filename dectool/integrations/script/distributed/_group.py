@@ -50,7 +50,6 @@ NAME = "dectool"
 
 _Tensors = Sequence[Tensor]
 _Lists = Sequence[_Tensors]
-_Ranks = Sequence[int]
 
 
 def _operation(
@@ -292,7 +291,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
         # It runs on `members`, the communicator of the survivors, whose ranks in the group are
         # `ranks`. `givers` are those with valid values; the lowest replaces a root that is not one.
-        def work(members: Communicator, ranks: _Ranks, givers: _Ranks, *values: Tensor) -> _Tensors:
+        def work(
+            members: Communicator, ranks: Sequence[int], givers: Sequence[int], *values: Tensor
+        ) -> _Tensors:
             source = ranks.index(_dry_calls.find_sender(root, givers))
             return [members.broadcast(x, source) for x in values]
 
@@ -313,7 +314,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
         # `members` is the communicator of the survivors, `ranks` their ranks in the group, and
         # `givers` those whose inputs count, which excludes ranks that have just rejoined.
-        def gather(members: Communicator, ranks: _Ranks, givers: _Ranks, x: Tensor) -> Any:
+        def gather(
+            members: Communicator, ranks: Sequence[int], givers: Sequence[int], x: Tensor
+        ) -> Any:
             if len(givers) == comm.size:  # an index would make the host wait for the GPU
                 return members.allgather(x)
             # The result needs a row for every rank of the group. For one that is lost, or whose
@@ -417,7 +420,9 @@ class ScriptProcessGroup(dist.ProcessGroup):
         remote_sends = {dest: x.detach() for dest, x in sends.items() if dest != me}
         from_self = {me: sends[me].clone()} if me in senders else {}
 
-        def work(members: Communicator, ranks: _Ranks, givers: _Ranks, *values: Tensor) -> Any:
+        def work(
+            members: Communicator, ranks: Sequence[int], givers: Sequence[int], *values: Tensor
+        ) -> Any:
             """Exchange among the survivors; return the tensors that count, by rank in the group."""
             # `members` numbers the survivors from 0, so ranks of the group are translated.
             places = {rank: k for k, rank in enumerate(ranks) if rank != me}

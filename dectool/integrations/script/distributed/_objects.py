@@ -22,8 +22,6 @@ from dectool.errors import ArgumentError
 from dectool.integrations.script.distributed._dry_calls import find_sender, is_alone, open_record
 from dectool.integrations.script.distributed._group import ScriptProcessGroup
 
-_Ranks = Sequence[int]
-
 Arguments = Mapping[str, Any]
 """The arguments of PyTorch's function, by name."""
 
@@ -65,7 +63,9 @@ def _broadcast(group: ScriptProcessGroup, arguments: Arguments) -> None:
 
     # `members` is the communicator of the survivors, `ranks` their ranks in the group, and `givers`
     # those whose inputs count, which excludes ranks that have just rejoined.
-    def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> tuple[int, Tensor]:
+    def work(
+        members: Communicator, ranks: Sequence[int], givers: Sequence[int]
+    ) -> tuple[int, Tensor]:
         """Broadcast the size and then the pickle; return the sender's rank and the pickle."""
         source = ranks.index(find_sender(root, givers))
         is_sender = ranks[source] == me
@@ -107,7 +107,9 @@ def _scatter(group: ScriptProcessGroup, arguments: Arguments) -> None:
 
     # `members` is the communicator of the survivors, `ranks` their ranks in the group, and `givers`
     # those whose inputs count, which excludes ranks that have just rejoined.
-    def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> tuple[Tensor, bool]:
+    def work(
+        members: Communicator, ranks: Sequence[int], givers: Sequence[int]
+    ) -> tuple[Tensor, bool]:
         """Scatter among the survivors; return this rank's pickle, and whether it was the sender."""
         source = ranks.index(find_sender(root, givers))
         if source != members.rank:
@@ -141,7 +143,9 @@ def _collect(
 
     # `members` is the communicator of the survivors, `ranks` their ranks in the group, and `givers`
     # those whose inputs count, which excludes ranks that have just rejoined.
-    def work(members: Communicator, ranks: _Ranks, givers: _Ranks) -> dict[int, Tensor]:
+    def work(
+        members: Communicator, ranks: Sequence[int], givers: Sequence[int]
+    ) -> dict[int, Tensor]:
         """Exchange among the survivors; return the pickles of ``givers``, by rank in the group."""
         others = [k for k in range(members.size) if k != members.rank]
         sends = {k: encoded for k in others if root in (None, ranks[k])}

@@ -119,17 +119,17 @@ class _NoClock(Clock):
         return 0.0
 
     def elapse(self, seconds: float) -> None:
-        pass
+        """Do nothing: this clock stands still."""
 
     def compute(self, flops: float | None) -> None:
-        pass
+        """Do nothing: this clock stands still."""
 
     @property
     def bytes_sent(self) -> int:
         return 0
 
     def observe(self, step: int, value: Any) -> None:
-        pass
+        """Do nothing: no trace is kept."""
 
 
 @final

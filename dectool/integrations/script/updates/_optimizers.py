@@ -76,8 +76,7 @@ def current_scope() -> Scope | None:
 
 def find_scope(optimizer: Optimizer) -> Scope | None:
     """Return the scope in which an optimizer's step runs: that of a wrapper, or its own."""
-    scope: Scope | None = current_scope() or _scopes.get(optimizer)
-    return scope
+    return current_scope() or _scopes.get(optimizer)
 
 
 def install() -> None:
