@@ -17,8 +17,9 @@ import pytest
 import dectool
 from dectool import topology
 from dectool._kernels import weighted_sum
+from dectool._kernels._weighted_sum import SUM_KINDS
 from dectool.backends.mpi.memory._rendezvous import open_rendezvous
-from dectool.backends.mpi.memory._shared_buffers import DONE, KINDS, SharedBuffers, native
+from dectool.backends.mpi.memory._shared_buffers import DONE, SharedBuffers, native
 from dectool.backends.mpi.memory._shared_memory import MOST_RANKS
 from dectool.errors import ContractError
 from dectool.testing import assert_same_bits
@@ -378,7 +379,7 @@ def exchanged(x, others, weights, place, out, dtype="float64"):
         lanes.append(reader)
     memory, writer, reader = ends()
     exchange = native.Exchange(writer, (0,), tuple(lanes), weights, place, False)
-    assert exchange.start(0, *layout, (KINDS[dtype],), (x,), (out,), 10**9) == DONE
+    assert exchange.start(0, *layout, (SUM_KINDS[dtype],), (x,), (out,), 10**9) == DONE
     return np.frombuffer(memory, x.dtype, x.size, reader.content(reader.next())[2])
 
 
