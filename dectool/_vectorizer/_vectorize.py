@@ -32,7 +32,7 @@ from dectool._utils._origin import is_dectool
 from dectool._vectorizer._fallbacks import note_hidden
 from dectool._vectorizer._one_row import copy_row, is_own_object
 from dectool._vectorizer._per_rank import call_per_rank
-from dectool.algorithms._states import ByRank, gather, is_plain, map_leaves
+from dectool.algorithms._states import ByRank, _parts, gather, is_plain, map_leaves
 from dectool.communicator import Communicator
 from dectool.communicator._members import (
     NON_BLOCKING,
@@ -111,7 +111,17 @@ def gather_state(state: Any, size: int) -> Any:
             return own[0] if (own == own[0]).all() else own.copy()
         return gather([*map(to_host, to_host(leaf._rows))])
 
+    _check_keys(state)
     return rows(state) if type(state) is Batched else map_leaves(rows, state)
+
+
+def _check_keys(value: Any) -> None:
+    """Decline a dict whose key stands for the objects of all ranks, since keys are not gathered."""
+    keys, items = _parts(value) or ((), ())
+    if any(type(key) not in (str, int) and _has_rows(key) for key in keys):
+        raise NotVectorized("keeps a dict key with a rank's values in its state")
+    for item in items:
+        _check_keys(item)
 
 
 def _list_own(value: Any, size: int) -> list[Any]:
