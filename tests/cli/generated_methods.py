@@ -203,7 +203,7 @@ class Case:
     def check(self, restart=0):
         """Assert that each rank's model has passed through all its iterates of ``solve``.
 
-        With ``restart``, the algorithm begins anew at rank 0's model after so many iterations.
+        With ``restart``, the algorithm begins anew at the mean model after so many iterations.
         """
         kind = runpy.run_path(str(self.folder / "method.py"))["Generated"]
 
@@ -214,7 +214,7 @@ class Case:
                 return super().init(comm, x, grad)
 
         algorithm = (Late if restart else kind)(0.05, 0.7)
-        previous = x0 = self._read_weights(restart)[0] if restart else self.x0
+        previous = x0 = np.mean(self._read_weights(restart), axis=0) if restart else self.x0
         for steps, iteration in enumerate(self.method.iterations, 1):
             if restart + iteration > self.method.iterations[-1]:
                 break

@@ -60,5 +60,5 @@ def test_after_a_resume_from_the_checkpoint_of_the_script(tmp_path, seed, saver,
     written = (tmp_path / "weights-0-3.npy").stat().st_mtime_ns
     train(case, backend, "--saver", saver)
     assert (tmp_path / "weights-0-3.npy").stat().st_mtime_ns == written
-    # The checkpoint of rank 0 lacks the others' states, so the algorithm restarts from its model.
+    # Rank 0's last save has the mean model but lacks the others' states, so the algorithm restarts.
     case.check(restart=3 if saver == "first" else 0)

@@ -11,6 +11,7 @@ import signal
 import socket
 import sys
 import time
+from traceback import walk_stack
 
 ABSENT = {
     os: """
@@ -31,9 +32,9 @@ for module, names in ABSENT.items():
 
 def hiding(function):
     def call(path, *args, **named):
-        # psutil has other sources on macOS.
-        is_psutil = sys._getframe(1).f_globals.get("__package__") == "psutil"
-        if str(path).startswith(("/proc/", "/sys/", "/dev/shm")) and not is_psutil:
+        # psutil has other sources on macOS. In a study, its calls pass through dectool's open.
+        callers = (frame.f_globals.get("__package__") for frame, _ in walk_stack(sys._getframe()))
+        if str(path).startswith(("/proc/", "/sys/", "/dev/shm")) and "psutil" not in callers:
             raise FileNotFoundError(2, "No such file or directory", str(path))
         return function(path, *args, **named)
 
