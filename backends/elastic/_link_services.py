@@ -260,7 +260,7 @@ class _NullSink:
         return None
 
     def take(self, start: int, stop: int, data: Bytes | None) -> None:
-        pass
+        """Drop a frame."""
 
 
 def _receive_load(connection: Connection, streams: StreamServer) -> float:

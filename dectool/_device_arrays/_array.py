@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, final
@@ -33,11 +34,8 @@ _REJECTED = ("_STATUS_NOT_SUPPORTED", "_STATUS_INVALID_VALUE", "contains NaN")
 
 
 @final
-class _IfSupported:
+class _IfSupported(AbstractContextManager[Any]):
     """Suppresses the errors by which PyTorch or an implementation rejects its arguments."""
-
-    def __enter__(self) -> None:
-        pass
 
     def __exit__(self, kind: object, error: BaseException | None, _: TracebackType | None) -> bool:
         rejections = AttributeError, LookupError, OverflowError, RuntimeError, TypeError, ValueError

@@ -13,6 +13,7 @@ import os
 import platform
 import traceback
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from types import TracebackType
 
 from dectool._display._ipython_errors import Rendering
@@ -30,7 +31,7 @@ from dectool.errors import DectoolError
 _PASSED = "_dectool_passed"
 
 
-class UsersTraceback:
+class UsersTraceback(AbstractContextManager[object]):
     """Leaves dectool's own lines out of the traceback of an error that passes this context.
 
     Example:
@@ -39,9 +40,6 @@ class UsersTraceback:
         Traceback (most recent call last):
         KeyError: 'x'
     """
-
-    def __enter__(self) -> None:
-        pass
 
     def __exit__(
         self, kind: object, error: BaseException | None, place: TracebackType | None
