@@ -111,7 +111,7 @@ def compare(
         make_option(
             "SPEC",
             "Simulate this GPU (a100, h100, ..., or 'cluster'); implies --cuda-is-cpu. Default: "
-            f"{DEFAULT_GPU} if the script asks for CUDA.",
+            f"{DEFAULT_GPU} if the script asks for CUDA; with --strategy, only if it needs CUDA.",
         ),
     ] = None,
     compute: Annotated[

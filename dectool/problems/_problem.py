@@ -548,7 +548,7 @@ class Problem(CacheOwner, ABC):
 
     @property
     def mu(self) -> float:
-        """Strong convexity constant of f; 0 if f is convex but not strongly convex."""
+        """Strong convexity constant of f; 0 if it has none. ``mu_min`` shows nonconvexity."""
         return self._get_constant("mu")
 
     @property

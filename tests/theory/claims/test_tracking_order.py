@@ -30,8 +30,9 @@ def test_another_algorithm_has_another_rate(monkeypatch):
 def test_steps_of_a_higher_order_are_seen(monkeypatch):
     best = _tracking_order._best
 
-    def slower(values, h):
-        factor, lr = best(values, h)
+    def slower(graph, h):
+        factor, lr = best(graph, h)
+        values = np.linalg.eigvalsh(graph.to_dense())
         return 1.0 - (1.0 - factor) * (1.0 - values[-2]), lr
 
     monkeypatch.setattr(_tracking_order, "_best", slower)
