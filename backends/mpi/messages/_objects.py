@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._utils._unpickling import unpickle
+from dectool.backends._jobs._pack import dumps
 from dectool.backends.mpi.messages._engine import MPIEngine
 from dectool.backends.mpi.messages._wire import INLINE
 from dectool.communicator import Channel, Message
@@ -32,18 +33,27 @@ def post_object(
 
     Unless it ``copies``, its large arrays must not change until they have arrived.
     """
+    buffers = [np.frombuffer(part, np.uint8) for part in pickle_in_parts(content, copies=copies)]
+    engine.post(Message(buffers, None, 0), dest, channel, counted=False)
+
+
+def pickle_in_parts(content: Any, *, copies: bool) -> list[memoryview]:
+    """Return the pickle of an object, followed by its large arrays unless it ``copies`` them."""
     arrays: list[memoryview] = []
 
     def is_copied(array: pickle.PickleBuffer) -> bool:
-        if array.raw().nbytes <= INLINE:
+        if copies or array.raw().nbytes <= INLINE:
             return True
         arrays.append(array.raw())
         return False
 
-    callback = None if copies else is_copied
-    data = pickle.dumps(content, pickle.HIGHEST_PROTOCOL, buffer_callback=callback)
-    buffers = [np.frombuffer(part, np.uint8) for part in (memoryview(data), *arrays)]
-    engine.post(Message(buffers, None, 0), dest, channel, counted=False)
+    try:
+        data = pickle.dumps(content, pickle.HIGHEST_PROTOCOL, buffer_callback=is_copied)
+    except (pickle.PicklingError, AttributeError):
+        # A class that a step has defined goes by value. Others must not, or rank 0 would get a copy
+        # of each class of its script.
+        return [memoryview(dumps(content))]
+    return [memoryview(data), *arrays]
 
 
 def receive_objects(engine: MPIEngine, sources: Sequence[int], channel: Channel) -> list[Any]:
