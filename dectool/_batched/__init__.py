@@ -19,3 +19,5 @@ only some ranks and steps. They lie below that package because problems and sche
 """
 
 from dectool._batched import _operators  # noqa: F401 (it completes the class Batched)
+
+__all__: list[str] = []

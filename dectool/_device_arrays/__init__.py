@@ -40,3 +40,5 @@ The modules are:
 """
 
 from __future__ import annotations
+
+__all__: list[str] = []

@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, TypeVar, cast, final
+from typing import TYPE_CHECKING, Any, cast, final
 from weakref import WeakValueDictionary
 
 from dectool._user_code._files import ReadFiles
@@ -41,9 +41,9 @@ from dectool._user_code._inputs import (
 from dectool._user_code._uses import Uses
 from dectool._utils._origin import is_dectool
 from dectool._utils._text import listing
+from dectool._utils._types import F
 from dectool._utils._warnings import Advice, advise, warn
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 _ALL_ITEMS = object()
 _versions = itertools.count()
 
@@ -325,7 +325,7 @@ class hold_caches:  # noqa: N801 (it is used like a function)
             watch.note_own_changes(changes, Uses(owner).counters if is_first else set())
 
 
-def holds_caches(function: _F) -> _F:
+def holds_caches(function: F) -> F:
     """Return a function whose calls are :class:`hold_caches` blocks."""
 
     @functools.wraps(function)
@@ -333,10 +333,10 @@ def holds_caches(function: _F) -> _F:
         with hold_caches():
             return function(*args, **kwargs)
 
-    return cast(_F, call)
+    return cast(F, call)
 
 
-def follows_edits(method: _F) -> _F:
+def follows_edits(method: F) -> F:
     """Return a method of a :class:`CacheOwner` that first checks its caches."""
 
     @functools.wraps(method)
@@ -347,10 +347,10 @@ def follows_edits(method: _F) -> _F:
             check_caches(self)
             return method(self, *args, **kwargs)
 
-    return cast(_F, call)
+    return cast(F, call)
 
 
-def follows_data(method: _F) -> _F:
+def follows_data(method: F) -> F:
     """Return a method like :func:`follows_edits`, which checks only if it may use cached data."""
 
     @functools.wraps(method)
@@ -362,7 +362,7 @@ def follows_data(method: _F) -> _F:
                 check_caches(self)
             return method(self, *args, **kwargs)
 
-    return cast(_F, call)
+    return cast(F, call)
 
 
 def _may_use_caches(owner: CacheOwner, outer: tuple[int, ...] = ()) -> bool:

@@ -12,9 +12,9 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from fnmatch import fnmatchcase
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-_F = TypeVar("_F", bound=Callable[..., object])
+from dectool._utils._types import F
 
 
 class Patch(NamedTuple):
@@ -46,10 +46,10 @@ class Patch(NamedTuple):
         self.check(name)
         setattr(owner, name, value)
 
-    def replace(self, owner: object, name: str) -> Callable[[_F], _F]:
+    def replace(self, owner: object, name: str) -> Callable[[F], F]:
         """Return a decorator that installs a function, with the metadata of the one it replaces."""
 
-        def install(function: _F) -> _F:
+        def install(function: F) -> F:
             self.set(owner, name, functools.update_wrapper(function, getattr(owner, name)))
             return function
 

@@ -1,10 +1,12 @@
-"""Names for annotations: NumPy arrays of any shape, and a type variable."""
+"""Names for annotations: NumPy arrays of any shape, and type variables."""
 
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import numpy as np
 
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
 
 Array = np.ndarray[Any, Any]
 Floats = np.ndarray[Any, np.dtype[np.float64]]

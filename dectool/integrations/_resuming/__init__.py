@@ -18,6 +18,8 @@ from dectool.communicator import Communicator, _ambient, when_imported
 from dectool.integrations._resuming._lightning import LightningLoop
 from dectool.integrations._resuming._trainer import TrainerLoop
 
+__all__: list[str] = []
+
 
 def install() -> None:
     """Patch Hugging Face's and Lightning's trainers, on import, to train within :func:`follow`."""

@@ -27,7 +27,7 @@ from dectool.errors import ArgumentTypeError, DataError
 
 _LARGEST_HEADER = 100_000_000
 _METADATA_KEY = "dectool"
-_PLAIN = (bool, int, float, str, type(None))
+PLAIN = (bool, int, float, str, type(None))
 
 
 class Flat(NamedTuple):
@@ -202,7 +202,7 @@ class _Encoder:
 
     def encode(self, value: Any, path: str) -> Any:
         """Return the JSON node of a value, whose tensors are named after its ``path``."""
-        if isinstance(value, _PLAIN) and not isinstance(value, (np.generic, Enum)):
+        if isinstance(value, PLAIN) and not isinstance(value, (np.generic, Enum)):
             return value
         if isinstance(value, torch.Tensor):
             return self._tensor(value.detach(), path)

@@ -7,4 +7,6 @@ state in their ``state_dict`` (``_saved_state``).
 """
 
 # Pickled wrappers name the class here.
-from dectool.optim._ddp._wrapper import DistributedDataParallel as DistributedDataParallel
+from dectool.optim._ddp._wrapper import DistributedDataParallel
+
+__all__ = ["DistributedDataParallel"]

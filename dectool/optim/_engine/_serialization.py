@@ -23,6 +23,7 @@ from dectool.compression import Compressor
 from dectool.errors import ArgumentTypeError
 from dectool.optim._as_optimizer import AsOptimizer
 from dectool.optim._checkpoint import _round_trip
+from dectool.optim._checkpoint._storage import PLAIN
 from dectool.optim._params import _flat
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import ByAlgorithm
@@ -33,8 +34,6 @@ KEY = "distributed"
 
 FORMAT = 2
 """Newest format of that entry; format 1 lacks the types that are stored as ``"__typed__"``."""
-
-_PLAIN = (bool, int, float, str, type(None))
 
 
 def identity(strategy: object) -> dict[str, Any]:
@@ -63,7 +62,7 @@ def _field(value: object) -> object:
     """Return a field of a strategy as a JSON value."""
     if isinstance(value, (np.generic, np.ndarray, torch.Tensor)):
         return value.tolist()
-    if isinstance(value, _PLAIN):
+    if isinstance(value, PLAIN):
         return value
     if isinstance(value, (list, tuple, range)):
         return [_field(item) for item in value]
@@ -113,7 +112,7 @@ def encode(value: Any, path: str, *, copy: bool = True) -> Any:
     Raises:
         ArgumentTypeError: The value contains an object of another type.
     """
-    if isinstance(value, _PLAIN) and not isinstance(value, (np.generic, Enum)):
+    if isinstance(value, PLAIN) and not isinstance(value, (np.generic, Enum)):
         return value
     if isinstance(value, torch.Tensor):
         if copy:

@@ -162,7 +162,7 @@ class Stream:
         return self
 
     def __exit__(self, *error: object) -> None:
-        pass
+        """Do nothing: the virtual GPU has only one stream."""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Stream)
