@@ -6,11 +6,13 @@ import atexit
 import builtins
 import os
 import resource
+import sys
 import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -112,9 +114,12 @@ def test_jobs_and_values_go_in_pieces(cluster: dectool.Cluster) -> None:
 
 def test_no_piece_is_larger_than_messages_may_be(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_objects, "PIECE", 10)
+    monkeypatch.setitem(sys.modules, "mpi4py", Mock())  # its import would start MPI here
     for size, sizes in ((0, []), (9, [9]), (10, [10]), (25, [10, 10, 5])):
         data = bytes(range(size))
-        pieces = list(_objects._pieces(data))
+        comm = Mock(bcast=lambda size: size)
+        _objects.broadcast(comm, data)
+        pieces = [call.args[0][0] for call in comm.Bcast.call_args_list]
         assert [len(piece) for piece in pieces] == sizes
         assert b"".join(pieces) == data
 
