@@ -44,15 +44,7 @@ class Upgrade:
         return replace(block, code=block.code.replace(self.old, self.new), output=output)
 
 
-UPGRADES: list[Upgrade] = [
-    Upgrade("docs/stragglers.md", 45, "`sim.MessageLoss` loses other messages", old, new)
-    for old, new in [
-        ("4575 of 23140", "4491 of 23144"),
-        ("73200 of 370240", "71856 of 370304"),
-        ("2113  33808", "2032  32512"),
-        ("2462  39392", "2459  39344"),
-    ]
-]
+UPGRADES: list[Upgrade] = []
 """Each block that an upgrade step changes."""
 
 
