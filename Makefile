@@ -1,10 +1,11 @@
-# Every target sets up .venv by itself and requires only Python >= 3.11 and make.
-# PYTHON=python3.12 selects the interpreter of a new .venv.
+# Every target sets up .venv by itself and requires only Python >= 3.14 and make.
+# PYTHON=python3.15 selects the interpreter of a new .venv. The default is 3.14, as in .python-version,
+# since CVXPY, which some tests compare with, does not install from wheels on 3.15.
 # MPI=openmpi uses Open MPI instead of MPICH, in .venv-openmpi: both install an mpiexec, so they
 # cannot share an environment.
 
-PYTHON ?= $(firstword $(foreach p,python3 python3.15 python3.14 python3.13 python3.12 python3.11 python,\
-  $(if $(shell $(p) -c "import sys; print(sys.version_info >= (3, 11) or '')" 2>/dev/null),$(p))))
+PYTHON ?= $(firstword $(foreach p,python3.14 python3 python3.15 python,\
+  $(if $(shell $(p) -c "import sys; print(sys.version_info >= (3, 14) or '')" 2>/dev/null),$(p))))
 MPI ?= mpich
 ifeq ($(MPI),mpich)
 VENV := .venv
@@ -276,8 +277,8 @@ clean:  ## remove .venv, .venv-openmpi and everything that a target writes
 	find backends benchmarks dectool docs examples sim tests -name __pycache__ -prune -exec rm -rf {} +
 
 $(VENV)/bin/python:
-	@test -n "$(PYTHON)" || { echo "dectool needs Python >= 3.11, and none is on the PATH; name one: make PYTHON=/path/to/python3"; exit 1; }
-	@$(PYTHON) -c "import sys; sys.exit(sys.version_info < (3, 11))" || { echo "dectool needs Python >= 3.11, but $(PYTHON) is $$($(PYTHON) -V 2>&1); name another: make PYTHON=/path/to/python3"; exit 1; }
+	@test -n "$(PYTHON)" || { echo "dectool needs Python >= 3.14, and none is on the PATH; name one: make PYTHON=/path/to/python3"; exit 1; }
+	@$(PYTHON) -c "import sys; sys.exit(sys.version_info < (3, 14))" || { echo "dectool needs Python >= 3.14, but $(PYTHON) is $$($(PYTHON) -V 2>&1); name another: make PYTHON=/path/to/python3"; exit 1; }
 	$(PYTHON) -m venv $(VENV) || { rm -rf $(VENV); exit 1; }
 
 # A stamp file records each installation, so that the next run skips it.

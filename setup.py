@@ -36,7 +36,7 @@ class BuildWithThreads(build_ext):
         ext.extra_compile_args, ext.extra_link_args = ([*args, THREADS] for args in plain)
         try:
             super().build_extension(ext)
-        except (CompileError, LinkError):
+        except CompileError, LinkError:
             ext.extra_compile_args, ext.extra_link_args = plain
             super().build_extension(ext)
 
@@ -50,7 +50,7 @@ setup(
             depends=HEADERS,
             extra_compile_args=FLAGS,
             libraries=["m"],
-            define_macros=[("Py_LIMITED_API", "0x030b0000")] if STABLE else [],
+            define_macros=[("Py_LIMITED_API", "0x030e0000")] if STABLE else [],
             py_limited_api=STABLE,
             optional=True,
         )
@@ -64,5 +64,5 @@ setup(
         }.items()
         if sys.platform != "win32"  # they are written for GCC and Clang on POSIX
     ],
-    options={"bdist_wheel": {"py_limited_api": "cp311"}} if STABLE else {},
+    options={"bdist_wheel": {"py_limited_api": "cp314"}} if STABLE else {},
 )

@@ -37,7 +37,7 @@ RESEARCH = ("notebooks", "opt", "mpi")
 INSTALL_LINE = re.compile(r"""pip install ["']\.\[([\w,]+)\]["']""")
 (TESTED,) = (line for line in PROJECT["optional-dependencies"]["all"] if line.startswith("torch"))
 """The requirement that excludes the untested versions of PyTorch."""
-BUILDS_FOR_CUDA_12 = ("2.6.0", "2.7.1", "2.8.0", "2.9.1", "2.10.0")
+BUILDS_FOR_CUDA_12 = ("2.9.1", "2.10.0")
 """The releases of PyTorch whose default build is for CUDA 12."""
 
 

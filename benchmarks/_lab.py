@@ -114,7 +114,7 @@ class Lab:
     def _build(self) -> None:
         self._network = _free_network()
         self.addresses = [f"{self._network}{k}" for k in range(1, len(self.names) + 1)]
-        rows = map("{} {}\n".format, self.addresses, self.names)
+        rows = map("{} {}\n".format, self.addresses, self.names, strict=True)
         (self._folder / "hosts").write_text("".join([*rows, Path("/etc/hosts").read_text()]))
         _ip("link", "add", self._bridge, "type", "bridge")
         _ip("address", "add", f"{self._network}254/24", "dev", self._bridge)

@@ -74,7 +74,9 @@ def create_mlp(width: int) -> tuple[problems.Problem, Any, Callable[[Any], Any]]
         return torch.cat([part.ravel() for part in torch.autograd.grad(first, parameters, parts)])
 
     def multiply(V: Any) -> Any:
-        return torch.stack([*map(multiply_one, range(RANKS), torch.from_numpy(V))]).numpy()
+        return torch.stack(
+            [*map(multiply_one, range(RANKS), torch.from_numpy(V), strict=True)]
+        ).numpy()
 
     problem = problems.Network(model, digits, n=RANKS, partition="contiguous")
     return problem, np.tile(problem.initial(0), (RANKS, 1)), multiply

@@ -97,7 +97,7 @@ def list_settings(n: int, d: int) -> Iterator[tuple[Algorithm, Any, Any]]:
                 if "compressor" in {field.name for field in dataclasses.fields(kind)}:
                     values["compressor"] = "identity"
                 method = kind(**values)
-            except (DectoolError, TypeError):
+            except DectoolError, TypeError:
                 continue
             yield method, problem, graph
             if isinstance(values.get("lr"), float):

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from dectool.algorithms._rank_states import Layout, RankStates
     from dectool.history import History
 
-_H = TypeVar("_H", bound="History")
 
 _WITH_STATE = 3
 _WITH_MEAN = 4
@@ -69,7 +68,7 @@ def write_history(history: History, path: str | os.PathLike[str]) -> Path:
     return write_archive(path, _WITH_MEAN, head, {**arrays, "mean": history.mean})
 
 
-def drop_unstorable(history: _H) -> _H:
+def drop_unstorable[H: History](history: H) -> H:
     """Return a history without the fields that no file can hold; ``about["lost"]`` names a loss."""
     from dectool.algorithms._states import encode
 
@@ -91,7 +90,9 @@ def drop_unstorable(history: _H) -> _H:
     return kept
 
 
-def read_history(kind: type[_H], path: str | os.PathLike[str], *, with_values: bool) -> _H:
+def read_history[H: History](
+    kind: type[H], path: str | os.PathLike[str], *, with_values: bool
+) -> H:
     """Read a file without its parts; without values, the state is empty, and ``x0`` a shape."""
     from dectool.algorithms._states import decode
 
@@ -120,9 +121,9 @@ def read_history(kind: type[_H], path: str | os.PathLike[str], *, with_values: b
         return history
 
 
-def _create_history(
-    kind: type[_H], head: dict[str, Any], arrays: dict[str, Any], state: dict[str, Any]
-) -> _H:
+def _create_history[H: History](
+    kind: type[H], head: dict[str, Any], arrays: dict[str, Any], state: dict[str, Any]
+) -> H:
     starts = arrays["x0"]
     if len(starts) < head.get("size", 0):
         starts = np.broadcast_to(starts, (head["size"], *starts.shape[1:]))
@@ -137,7 +138,7 @@ def _create_history(
     return history
 
 
-def load_records(kind: type[_H], path: str | os.PathLike[str]) -> _H:
+def load_records[H: History](kind: type[H], path: str | os.PathLike[str]) -> H:
     """Read the records and the mean of a file; of the ranks' states, only x is read for that."""
     with read_archive(path, _WITH_MEAN, "History", ("records/", "x0", "mean", "state/x")) as stored:
         head, arrays = stored
@@ -148,7 +149,7 @@ def load_records(kind: type[_H], path: str | os.PathLike[str]) -> _H:
     return history
 
 
-def load_history(kind: type[_H], path: str | os.PathLike[str]) -> _H:
+def load_history[H: History](kind: type[H], path: str | os.PathLike[str]) -> H:
     """Read a file, and gather the state from its parts if it has any."""
     history = read_history(kind, path, with_values=True)
     if history._parts and not history._parts[0].parent.is_dir():
@@ -164,7 +165,7 @@ def load_history(kind: type[_H], path: str | os.PathLike[str]) -> _H:
     return gather_parts(history)
 
 
-def gather_parts(history: _H) -> _H:
+def gather_parts[H: History](history: H) -> H:
     """Give a history the state in its parts, as a run that gathers would have."""
     from dectool.algorithms._rank_states import RankStates
     from dectool.algorithms._states import gather, list_common
@@ -220,7 +221,7 @@ def would_lose_states(history: History, path: str | os.PathLike[str]) -> bool:
         return False
     try:
         stored = read_history(type(history), path, with_values=False)
-    except (OSError, DataError):
+    except OSError, DataError:
         return False
     return bool(stored._parts) or (stored._has_state and history._local_state is None)
 
@@ -229,7 +230,7 @@ def list_parts(kind: type[History], path: Path) -> Sequence[Path]:
     """Return the parts of a checkpoint; none if it is missing, or another file."""
     try:
         return read_history(kind, path, with_values=False)._parts
-    except (FileNotFoundError, DataError):
+    except FileNotFoundError, DataError:
         return ()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import greenlet
 import simpy
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from dectool.sim._device import SimDevice
     from dectool.sim.retiming._log import Frame
 
-_Greenlet: TypeAlias = greenlet.greenlet  # in Task, a field hides the module
+type _Greenlet = greenlet.greenlet  # in Task, a field hides the module
 
 
 @dataclass(eq=False, repr=False, slots=True)

@@ -479,7 +479,7 @@ def _get_scale(network: NetworkModel | None) -> float:
 def _parameter(name: str, value: Any, *, zero: bool) -> Parameter:
     try:
         array = np.asarray(value, dtype=np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         unit = "seconds" if zero else "bytes per second"
         raise ArgumentTypeError(
             f"{name}={value!r} must be a number of {unit}, or an array of them of shape (n, n)"

@@ -36,7 +36,7 @@ def find_missing(rows):
                 continue
             try:
                 names = dir(pkgutil.resolve_name(path))
-            except (AttributeError, ImportError):
+            except AttributeError, ImportError:
                 missing.append(target)
                 continue
             if not (row.may_be_absent or any(fnmatchcase(name, pattern) for name in names)):

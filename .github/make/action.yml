@@ -13,7 +13,7 @@ inputs:
     required: true
   python:
     description: Python version.
-    default: "3.11"
+    default: "3.14"
 
 runs:
   using: composite

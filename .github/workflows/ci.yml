@@ -45,7 +45,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: python -m pip install --constraint constraints.txt uv
       - run: >-
           uv pip install --system --constraint constraints.txt --requirement pyproject.toml
@@ -62,7 +62,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.14"
+          python-version-file: .python-version
       - run: make demo
       - run: make test
       - run: make test-slow TESTS="tests/integrations/test_scripts.py tests/integrations/test_platforms.py tests/elastic/test_failures.py"

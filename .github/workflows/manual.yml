@@ -20,7 +20,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # Keeps Sphinx's cache out of the published directory.
       - run: make docs SPHINX="-d docs/_build/doctrees"
       - uses: actions/upload-pages-artifact@v3

@@ -39,9 +39,6 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { name: python-3.12, python: "3.12" }
-          - { name: python-3.13, python: "3.13" }
-          - { name: python-3.14, python: "3.14" }
           - { name: python-3.15, python: "3.15" }
           - { name: reversed, make: test PARALLEL=--reverse }
           - { name: open-mpi, make: test test-slow MPI=openmpi }
@@ -58,7 +55,7 @@ jobs:
       - uses: ./.github/make
         with:
           name: ${{ matrix.name }}
-          python: ${{ matrix.python || '3.11' }}
+          python: ${{ matrix.python || '3.14' }}
           arguments: etcd ${{ matrix.make || 'test test-slow' }}
         env:
           NIGHTLY: 1

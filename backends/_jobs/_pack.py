@@ -297,7 +297,7 @@ def pickler_class() -> Any:
                 return ForwardRef, (value.__forward_arg__,)
             try:
                 return super().reducer_override(value)
-            except (AttributeError, NameError):  # cloudpickle evaluates a function's annotations
+            except AttributeError, NameError:  # cloudpickle evaluates a function's annotations
                 with evaluate_annotations(value):
                     return super().reducer_override(value)
 

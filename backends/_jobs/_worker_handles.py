@@ -51,7 +51,7 @@ class _WorkerHandle(abc.ABC):
         """Block until the job has advice or a result; if the worker has died, that is an error."""
         try:
             data = self.connection.recv_bytes()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._is_busy = False
             text = f"a worker process of {owner} died with {self._describe_death()}"
             return _JobResult(error=BackendError(text))

@@ -32,7 +32,7 @@ from dectool.backends._jobs._worker_handles import _ForkedWorker, _SpawnedWorker
 from dectool.backends._jobs._worker_messages import Job, Part, _JobResult
 from dectool.communicator._supervision import RunStoppedError, Supervisor
 
-Results = Generator[tuple[int, Job], None, None]
+Results = Generator[tuple[int, Job]]
 """The number of each job, and a function that returns its result or raises its exception."""
 
 _POLL = 0.1

@@ -337,7 +337,7 @@ def _prefix_length(text: bytes) -> bytes:
 def _parse(text: bytes) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise AuthenticationError("the other end has sent no JSON") from None
 
 

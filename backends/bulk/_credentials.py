@@ -34,8 +34,8 @@ class Credentials:
     def _create_contexts(self) -> tuple[ssl.SSLContext, ssl.SSLContext]:
         """Return contexts for mutual TLS that trust only the certificate of this secret.
 
-        Python has pre-shared keys only from 3.13 on. So every holder of the secret derives the same
-        Ed25519 key, and presents the same self-signed certificate.
+        Every holder of the secret derives the same Ed25519 key, and presents the same self-signed
+        certificate.
         """
         require("cryptography", extra="elastic", purpose="encrypted links between hosts")
         from cryptography import x509

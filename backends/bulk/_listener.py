@@ -96,7 +96,7 @@ class Listener:
                     self._admit(Connection(server.accept()[0], self.patience))
                 except BlockingIOError:
                     pass
-                except (OSError, RuntimeError):  # out of descriptors or threads, for now
+                except OSError, RuntimeError:  # out of descriptors or threads, for now
                     time.sleep(0.01)
 
     def _admit(self, connection: Connection) -> None:

@@ -123,7 +123,7 @@ def claim(
     if not is_valid or sum(sizes) > MEMORY:
         raise ValueError(f"the transfers {manifest.numbers} for arrays of {sizes} bytes")
     # Empty arrays have no transfer.
-    transfers = [*map(inbox.claim, manifest.numbers, filter(None, sizes))]
+    transfers = [*map(inbox.claim, manifest.numbers, filter(None, sizes), strict=True)]
     if manifest.is_streamed:
         ((shape, dtype),) = specs
         (transfer,) = transfers

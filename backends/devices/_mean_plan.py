@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import chain, pairwise
-from typing import Generic, NamedTuple, final
+from typing import NamedTuple, final
 
 import numpy as np
 
@@ -37,7 +37,7 @@ from dectool.communicator.arrays._devices import MeanSpec
 from dectool.communicator.arrays._layout import itemsize
 
 
-class MeanOperands(NamedTuple, Generic[T]):
+class MeanOperands[T](NamedTuple):
     """The memory of a mean. Any other array can stand for one that its plan does not use.
 
     Attributes:

@@ -305,7 +305,7 @@ def start_thread(function: Callable[..., None], *args: object) -> None:
     """Call a function in a daemon thread, or in this one if no other can start."""
     try:
         threading.Thread(target=function, args=args, daemon=True).start()
-    except RuntimeError:  # Python 3.12 starts no thread in an exit handler
+    except RuntimeError:  # Python starts no thread while it shuts down
         function(*args)
 
 
@@ -321,7 +321,7 @@ def _create_context(credentials: EtcdCredentials) -> ssl.SSLContext:
             f"ETCDCTL_CACERT={authority!r} cannot be loaded: {error.strerror}; set it to the path "
             "of a PEM file"
         ) from None
-    # From Python 3.13 on, the default refuses an authority without a key usage, which etcd accepts.
+    # Python's default refuses an authority without a key usage, which etcd accepts.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     try:
         if certificate or key:  # without a password, OpenSSL would ask for one on the terminal

@@ -402,7 +402,7 @@ class _LinkMonitor:
             self._changed(self._state)
             if not (is_up or self._is_probing):
                 self._is_probing = True
-                with suppress(RuntimeError):  # Python 3.12 starts no thread in an exit handler
+                with suppress(RuntimeError):  # Python starts no thread while it shuts down
                     start_thread("probe", self._check)
 
     def _check(self) -> None:
@@ -429,7 +429,7 @@ def probe(address: PeerAddress, timeout: float, *, is_near: bool = False) -> Lin
             connection.connect(address.path if is_near else (host, int(port)))
             # ZeroMQ greets at once. A proxy in front of a closed port accepts, and then closes.
             return LinkState.UP if connection.recv(1) else LinkState.REFUSED
-    except (ConnectionError, FileNotFoundError):
+    except ConnectionError, FileNotFoundError:
         return LinkState.REFUSED
     except OSError:
         return LinkState.SILENT

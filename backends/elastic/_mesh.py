@@ -199,7 +199,7 @@ class Mesh:
                 peer.needed_at = math.inf
                 if peer.is_suspect and peer.lost is None:
                     watch = partial(self._watch_silence, peer, peer.changed_at)
-                    with suppress(RuntimeError):  # Python 3.12 starts no thread in an exit handler
+                    with suppress(RuntimeError):  # Python starts no thread while it shuts down
                         threading.Thread(target=watch, daemon=True).start()
                 self.update(peer)
             if state is LinkState.REFUSED:

@@ -7,7 +7,7 @@ worker that has read version N - 1.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar, final
+from typing import final
 
 import numpy as np
 
@@ -16,8 +16,6 @@ from dectool.backends.elastic._peers import Peer
 from dectool.backends.elastic._store import Keys
 from dectool.communicator import Message
 from dectool.errors import UnsupportedOperation
-
-_Value = TypeVar("_Value", bound=bytes | None)
 
 
 @final
@@ -83,7 +81,9 @@ class VersionedStore:
         self._latest[key] = version, value
         return version, value
 
-    def _change(self, key: str, change: Callable[[bytes | None], _Value]) -> _Value:
+    def _change[Value: bytes | None](
+        self, key: str, change: Callable[[bytes | None], Value]
+    ) -> Value:
         """Replace a value atomically; return the new one."""
         while True:
             version, old = self._read(key)

@@ -276,7 +276,7 @@ def _resolve_option(name: str, host: str | None) -> str | None:
     """Return the IPv4 address of an option's host, or ``None`` if the option is not set."""
     try:
         return resolve_interface(host) if host else None
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         raise ArgumentError(
             f"{name}={host!r} does not resolve; pass an IPv4 address, or a name that has one, "
             "without a port"

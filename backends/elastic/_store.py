@@ -291,7 +291,7 @@ def name_attempt(location: Location, rank: int, size: int, timeout: float) -> st
     try:
         store = _import_tcp_store()(host, port, timeout=timedelta(seconds=timeout))
         return meet_workers(store, rank, size)[0]  # the name, without the workers' nodes
-    except (RuntimeError, TimeoutError):
+    except RuntimeError, TimeoutError:
         raise BackendError(
             f"not all {size} workers of torchrun have called dectool.init() at {location} within "
             f"timeout={timeout:g} s; call it on every rank"

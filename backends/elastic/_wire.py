@@ -125,7 +125,7 @@ def decode(frames: Sequence[Frame]) -> Packet:
 
 
 def _check_depth(header: bytearray) -> bytearray:
-    """Return a header unless it is nested too deeply; Python 3.14 would parse megabytes of it.
+    """Return a header unless it is nested too deeply; Python would parse megabytes of it.
 
     The depth is the running count of opening minus closing brackets. A header of at most
     ``_DEEPEST`` bytes cannot exceed the limit.

@@ -142,7 +142,7 @@ def find_doubts(
 def _check_identity(operands: Operands, index: int) -> Iterator[NotVectorized]:
     """Yield the doubt about a test with ``is``, unless no operand can be a stand-in."""
     if operands.steps[index - 2].opname == "COPY" and callable(operands.steps[index - 1].argval):
-        return  # since Python 3.14, a call such as any(...) first tests for the built-in function
+        return  # a call such as any(...) first tests for the built-in function
     right, start = operands.read(index)
     left, _ = operands.read(start)
     if any(value is None or is_singleton(value) for value in (left, right)):

@@ -36,5 +36,5 @@ def draw_singly(name: str, generators: Sequence[Any], *parameters: Any) -> Any:
         return None
     owners = chain.from_iterable(map(repeat, generators, repeat(count)))
     columns = [array.ravel().tolist() for array in parameters]
-    drawn = [*map(getattr(np.random.Generator, name), owners, *columns)]
+    drawn = [*map(getattr(np.random.Generator, name), owners, *columns, strict=False)]
     return np.array(drawn).reshape(parameters[0].shape)

@@ -166,9 +166,7 @@ def _list_names(code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
     """
     steps = list_instructions(code)
     variables = frozenset(step.argval for step in steps if step.opname == "LOAD_GLOBAL")
-    attributes = frozenset(
-        step.argval for step in steps if step.opname in ("LOAD_ATTR", "LOAD_METHOD")
-    )
+    attributes = frozenset(step.argval for step in steps if step.opname == "LOAD_ATTR")
     escapes = any(name in _LOOPHOLES or name.startswith("_") for name in attributes)
     if any(assigned_in(code)) or escapes or _FORBIDDEN & list_operations(code):
         raise _ImpureError

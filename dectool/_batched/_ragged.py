@@ -26,7 +26,7 @@ class Lengths:
         self.each = each
         self.is_regular = len({*each}) == 1
         ends = [0, *accumulate(each)]
-        self.parts = [*map(slice, ends, ends[1:])]
+        self.parts = [*map(slice, ends, ends[1:], strict=False)]
         self.owners = np.arange(len(each)).repeat(each)
 
     @cached_property

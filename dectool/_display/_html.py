@@ -15,7 +15,7 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from html import escape
 from numbers import Real
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -24,7 +24,6 @@ from dectool._utils._text import format_size
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-_Shown = TypeVar("_Shown")
 
 _WHOLE, _HEAD, _TAIL = 8, 3, 3
 """Rows up to which a table is whole, and those that are left of a longer one at each end."""
@@ -37,11 +36,11 @@ _DPI = 96
 _LOOK = "display: flex; flex-wrap: wrap; align-items: flex-start; gap: 0.5em"
 
 
-def display(method: Callable[[_Shown], str]) -> Callable[[_Shown], str | None]:
+def display[Shown](method: Callable[[Shown], str]) -> Callable[[Shown], str | None]:
     """Return a ``_repr_html_`` that never raises; for ``None``, IPython shows the ``repr``."""
 
     @functools.wraps(method)
-    def shown(self: _Shown) -> str | None:
+    def shown(self: Shown) -> str | None:
         try:
             return method(self)
         except Exception:
@@ -85,7 +84,9 @@ def table_of(
     shown = range(count) if count <= whole else (*range(_HEAD), *range(count - _TAIL, count))
     values = [row(i) for i in shown]
     align = "".join(">" if isinstance(cell, Real) else "<" for cell in (values or [names])[0])
-    rows: list[Sequence[str]] = [[*map(format_entry, names, cells)] for cells in values]
+    rows: list[Sequence[str]] = [
+        [*map(format_entry, names, cells, strict=False)] for cells in values
+    ]
     if len(rows) < count:
         rows.insert(_HEAD, f"... {count - len(rows)} more ...")
     # The names of columns break, so that there is room for the picture.

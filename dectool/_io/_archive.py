@@ -67,7 +67,7 @@ def read_archive(
                 f"{version}; upgrade dectool"
             )
         yield head, arrays
-    except (FileNotFoundError, IsADirectoryError, PermissionError, DataError):
+    except FileNotFoundError, IsADirectoryError, PermissionError, DataError:
         raise
     # NumPy and zipfile raise many types of errors for other files.
     except Exception as error:

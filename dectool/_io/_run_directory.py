@@ -171,7 +171,7 @@ class RunDirectory:
         try:
             if content is None or content.pop("format") <= FORMAT:
                 return None if content is None else RunRecord(**content)
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             return None
         raise DataError(f"{self} was written by a later version of dectool; upgrade dectool")
 

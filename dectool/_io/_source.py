@@ -14,13 +14,13 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import PurePath
-from typing import IO, Any, TypeAlias, cast
+from typing import IO, Any, cast
 
 from dectool._io._paths import expand_home
 from dectool._utils._text import note_file_title
 from dectool.errors import ArgumentError, DataError
 
-FilePath: TypeAlias = str | os.PathLike[str]
+FilePath = str | os.PathLike[str]
 
 _HEAD = 1 << 16
 """Number of characters that are searched for NUL, the sign of binary data and of UTF-16."""
@@ -181,7 +181,7 @@ class Source:
     def _decode(self, content: Any) -> IO[str]:
         try:
             return io.TextIOWrapper(content, self.encoding)
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             raise ArgumentError(
                 f"encoding={self.encoding!r} is unknown; use a codec name such as 'cp1252'"
             ) from None

@@ -22,7 +22,7 @@ try:
     from scipy.sparse import _sparsetools
 
     _csr_matvecs = _sparsetools.csr_matvecs
-except (ImportError, AttributeError):  # a private function, which may disappear
+except ImportError, AttributeError:  # a private function, which may disappear
     _csr_matvecs = None
 
 _native: Callable[..., bool] | None

@@ -75,7 +75,7 @@ def describe_call(program: Callable[..., Any], args: Sequence[Any], seed: int) -
     texts = _describe_settings({"arguments": (program, *args), "seed": seed})
     try:
         source = inspect.getsource(function if inspect.isroutine(function) else type(function))
-    except (OSError, TypeError):
+    except OSError, TypeError:
         source = ""
     sent_code = {f"{label}()": hash_text(source.encode())}
     sent_code |= hash_used(program, args)

@@ -420,7 +420,7 @@ def _solve(
     try:
         with record_warnings() as warned, collect_sources(sources), use_study_seeds([run.seed]):
             history = solve(copy.copy(algorithm), problem, progress=False, **options)
-    except (DeviceError, UnreadableError):  # facts of the machine must not be stored
+    except DeviceError, UnreadableError:  # facts of the machine must not be stored
         raise
     except DectoolError as error:
         sources.inputs.add(find_inputs(problem))  # a shard may be the cause

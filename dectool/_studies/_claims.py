@@ -239,7 +239,7 @@ def _is_further_task(outcome: Outcome) -> bool:
 
 def run_share(
     share: Mapping[int, tuple[Trial, Slot | None]], is_first_pass: bool
-) -> Generator[tuple[int, Outcome], None, None]:
+) -> Generator[tuple[int, Outcome]]:
     """Run trials of one group, and store each at once, so that an interrupt does not lose it."""
     group = next(iter(share.values()))[0].group
     assert group is not None

@@ -176,7 +176,7 @@ class JointRun:
         """Return the one algorithm that stands for all members in a step."""
         before = self._current
         self._current = [algorithm.at(k) for algorithm in self._algorithms.values()]
-        if not before or any(map(operator.is_not, before, self._current)):
+        if not before or any(map(operator.is_not, before, self._current, strict=False)):
             self._merged = merge(self._current, self._variants)
         return self._merged
 

@@ -267,7 +267,7 @@ FSDP = Patch(
     "`--strategy`",
 )
 FSDP_DIVIDE_FACTOR = Patch(
-    ("torch.distributed.fsdp.FSDPModule.set_*_divide_factor",),
+    ("torch.distributed.fsdp.FSDPModule.set_gradient_divide_factor",),
     "Converts the script's factor for all ranks to one for the ranks of a worker.",
     "`--strategy`",
 )

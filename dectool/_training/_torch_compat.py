@@ -434,8 +434,8 @@ DispatchMode = _python_dispatch.TorchDispatchMode
 without_dispatch_modes: Callable[[], Any] = _python_dispatch._disable_current_modes
 """Returns a block whose operators no such mode sees."""
 
-GROUPED_MM = getattr(torch.ops.aten, "_grouped_mm", None)
-"""The operator of a mixture of experts, from PyTorch 2.8 on."""
+GROUPED_MM = torch.ops.aten._grouped_mm
+"""The operator of a mixture of experts."""
 
 FUSED_ATTENTION: Any = torch.ops.aten._scaled_dot_product_efficient_attention.default
 """An attention operator whose meta kernel accepts any numbers of heads and any widths."""

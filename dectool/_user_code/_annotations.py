@@ -1,9 +1,9 @@
-"""Reads users' annotations, which since Python 3.14 may name what is undefined at run time."""
+"""Reads users' annotations, which may name what is undefined at run time."""
 
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FunctionType
@@ -20,24 +20,15 @@ def is_annotate_function(value: Any) -> bool:
 
 def read_signature(function: Callable[..., Any], **options: Any) -> inspect.Signature:
     """Return ``inspect.signature``, with forward references for names that are undefined."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        options["annotation_format"] = Format.FORWARDREF
-    return inspect.signature(function, **options)
+    return inspect.signature(function, annotation_format=Format.FORWARDREF, **options)
 
 
 def read_annotations(owner: Any) -> dict[str, Any]:
     """Return the annotations of a class or function; as strings if they cannot be evaluated."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations
-
-        try:
-            return get_annotations(owner)
-        except Exception:  # an annotation can be any expression
-            return get_annotations(owner, format=Format.STRING)
-    else:
-        return inspect.get_annotations(owner)
+    try:
+        return get_annotations(owner)
+    except Exception:  # an annotation can be any expression
+        return get_annotations(owner, format=Format.STRING)
 
 
 @contextmanager

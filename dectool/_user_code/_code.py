@@ -23,7 +23,7 @@ _HARMLESS = frozenset({
 """Functions that never change their arguments."""
 
 _LOADS = ("LOAD_FAST", "LOAD_GLOBAL", "LOAD_DEREF", "LOAD_CONST", "LOAD_SMALL_INT")
-_EXPRESSIONS = ("LOAD_", "BINARY_", "UNARY_", "BUILD_", "FORMAT_", "PUSH_NULL", "PRECALL", "CALL")
+_EXPRESSIONS = ("LOAD_", "BINARY_", "UNARY_", "BUILD_", "FORMAT_", "PUSH_NULL", "CALL")
 """Prefixes of the instructions that only push values, and of those that can compute a key."""
 
 
@@ -68,7 +68,7 @@ def is_only_indexed(code: CodeType, name: str) -> bool:
         return False
     instructions = [*dis.get_instructions(code)]
     for index, instruction in enumerate(instructions):
-        # Since Python 3.13, one instruction can have two variables.
+        # One instruction can have two variables.
         names = instruction.argval if type(instruction.argval) is tuple else (instruction.argval,)
         if instruction.opname in ("LOAD_CONST", "LOAD_CLOSURE", "MAKE_CELL") or name not in names:
             continue
@@ -80,7 +80,7 @@ def is_only_indexed(code: CodeType, name: str) -> bool:
         before = instructions[index - 1]
         after = instructions[index + 1 :]
         is_length = (before.opname, before.argval) == ("LOAD_GLOBAL", "len") and len(names) == 1
-        if is_length and after[0].opname in ("PRECALL", "CALL") and after[0].arg == 1:
+        if is_length and after[0].opname == "CALL" and after[0].arg == 1:
             continue
         if not _is_subscript(after, len(names) - 1 - names.index(name)):
             return False
@@ -90,7 +90,7 @@ def is_only_indexed(code: CodeType, name: str) -> bool:
 def _is_subscript(instructions: Sequence[dis.Instruction], depth: int) -> bool:
     """Return whether instructions read an item of the value that lies below ``depth`` others."""
     for instruction in instructions:
-        if depth == 1 and (instruction.opname == "BINARY_SUBSCR" or instruction.argrepr == "[]"):
+        if depth == 1 and instruction.argrepr == "[]":
             return True
         if not instruction.opname.startswith(_EXPRESSIONS if depth else _LOADS):
             return False

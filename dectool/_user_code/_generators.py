@@ -176,9 +176,7 @@ def _draws_seeds(value: Any) -> bool:
 
 def _omits_seed(code: CodeType) -> bool:
     """Return whether code creates a generator without arguments, which seeds it from entropy."""
-    steps = (
-        step for step in list_instructions(code) if step.opname not in ("PRECALL", "PUSH_NULL")
-    )
+    steps = (step for step in list_instructions(code) if step.opname != "PUSH_NULL")
     called = (name for name, call in pairwise(steps) if call.opname == "CALL" and call.arg == 0)
     return any(name.argval in _CREATING for name in called)
 

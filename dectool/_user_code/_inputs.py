@@ -306,7 +306,7 @@ def _has_same_items(before: Contents, now: Contents | None) -> bool:
     if now is None or [*before] != [*now]:
         return False
     pairs = before.values(), now.values()
-    return all(map(operator.is_, *pairs)) or all(map(is_equal, *pairs))
+    return all(map(operator.is_, *pairs, strict=True)) or all(map(is_equal, *pairs, strict=True))
 
 
 def _is_name(key: Any) -> bool:
@@ -480,5 +480,5 @@ def is_equal(old: Any, new: Any) -> bool:
         is_same = _describe_code(old) == _describe_code(new)
         return is_same and is_equal(old.co_consts, new.co_consts)
     if kind is tuple:
-        return len(old) == len(new) and all(map(is_equal, old, new))
+        return len(old) == len(new) and all(map(is_equal, old, new, strict=True))
     return issubclass(kind, _VALUES) and bool(old == new)

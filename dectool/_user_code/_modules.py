@@ -368,7 +368,7 @@ def _read_source(name: str) -> _ParsedSource | None:
     try:
         status = os.stat(name)
         return _parse(name, status.st_mtime_ns, status.st_size)
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return None
 
 

@@ -102,7 +102,7 @@ class Operands:
 def _list_steps(code: CodeType) -> list[dis.Instruction]:
     steps = []
     for step in dis.get_instructions(code):
-        if "_FAST" in step.opname and type(step.argval) is tuple:  # two in one, since Python 3.13
+        if "_FAST" in step.opname and type(step.argval) is tuple:  # two in one
             kinds = [word for word in step.opname.split("_") if word in ("LOAD", "STORE")]
             for kind, name in zip(kinds, step.argval, strict=True):
                 steps.append(step._replace(opname=f"{kind}_FAST", argval=name))

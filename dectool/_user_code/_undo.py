@@ -101,7 +101,9 @@ def restore_items(value: Any, before: Any) -> None:
     """Give a container the items of its shallow copy again."""
     pair = (value.values(), before.values()) if isinstance(value, dict) else (value, before)
     # A copy of a set may have another order.
-    differ = [value != before] if isinstance(value, set) else map(operator.is_not, *pair)
+    differ = (
+        [value != before] if isinstance(value, set) else map(operator.is_not, *pair, strict=False)
+    )
     if len(value) != len(before) or any(differ):
         value.clear()
         (value.extend if isinstance(value, list | deque) else value.update)(before)

@@ -29,7 +29,7 @@ _REFLECTIVE = frozenset({
 })  # fmt: skip
 """With these, code can read a variable without naming it."""
 _VARIABLES = ("LOAD_FAST", "LOAD_GLOBAL", "LOAD_NAME", "DEREF", "LOAD_FROM_DICT")
-_ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "IMPORT_FROM")
+_ATTRIBUTES = ("LOAD_ATTR", "LOAD_SUPER_ATTR", "IMPORT_FROM")
 
 
 class _Use(NamedTuple):
@@ -205,7 +205,7 @@ def _list_uses(code: CodeType) -> list[_Use]:
             is_increment = _get_start(steps[end]) in increments
             uses.append(_Use(name, False, _read_field(steps, end + 1), is_increment, start))
         elif "LOAD" in step.opname and any(kind in step.opname for kind in _VARIABLES):
-            # Since Python 3.13, one instruction can have two variables.
+            # One instruction can have two variables.
             *others, name = step.argval if type(step.argval) is tuple else [step.argval]
             uses += [_Use(other, True, _WHOLE, False, start) for other in others]
             is_increment = start in increments and not others
@@ -228,6 +228,6 @@ def _read_field(steps: list[dis.Instruction], index: int) -> str:
     if step.opname == "LOAD_CONST" and type(step.argval) is str:
         # An augmented assignment first copies the container and the key.
         following = next(other for other in steps[index + 1 :] if other.opname != "COPY")
-        if following.opname == "BINARY_SUBSCR" or following.argrepr == "[]":
+        if following.argrepr == "[]":
             return step.argval
     return _WHOLE

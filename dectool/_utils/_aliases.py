@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from dectool.errors import ArgumentTypeError
 
-_Class = TypeVar("_Class", bound=type)
 
-
-def aliases(**fields: str) -> Callable[[_Class], _Class]:
+def aliases[Class: type](**fields: str) -> Callable[[Class], Class]:
     """Return a class decorator that accepts each ``alias="field"`` as argument and attribute."""
 
     def decorate(cls: Any) -> Any:

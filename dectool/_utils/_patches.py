@@ -134,11 +134,6 @@ LOAD_PLANNER = Patch(
 
 # -- other parts of dectool --------------------------------------------------------------------
 
-SAVED_TENSOR_HOOKS = Patch(
-    tuple(f"torch._C._autograd._{name}_saved_tensors_default_hooks" for name in ("push", "pop")),
-    "Mirrors the stack of saved-tensor hooks, so that each simulated rank can have its own.",
-    "`dectool.optim` or a simulation, with PyTorch before 2.8, which cannot read that stack",
-)
 GLOBAL_GENERATORS = Patch(
     (
         *(f"random.{name}" for name in ("getrandbits", "getstate", "random", "seed", "setstate")),

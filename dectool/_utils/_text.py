@@ -138,7 +138,7 @@ def format_table(
     longest = [max(len(row[k]) for row in rows if len(row) == count) for k in range(count)]
     widths = [max(pair) for pair in zip_longest(longest, widths, fillvalue=0)]
     specs = [f"{side}{width or ''}" for side, width in zip_longest(align, widths, fillvalue="<")]
-    return ["  ".join(map(format, row, specs)).rstrip() for row in rows]
+    return ["  ".join(map(format, row, specs, strict=False)).rstrip() for row in rows]
 
 
 def describe_gap(gap: float) -> str:

@@ -7,7 +7,6 @@ This module imports PyTorch: import it lazily from modules that work without.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -15,8 +14,6 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.modules.batchnorm import _NormBase
 from torch.utils import _device, _python_dispatch
-
-from dectool._utils import _patches
 
 COMPILER = "torch._dynamo"
 """The module that the first optimizer imports."""
@@ -53,7 +50,7 @@ def new_group(store: Any, rank: int, size: int, device: torch.device, timeout: A
 
 
 def abort_group(group: Any, device: torch.device) -> None:
-    """Abort a group on NCCL; in PyTorch 2.6, only its backend has that method."""
+    """Abort the backend of a group on NCCL."""
     group._get_backend(device).abort()
 
 
@@ -224,43 +221,22 @@ class ModeStack(NamedTuple):
         return previous[::-1]
 
 
-class _HookMirror(threading.local):
-    """Copy of the stack of saved-tensor hooks, which cannot be read before PyTorch 2.8."""
-
-    def __init__(self) -> None:
-        self.pairs: list[tuple[Any, Any]] = []
+def _get_saved_tensor_hooks() -> Any:
+    """Return the innermost pair of (pack, unpack) hooks, or ``None``."""
+    return _autograd._top_saved_tensors_default_hooks(True)
 
 
-def _saved_tensor_hooks(autograd: Any) -> ModeStack:
-    """Return the stack of (pack, unpack) hooks; mirror it if ``autograd`` has no getter."""
-    push = autograd._push_saved_tensors_default_hooks
-    pop = autograd._pop_saved_tensors_default_hooks
-    if top := getattr(autograd, "_top_saved_tensors_default_hooks", None):
-
-        def take() -> Any:
-            pair = top(True)
-            pop()
-            return pair
-
-        return ModeStack(lambda: top(True), take, lambda pair: push(*pair))
-
-    mirror = _HookMirror()
-
-    def mirrored_push(pack: Any, unpack: Any) -> None:
-        push(pack, unpack)
-        mirror.pairs.append((pack, unpack))
-
-    def mirrored_pop() -> Any:
-        pop()
-        # The mirror lacks hooks that were pushed before this module was imported.
-        return mirror.pairs.pop() if mirror.pairs else None
-
-    _patches.SAVED_TENSOR_HOOKS.set(autograd, "_push_saved_tensors_default_hooks", mirrored_push)
-    _patches.SAVED_TENSOR_HOOKS.set(autograd, "_pop_saved_tensors_default_hooks", mirrored_pop)
-    return ModeStack(lambda: len(mirror.pairs), mirrored_pop, lambda pair: mirrored_push(*pair))
+def _pop_saved_tensor_hooks() -> Any:
+    pair = _get_saved_tensor_hooks()
+    _autograd._pop_saved_tensors_default_hooks()
+    return pair
 
 
-SAVED_TENSOR_HOOKS = _saved_tensor_hooks(_autograd)
+SAVED_TENSOR_HOOKS = ModeStack(
+    _get_saved_tensor_hooks,
+    _pop_saved_tensor_hooks,
+    lambda pair: _autograd._push_saved_tensors_default_hooks(*pair),
+)
 DISPATCH_MODES = ModeStack(
     torch._C._len_torch_dispatch_stack, _python_dispatch._pop_mode, _python_dispatch._push_mode
 )

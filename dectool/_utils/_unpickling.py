@@ -17,7 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, Literal
 from dectool._utils._optional import require
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 Channel = Literal["this process", "parent or child", "communicator", "script store", "executor"]
 """Why only the user's own processes can have written the data.

@@ -99,7 +99,7 @@ class Groups:
     def load(self, states: Sequence[Any]) -> GroupedState:
         """Return the plain states of all ranks as one."""
         rows = self._every[:, None]
-        return GroupedState([*map(self._store_state, states, rows)], self._every)
+        return GroupedState([*map(self._store_state, states, rows, strict=True)], self._every)
 
     def run(self, algorithm: Any, name: str, value: Any) -> GroupedState:
         """Return the state after a method, given a state or the batched starting points."""

@@ -71,9 +71,13 @@ class Contents:
     def have_changed(self) -> bool:
         """Return whether the objects have other contents now."""
         items = self._list_items() if self._containers else []
-        if len(items) != len(self._items) or any(map(operator.is_not, items, self._items)):
+        if len(items) != len(self._items) or any(
+            map(operator.is_not, items, self._items, strict=True)
+        ):
             return True
-        return any(map(operator.ne, map(np.ndarray.tobytes, self._arrays), self._entries))
+        return any(
+            map(operator.ne, map(np.ndarray.tobytes, self._arrays), self._entries, strict=False)
+        )
 
     def read_again(self) -> Contents:
         """Return the contents that the objects have now."""

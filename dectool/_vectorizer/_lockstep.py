@@ -178,8 +178,8 @@ class Lockstep:
 
     def _resume_all(self, answers: Sequence[Any]) -> list[Call]:
         if self._generators is None and self._process.torch is None:
-            return [*map(greenlet.greenlet.switch, self._lines, answers)]
-        return [*map(self._resume, range(len(answers)), answers)]
+            return [*map(greenlet.greenlet.switch, self._lines, answers, strict=True)]
+        return [*map(self._resume, range(len(answers)), answers, strict=True)]
 
     def _resume(self, rank: int, answer: Any) -> Call:
         if self._generators is not None:

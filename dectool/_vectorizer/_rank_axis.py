@@ -51,7 +51,7 @@ def _may_lack_rank_axis(error: Exception, algorithm: Algorithm) -> bool:
 
 
 def _is_in_inlined_comprehension(code: CodeType, line: int) -> bool:
-    """Return whether a line has a loop whose variable an error erases, as from Python 3.12 on."""
+    """Return whether a line has a loop whose variable an error erases."""
     steps = dis.get_instructions(code)
     spans = [step.positions for step in steps if step.opname == "LOAD_FAST_AND_CLEAR"]
     return any(span and (span.lineno or 0) <= line <= (span.end_lineno or 0) for span in spans)

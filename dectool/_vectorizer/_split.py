@@ -41,7 +41,9 @@ def split_state(
         blocks = [(block.view(), block.rows.tolist()) for block in state.blocks]
     elif (plain := getattr(type(state), "list_states", None)) is not None:
         each = plain(state)
-        return RankStates.find(each, [*map(find_layout, each, map(streams, range(size)))]), each
+        return RankStates.find(
+            each, [*map(find_layout, each, map(streams, range(size)), strict=True)]
+        ), each
     else:
         blocks = [(dict(state), [*range(size)])]
     states: dict[int, Any] = {}

@@ -47,7 +47,7 @@ class _SweptRows:
         if all(issubclass(type(value), np.generic) for value in others):
             count = len(self._values)
             columns = [a._rows._values if _is_swept(a) else [a] * count for a in args]
-            return _batch([*map(function, *columns)], self._variants)
+            return _batch([*map(function, *columns, strict=True)], self._variants)
         array = others[0]._rows if type(others[0]) is Batched else others[0]
         array = array.flat if type(array) is Ragged else array
         is_float = type(array) is np.ndarray and array.dtype.kind == "f"

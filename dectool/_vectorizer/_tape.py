@@ -284,7 +284,7 @@ def _convert_like(sent: Any, answer: Any) -> Any:
     The form on the tape is that of the batched call, and would repeat its faults.
     """
     if (parts := _parts(sent)) is not None and (own := _parts(answer)) is not None:
-        return _like(sent, [*map(_convert_like, parts[1], own[1])])
+        return _like(sent, [*map(_convert_like, parts[1], own[1], strict=False)])
     if not is_array(sent):
         return answer
     if type(sent) is type(answer) is np.ndarray:

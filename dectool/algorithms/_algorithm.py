@@ -12,11 +12,10 @@ import dataclasses
 import dis
 import inspect
 import re
-import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from numbers import Real
-from typing import Any, ClassVar, Literal, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Literal, Protocol, Self
 
 import numpy as np
 
@@ -31,8 +30,6 @@ from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.topology import Schedule, Topology
 from dectool.topology.io._argument import convert_topology
-
-_S = TypeVar("_S", bound="State")
 
 _SCHEDULED_ZERO = float("0")
 """A schedule's step size of 0, which ``__post_init__`` tells from a constant 0 by identity.
@@ -176,7 +173,7 @@ class State(Mapping[str, Any]):
         return _state(merged, type(self))
 
 
-def _state(values: dict[str, Any], kind: type[_S] = State) -> _S:  # type: ignore[assignment]
+def _state[S: State](values: dict[str, Any], kind: type[S] = State) -> S:  # type: ignore[assignment]
     state = object.__new__(kind)
     object.__setattr__(state, "_values", values)
     return state
@@ -458,13 +455,11 @@ def _find_called(kind: type) -> frozenset[str]:
     """Return the names that the methods of a user's class call as attributes, as in self.f(x)."""
     methods = (one for base in kind.__mro__ if not is_builtin(base) for one in vars(base).values())
     codes = [one.__code__ for one in methods if inspect.isfunction(one)]
-    flagged = sys.version_info >= (3, 12)  # where the lowest bit of LOAD_ATTR marks a call
     return frozenset(
         one.argval
         for code in codes
         for one in dis.get_instructions(code)
-        if one.opname == "LOAD_METHOD"
-        or (flagged and one.opname == "LOAD_ATTR" and (one.arg or 0) & 1)
+        if one.opname == "LOAD_ATTR" and (one.arg or 0) & 1  # the lowest bit marks a call
     )
 
 
@@ -475,7 +470,7 @@ def _is_schedule(annotation: Any, function: Callable[..., Any]) -> bool:
     try:
         signature = read_signature(function)
         (name,) = signature.bind(0).arguments
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     counts = re.fullmatch(r"[ijkt_]|step\w*|it(er\w*)?|epoch|round", name)
     return bool(counts) or signature.parameters[name].annotation in (int, "int")

@@ -127,7 +127,7 @@ def _list_inexact(values: list[Any], path: Path) -> Iterator[tuple[Path, list[An
     ):
         whole = gather(values)
         returned = whole if isinstance(whole, (np.ndarray, ByRank)) else [whole] * len(values)
-        if not all(map(_is_same, returned, values)):
+        if not all(map(_is_same, returned, values, strict=False)):
             yield path, [*map(snapshot, values)]
     elif (parts := _parts(first)) is not None and len({*map(type, values)}) == 1:
         keys, items = zip(*map(_parts, values), strict=True)
@@ -277,7 +277,9 @@ def _are_equal(first: Any, second: Any) -> bool:
         return first.shape == second.shape and first.tobytes() == second.tobytes()
     parts = _parts(first), _parts(second)
     if parts[0] is not None and parts[1] is not None:
-        return parts[0][0] == parts[1][0] and all(map(_are_equal, parts[0][1], parts[1][1]))
+        return parts[0][0] == parts[1][0] and all(
+            map(_are_equal, parts[0][1], parts[1][1], strict=False)
+        )
     if isinstance(first, _SCALARS):
         return _is_same(first, second)
     return type(first) is type(second)

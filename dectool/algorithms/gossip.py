@@ -96,7 +96,7 @@ class ChebyshevGossip(Algorithm):
             return
         try:
             low, high = map(float, self.interval)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ArgumentTypeError(
                 f"ChebyshevGossip: interval is {self.interval!r}; expected 'symmetric', 'tight' "
                 "or a pair (lowest, highest)"

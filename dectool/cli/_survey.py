@@ -106,7 +106,7 @@ def _check_once(script: Options, settings: Mapping[str, Any], file: Path) -> dic
 
     try:
         result: dict[str, Any] = json.loads(file.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         result = dataclasses.asdict(check_script(script, settings["topology"].size, settings))
         write_text(file, json.dumps(result))
     return result

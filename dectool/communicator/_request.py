@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, final
+from typing import TYPE_CHECKING, Any, Protocol, Self, final
 
 from dectool._utils._types import T
 from dectool.communicator import _stop
@@ -53,7 +53,7 @@ class LazyRequest(BaseRequest):
 
 
 @final
-class Request(BaseRequest, Generic[T]):
+class Request[T](BaseRequest):
     """Handle of a non-blocking operation, like an MPI request.
 
     Returned by every operation whose name starts with ``i``. The result can be read any number of

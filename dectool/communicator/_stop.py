@@ -267,7 +267,7 @@ def running_program() -> Iterator[None]:
     try:
         yield
         check_unwinding()  # the program has caught it
-    except (DeadlockError, MessageLostError):
+    except DeadlockError, MessageLostError:
         abandon_wait()  # these follow from another rank's stop
         raise
     finally:

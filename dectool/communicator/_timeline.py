@@ -12,7 +12,7 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
@@ -62,7 +62,7 @@ class Deferred:
         return self.timeline.apply(_MULTIPLY, other, self)
 
 
-Number: TypeAlias = float | Deferred
+Number = float | Deferred
 
 
 def maximum(left: Number, right: Number) -> Number:

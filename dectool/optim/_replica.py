@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Self, TypeVar, final
+from typing import Any, Self, final
 
 import numpy as np
 import torch
@@ -42,8 +42,6 @@ from dectool.optim.flops import _ready_at
 from dectool.topology import Schedule, Topology
 
 _strategy_windows: weakref.WeakSet[Window] = weakref.WeakSet()
-
-_S = TypeVar("_S", bound=State)
 
 
 @final
@@ -275,7 +273,7 @@ class Replica:
         self.spans = _spans.split_evenly(self.x, auto_bytes)
         self.pipeline.lay_out()
 
-    def start(self, init: Callable[[Replica], _S]) -> _S:
+    def start[S: State](self, init: Callable[[Replica], S]) -> S:
         """Close the strategy's one-sided windows, call its ``init``, and return the new state.
 
         The windows that ``init`` opens are recorded in :attr:`windows`. Those of other optimizers

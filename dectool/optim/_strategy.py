@@ -18,14 +18,13 @@ from typing import (
     Literal,
     NamedTuple,
     Self,
-    TypeAlias,
+    TypeVar,
     cast,
     final,
     get_args,
 )
 
 import torch
-from typing_extensions import TypeVar
 
 from dectool._utils._checks import check_int
 from dectool.algorithms import Needs, State
@@ -52,8 +51,8 @@ else:
         __class_getitem__ = classmethod(GenericAlias)
 
 
-Kind: TypeAlias = Literal["anchor", "shared", "local", "statistic", "counter"]
-Kinds: TypeAlias = Mapping[str, Kind] | None
+Kind = Literal["anchor", "shared", "local", "statistic", "counter"]
+Kinds = Mapping[str, Kind] | None
 
 S = TypeVar("S", bound=State, default=Any)
 """A subclass of ``State`` whose annotations give the types of a strategy's fields."""
@@ -462,7 +461,7 @@ def _extend(r: Replica, old: Any, new: Any) -> Any:
     previous = r.parameters.previous
     if type(old) is type(new) is list and (len(old), len(new)) == (len(previous), len(r.trained)):
         # For each parameter its old item, with the new item as the default.
-        return list(map(dict(zip(previous, old, strict=True)).get, r.trained, new))
+        return list(map(dict(zip(previous, old, strict=True)).get, r.trained, new, strict=True))
     if not isinstance(old, Buckets) or [*map(len, old.views)] != [p.numel() for p in previous]:
         return new
     new = r.zeros() if new is None else new.copy()  # init may use one array for several fields

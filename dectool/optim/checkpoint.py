@@ -174,7 +174,7 @@ def _describe_divergence(
         saved = _storage.flatten(_read(group, directory, optimizer, {}))
     except UnreadableError:
         raise
-    except (DataError, UnsupportedOperation):
+    except DataError, UnsupportedOperation:
         return None  # it has nothing from which this run could resume
     texts = group.run(lambda: _non_finite.describe_first_new(non_finite, saved))
     return next((f"rank {rank} has {text}" for rank, text in texts.items() if text), None)

@@ -104,7 +104,7 @@ def count_flops(model: torch.nn.Module, *inputs: Any, **keyword_inputs: Any) -> 
         """Count on the uncompiled model ``plain``, with ``tensors`` for its weights."""
         flops_at_gradient: dict[str, float] = {}
         # PyTorch does not count its fused attention kernel for CPUs.
-        extra_formulas = {GROUPED_MM: count_grouped_products} if GROUPED_MM else {}
+        extra_formulas = {GROUPED_MM: count_grouped_products}
         counter = FlopCounterMode(display=False, custom_mapping=extra_formulas)
         with counter, sdpa_kernel(SDPBackend.MATH):
             total = counter.get_total_flops
@@ -241,7 +241,7 @@ def _with_substitutes(
     with torch.enable_grad(), _rng.preserve():
         try:
             return attempt(lambda x: torch.empty_like(x, device="meta"))
-        except (RuntimeError, TypeError):
+        except RuntimeError, TypeError:
             # A model on the meta device has no real weights to fall back on.
             if any(parameter.is_meta for parameter in model.parameters()):
                 raise

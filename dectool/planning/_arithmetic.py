@@ -47,7 +47,7 @@ def accepted_optimizer(parameters: Sequence[Any], strategy: Any, factory: Factor
     for make in (factory, functools.partial(torch.optim.SGD, lr=0.1)):
         try:
             check(optimizer := make(parameters))
-        except (ArgumentError, ArgumentTypeError, ValueError):
+        except ArgumentError, ArgumentTypeError, ValueError:
             continue
         return optimizer
     return torch.optim.AdamW(parameters)

@@ -141,7 +141,7 @@ class _MirrorOperations(SimOperations):
 
     def wait(self, pending: Sequence[Pending]) -> list[Any]:
         contents, expected = super().wait(pending), self.engine.expected
-        return list(map(expected.pop, pending, contents)) if expected else contents
+        return list(map(expected.pop, pending, contents, strict=True)) if expected else contents
 
 
 def run_timed(

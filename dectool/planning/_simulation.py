@@ -190,7 +190,7 @@ class Scenario:
         mirrored = self._is_symmetric(candidate)
         try:
             ranks, links = self._run(steady, traffic, costs, mirrored, tell)
-        except (DeadlockError, ContractError):
+        except DeadlockError, ContractError:
             if not mirrored:
                 raise
             ranks, links = self._run(steady, traffic, costs, False, tell)

@@ -8,7 +8,7 @@ compute only on that form, item by item, so both conventions give bitwise identi
 from __future__ import annotations
 
 import math
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -17,7 +17,7 @@ from dectool._device_arrays._placement import as_array, is_device_array
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, check_real_dtype
 
-Rank: TypeAlias = int | IndexArray
+Rank = int | IndexArray
 
 _HALF = np.dtype(np.float16)
 _SINGLE = np.dtype(np.float32)

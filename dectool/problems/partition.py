@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, TypeAlias, final
+from typing import Any, final
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -20,7 +20,7 @@ from dectool.problems.data._labels import flatten_column
 
 __all__ = ["ByClass", "Contiguous", "Dirichlet", "Partitioner", "Shuffled"]
 
-Parts: TypeAlias = list[NDArray[np.intp]]
+Parts = list[NDArray[np.intp]]
 
 _MOST_DRAWS = 5_000
 _MOST_SHARES = 5_000_000

@@ -22,7 +22,7 @@ def as_floats(name: str, value: Any) -> Floats:
     """Convert an argument to a float64 array."""
     try:
         return np.asarray(value, np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ArgumentTypeError(f"{name} must be numbers, got {value!r}") from None
 
 

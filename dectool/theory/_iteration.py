@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 import numpy as np
 import scipy.linalg
@@ -45,7 +45,6 @@ from dectool.topology.spectra._certainty import (
 )
 from dectool.topology.spectra._conserved import CONSERVED, count_near_zero, nonconserved_basis
 
-_Result = TypeVar("_Result")
 _Complex = np.ndarray[Any, np.dtype[np.complex128]]
 
 _EDGE = 1e-6
@@ -262,7 +261,7 @@ class _LargeIteration(Iteration):
 ComputeSpectrum = Callable[[Iteration], Spectrum]
 
 
-def search_rates(search: Callable[[ComputeSpectrum], _Result], what: str) -> _Result:
+def search_rates[Result](search: Callable[[ComputeSpectrum], Result], what: str) -> Result:
     """Run a search, given a function for its trials; refuse it if an instability is uncertain.
 
     ``what`` formats the result for that error.

@@ -329,7 +329,7 @@ def _choose_rates(
     """Return the predicted rates, or those of the problem's class if only a proof gives any."""
     try:
         iteration(algorithm, problem, topology)
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         with suppress(Refusal, ValueError):
             setting = define_class(topology, None, None, None, problem)
             system = next(list_analyses(algorithm, setting, quick=True)).system

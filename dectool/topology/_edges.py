@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,9 +16,9 @@ from dectool.errors import ArgumentError
 if TYPE_CHECKING:
     import networkx as nx
 
-Ints: TypeAlias = NDArray[np.int64]
-Floats: TypeAlias = NDArray[np.float64]
-Matrix: TypeAlias = "sparse.csr_array[np.float64, tuple[int, int]]"
+Ints = NDArray[np.int64]
+Floats = NDArray[np.float64]
+type Matrix = sparse.csr_array[np.float64, tuple[int, int]]
 
 
 @dataclass(frozen=True)

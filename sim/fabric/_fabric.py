@@ -8,7 +8,7 @@ import os
 import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar, final
+from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
 LinkLike = Link | str | float
 GPULike = GPU | str
-_Network = TypeVar("_Network")
 
 _WITH_GRAPH = (
     "ranks_per_node",
@@ -444,7 +443,7 @@ class Fabric(NetworkModel):
         )
 
 
-def fit_network(network: _Network, size: int) -> _Network | Fabric:
+def fit_network[Network](network: Network, size: int) -> Network | Fabric:
     """Return a network model, or ``None``, as a run of this number of ranks uses it."""
     return network._fit(size) if isinstance(network, Fabric) else network
 

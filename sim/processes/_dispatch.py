@@ -166,7 +166,7 @@ class SimulatorPeer(Endpoint):
         """Put the next message into its inbox; return whether the process is still running."""
         try:
             file = io.BytesIO(self.connection.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.is_running = False
             self.is_closed = True
         else:

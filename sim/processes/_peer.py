@@ -175,7 +175,7 @@ class Endpoint(abc.ABC):
     def _answer(self, conversation: int, function: Callable[..., Any], args: Any) -> None:
         try:
             self._send(conversation, "return", function(*args))
-        except (ConnectionClosed, greenlet.GreenletExit):
+        except ConnectionClosed, greenlet.GreenletExit:
             raise
         except BaseException as error:
             self._send(conversation, "raise", self._portable(error))
@@ -401,7 +401,7 @@ class RankPeer(Endpoint):
     def _receive(self) -> _Turn:
         try:
             file = io.BytesIO(self.connection.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise ConnectionClosed from None
         turn = _Turn(*self._open(file).load())
         state, stamps, released = create_unpickler(file, "parent or child").load()

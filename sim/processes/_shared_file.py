@@ -115,7 +115,7 @@ class SharedFile:
         try:
             flags = fcntl.LOCK_EX if blocking else fcntl.LOCK_EX | fcntl.LOCK_NB
             fcntl.lockf(self._descriptor, flags, 1, offset)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             is_locked = False
         else:
             is_locked = True

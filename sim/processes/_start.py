@@ -139,7 +139,7 @@ def _simulate(
         proxy = _RankProxy(processes, unused, settings.size, available, supervisor)
         try:
             outcome = run_sim(proxy, (), settings)
-        except (DeadlockError, MessageLostError):
+        except DeadlockError, MessageLostError:
             if not proxy.has_stopped:
                 raise
         for process in processes:

@@ -169,7 +169,7 @@ class LossyRows:
     def _draw_ahead(self, edges: MessageEdges, due: Any, numbers: Any) -> NDArray[np.bool_]:
         """Return which messages from ``numbers`` on the due edges lose, shape (_AHEAD, due)."""
         ends = edges.sources[due].tolist(), edges.targets[due].tolist()
-        losses = map(self._faults.get_losses, *ends)
+        losses = map(self._faults.get_losses, *ends, strict=True)
         draws = np.array([(edge, *one) for edge, each in enumerate(losses) for one in each], _DRAW)
         ahead = (numbers[draws["edge"]] + np.arange(_AHEAD)[:, None]).astype(np.uint64)
         turns, struck = draw_loss(draws["stream"], draws["probability"], ahead).nonzero()

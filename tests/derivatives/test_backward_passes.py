@@ -185,7 +185,7 @@ def test_second_derivatives_keep_one_order_if_the_losses_differ():
         return torch.autograd.grad(g.square().sum(), x)[0]
 
     X = torch.arange(1.0, 5.0).double()[:, None].repeat(1, 3).requires_grad_()
-    loss = sum(map(find_loss, range(4), W @ X**2, W @ X**3))
+    loss = sum(map(find_loss, range(4), W @ X**2, W @ X**3, strict=True))
     (G,) = torch.autograd.grad(loss, X, create_graph=True)
     (expected,) = torch.autograd.grad(G.square().sum(), X)
     np.testing.assert_allclose(torch.stack(run_inside(program)), expected)

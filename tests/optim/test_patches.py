@@ -45,7 +45,7 @@ for statement in sys.argv[1:]:
     exec(statement)
     changes = snapshot.take_changes().items()
     found = [find_rows(rows, owner, name) or {path} for path, (owner, name, _) in changes]
-    print(*set().union(*found) - {"SAVED_TENSOR_HOOKS"})  # which depends on the version
+    print(*set().union(*found))
 """
 
 

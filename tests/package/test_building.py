@@ -35,7 +35,7 @@ def build_of(free_threaded: bool, monkeypatch: pytest.MonkeyPatch) -> dict[str, 
 
 def test_extensions_serve_every_version_of_python(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = build_of(False, monkeypatch)
-    assert asked["options"] == {"bdist_wheel": {"py_limited_api": "cp311"}}
+    assert asked["options"] == {"bdist_wheel": {"py_limited_api": "cp314"}}
     for extension in asked["ext_modules"]:
         assert extension.py_limited_api
         assert ("Py_LIMITED_API", "0x030b0000") in extension.define_macros

@@ -5,14 +5,13 @@ import pkgutil
 import re
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict
 
 from dectool._training import _torch_compat
-from dectool._utils._torch_compat import RUN_BACKWARD, _saved_tensor_hooks
+from dectool._utils._torch_compat import RUN_BACKWARD, SAVED_TENSOR_HOOKS
 
 PRIVATE = re.compile(
     r"(?<![.\w])torch(\.\w+)*(\._[a-zA-Z]| import .*\b_[a-zA-Z])"
@@ -90,16 +89,10 @@ def test_the_frame_of_a_backward_pass_is_found():
     assert callers == [RUN_BACKWARD]
 
 
-def test_saved_tensor_hooks_are_swapped_without_a_getter():
-    real = []
-    old_autograd = SimpleNamespace(
-        _push_saved_tensors_default_hooks=lambda *pair: real.append(pair),
-        _pop_saved_tensors_default_hooks=real.pop,
-    )
-    stack = _saved_tensor_hooks(old_autograd)
-    old_autograd._push_saved_tensors_default_hooks(1, 2)
-    old_autograd._push_saved_tensors_default_hooks(3, 4)
-    assert stack.swap([(5, 6)]) == [(1, 2), (3, 4)]
-    assert real == [(5, 6)]
-    old_autograd._pop_saved_tensors_default_hooks()
-    assert not stack.active()
+def test_saved_tensor_hooks_are_swapped():
+    outer, inner, other = (abs, min), (max, sum), (all, any)
+    hooks = torch.autograd.graph.saved_tensors_hooks
+    with hooks(*outer), hooks(*inner):
+        assert SAVED_TENSOR_HOOKS.swap([other]) == [outer, inner]
+        assert SAVED_TENSOR_HOOKS.swap([outer, inner]) == [other]
+    assert not SAVED_TENSOR_HOOKS.active()

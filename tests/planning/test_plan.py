@@ -169,7 +169,7 @@ def test_inputs_tell_when_gradients_are_ready():
     guessed = one(optim.AllReduce(), **options)
     counted = one(optim.AllReduce(), **options, inputs=torch.tensor([[1, 2]]))
     assert (guessed.step_time, counted.step_time) == pytest.approx((0.5, 0.6), rel=1e-3)
-    assert all(map(torch.equal, before, model.parameters()))
+    assert all(map(torch.equal, before, model.parameters(), strict=True))
     assert all(p.grad is None for p in model.parameters())
 
 

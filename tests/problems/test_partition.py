@@ -114,7 +114,7 @@ def test_only_a_draw_with_an_empty_shard_is_repeated():
         parts = Dirichlet(0.1, seed)(y, 25)
         assert all(map(len, parts))
         assert sorted(np.concatenate(parts)) == list(range(len(y)))
-        assert all(map(np.array_equal, first, parts)) == all(map(len, first))
+        assert all(map(np.array_equal, first, parts, strict=True)) == all(map(len, first))
         repeated += not all(map(len, first))
     assert repeated == 6
 

@@ -80,7 +80,7 @@ def arguments(value: Any) -> str:
         return ""
     try:
         parameters = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return ""
     found, named = [], False
     for one in parameters:

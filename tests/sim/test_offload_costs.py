@@ -65,7 +65,7 @@ def test_layers_have_the_bits_of_single_ranks_in_launches_that_do_not_grow(name)
         with Launches() as launches:
             result = run_vectorized(apply, n, Batched(together), Batched(weights))
         apart = upload(X)
-        expected = np.stack([*map(apply, apart, weights)])
+        expected = np.stack([*map(apply, apart, weights, strict=True)])
         np.testing.assert_array_equal(stacked(result).download(), expected.download(), strict=True)
         np.testing.assert_array_equal(together.download(), apart.download())
         return len(launches.names)

@@ -249,7 +249,7 @@ def main(first, count):
     for seed in range(first, first + count):
         try:
             check_seed(seed)
-        except (AssertionError, dectool.DectoolError):
+        except AssertionError, dectool.DectoolError:
             print(f"seed {seed}: {traceback.format_exc(limit=3)}", flush=True)
             failed.append(seed)
     print(f"{len(failed)} of {count} seeds failed: {failed}")

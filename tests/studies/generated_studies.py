@@ -181,7 +181,9 @@ class Session:
                 histories = [self.scope["experiment"](kind, seed, n, lr) for seed in seeds]
                 runs = result.select(algorithm=name, n=n, lr=lr)
                 if way == "resumed":
-                    histories = [*map(partial(self.continue_past_stop, kind), runs, histories)]
+                    histories = [
+                        *map(partial(self.continue_past_stop, kind), runs, histories, strict=True)
+                    ]
                 for run, history in zip(runs, histories, strict=True):
                     assert_same(run, history, way)
                 scores[lr] = score(histories, self.options.get("stop", {}).get("distance", target))

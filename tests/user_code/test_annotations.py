@@ -87,9 +87,8 @@ for run in dectool.compare([Nested(0.1), Cached(0.1)], problem, processes=2, **o
 HEADERS = {
     "strings": "from __future__ import annotations",
     "objects": "from numpy import ndarray as Array",
+    "undefined": "",  # as after an import under `if TYPE_CHECKING`
 }
-if sys.version_info >= (3, 14):
-    HEADERS["undefined"] = ""  # as after an import under `if TYPE_CHECKING`
 RING = topology.ring(4)
 PROBLEM = problems.Quadratic.random(4, 2, seed=1)
 KINDS = ["Descent", "Nested", "Cached"]

@@ -106,7 +106,7 @@ class Hub:
                 # resumes.
                 self._barrier.wait()
                 connection.write_json(self._result)
-        except (OSError, threading.BrokenBarrierError):
+        except OSError, threading.BrokenBarrierError:
             self._barrier.abort()
             self._has_ended.set()
         finally:

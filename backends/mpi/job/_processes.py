@@ -474,7 +474,7 @@ def _await_end(pids: Iterable[int]) -> None:
         while time.monotonic() < limit:
             try:
                 os.kill(pid, 0)
-            except (ProcessLookupError, PermissionError):
+            except ProcessLookupError, PermissionError:
                 # The process ID may have been reused by another user's process.
                 break
             time.sleep(1e-3)

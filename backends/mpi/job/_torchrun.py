@@ -127,7 +127,7 @@ def _serve(
         store = TCPStore(*address, timeout=timedelta(seconds=timeout))
         # Wait for all workers; they agree on the job's name and on the node of each rank.
         job, nodes = meet_workers(store, rank, size)
-    except (DistError, TimeoutError):
+    except DistError, TimeoutError:
         print(
             f"[{rank}] not all {size} workers called dectool.init() within timeout={timeout:g} s"
             f", at {address[0]}:{address[1]}. With several nodes, set MASTER_ADDR on rank 0 too to "

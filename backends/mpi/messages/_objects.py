@@ -49,7 +49,7 @@ def pickle_in_parts(content: Any, *, copies: bool) -> list[memoryview]:
 
     try:
         data = pickle.dumps(content, pickle.HIGHEST_PROTOCOL, buffer_callback=is_copied)
-    except (pickle.PicklingError, AttributeError):
+    except pickle.PicklingError, AttributeError:
         # A class that a step has defined goes by value. Others must not, or rank 0 would get a copy
         # of each class of its script.
         return [memoryview(dumps(content))]

@@ -78,6 +78,6 @@ def _name_lock(file: Path) -> Path:
 def _is_finished(file: Path, steps: int, stop: Any) -> bool:
     try:
         stored = History._read(file, with_values=False)
-    except (OSError, DataError):
+    except OSError, DataError:
         return False
     return stored.status != UNFINISHED and (stored.step == steps or has_stopped(stored, stop))

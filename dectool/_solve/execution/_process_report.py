@@ -255,7 +255,7 @@ class ProcessReporter:
         summaries = self._meter.measure_block(
             iterates, extras, [report.is_extra for report in reports]
         )
-        measured = [*map(self._attach_summary, reports, summaries)]
+        measured = [*map(self._attach_summary, reports, summaries, strict=True)]
         if (kept := self._program.kept) is None:
             return measured
         return kept.withhold(self._program, self._reporter.comm.rank, measured)

@@ -192,7 +192,7 @@ class Reporter:
         """Discard the last block of records if the steps end early, and have drawn in it."""
         try:
             yield
-        except (NotVectorized, KeyboardInterrupt):
+        except NotVectorized, KeyboardInterrupt:
             recorder = self._recorder
             if recorder and not recorder.calls_user and self.draws and self.draws.name_used():
                 recorder.discard_block()

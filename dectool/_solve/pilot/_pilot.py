@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, TypeVar, final
+from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from dectool.algorithms import Algorithm
     from dectool.history import History
 
-_A = TypeVar("_A", bound="Algorithm")
 
 _STRIDE = 11
 """Steps between records; a prime, so that short cycles do not look like rest."""
@@ -60,14 +59,14 @@ _PER_SIMULATED_RANK = 5e-5
 _PER_ASYNCHRONOUS_RANK = 5e-4
 
 
-def build_converging(
-    build: Callable[..., _A],
+def build_converging[A: Algorithm](
+    build: Callable[..., A],
     suggested: Mapping[str, Any],
     given: Mapping[str, Any],
     problem: object,
     topology: Topology | Schedule,
     batch_size: int | None = None,
-) -> _A:
+) -> A:
     """Create an algorithm, with a smaller step size if the suggested one does not converge.
 
     Args:

@@ -292,7 +292,7 @@ class Records:
         own = own[:finite] + [self.measure_own(x, None, None) for x in X[finite:]]
         spent = zip(*(costs[name].tolist() for name in COSTS), strict=True)
         first = len(self.rows)
-        self.rows += map(Row, costs["step"].tolist(), _norms(judged), spent, own)
+        self.rows += map(Row, costs["step"].tolist(), _norms(judged), spent, own, strict=False)
         self.latest = self.rows[-1].number
         block = self._meter.extend(X, at_once=bool(self.limits))
         block = costs | block | self._tabulate_own(own)

@@ -112,13 +112,15 @@ def _infer_shapes(
     ):
         return None
     terms = {(1,) * (len(examples) + 1), *columns}
-    terms |= {tuple(map(int.__mul__, a, b)) for a in terms for b in terms}
+    terms |= {tuple(map(int.__mul__, a, b, strict=False)) for a in terms for b in terms}
     shapes: list[list[int]] = []
     for tensors in zip(*(example.tensors for example in examples), strict=True):
         shapes.append([])
         for seen in zip(*(x.shape for x in tensors), strict=True):
             # A term fits if the dimension differs from it by the same constant in all examples.
-            fits = (term for term in terms if len({*map(int.__sub__, seen, term)}) == 1)
+            fits = (
+                term for term in terms if len({*map(int.__sub__, seen, term, strict=False)}) == 1
+            )
             candidates = {term[-1] + seen[0] - term[0] for term in fits}
             if len(candidates) != 1 or min(candidates) < 0:
                 return None

@@ -423,7 +423,7 @@ def _replace(routes: list[tuple[str, _Call, tuple[str, ...]]], module: ModuleTyp
                     if id(value) in replacements
                 }
             )
-    globber = getattr(glob, "_StringGlobber", None)  # of Path.glob, from Python 3.13 on
+    globber = getattr(glob, "_StringGlobber", None)  # of Path.glob
     for name in ("lstat", "scandir"):
         if id(original := getattr(globber, name, None)) in replacements:
             setattr(globber, name, replacements[id(original)])

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dis
 import functools
-import inspect
 import itertools
 import sys
 import traceback
@@ -41,13 +40,9 @@ def read_variables(names: Collection[str] | None = None) -> dict[str, object]:
     by_name: dict[str, object] = {}
     for frame in _walk_user_frames():
         code = frame.f_code
-        variables = frame.f_locals
-        for name, value in [*variables.items()]:
+        for name, value in [*frame.f_locals.items()]:
             if names is None or f"{code.co_name}:{name}" in names:
                 by_name.setdefault(f"{code.co_name}:{name}", value)
-        # Before Python 3.13 the frame keeps this copy, and with it the tensors of one step.
-        if type(variables) is dict and code.co_flags & inspect.CO_OPTIMIZED and not frame.f_trace:
-            variables.clear()
     return by_name
 
 
@@ -74,7 +69,7 @@ def _list_loops(code: CodeType) -> list[tuple[range, str]]:
     loops = []
     for head, store in itertools.pairwise(instructions):
         if head.opname == "FOR_ITER":
-            # From Python 3.13, a store may be fused with the next instruction, and has two names.
+            # A store may be fused with the next instruction, and has two names.
             target = store.argval[0] if isinstance(store.argval, tuple) else store.argval
             variable = target if store.opname.startswith("STORE_") else ""
             loops.append((range(head.offset, head.argval), variable))

@@ -12,10 +12,10 @@ import shutil
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, Self, TypeAlias, cast, final
+from typing import Any, Self, cast, final
 
-PathArg: TypeAlias = "str | bytes | os.PathLike[str] | os.PathLike[bytes]"
-Entry: TypeAlias = "os.DirEntry[Any] | _Entry"
+type PathArg = str | bytes | os.PathLike[str] | os.PathLike[bytes]
+type Entry = os.DirEntry[Any] | _Entry
 
 _LINKS = 40
 """Most symbolic links in a path, as on Linux."""

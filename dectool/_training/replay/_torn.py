@@ -38,7 +38,7 @@ def _is_short(file: BinaryIO, path: str, size: int) -> bool:
         file.seek(8)
         try:
             tensors = [*json.loads(file.read(header - 8)).values()]
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             return False
         ends = [tensor["data_offsets"][1] for tensor in tensors if "data_offsets" in tensor]
         return bool(header + max(ends, default=0) > size)

@@ -65,7 +65,7 @@ def _find_file(name: str) -> Path | None:
     try:
         # For a dotted name, this function would import the parents.
         spec = None if is_dectool(top) or top == "__main__" else importlib.util.find_spec(top)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None
     if spec is None:
         return None

@@ -48,7 +48,7 @@ def _compile(text: str, flags: int) -> tuple[ast.Module, list[CodeType]]:
     try:
         with warnings.catch_warnings(action="ignore"):  # its import has shown them
             tree = ast.parse(text)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return ast.Module([], []), []
     return tree, _list_code(tree, flags)
 
@@ -57,7 +57,7 @@ def _list_code(tree: ast.Module, flags: int) -> list[CodeType]:
     try:
         with warnings.catch_warnings(action="ignore"):
             return list_codes(compile(tree, "<source>", "exec", flags, dont_inherit=True))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
 
 

@@ -124,7 +124,7 @@ def _transpose_pair(comm: Communicator, peer: Any, *weights: float) -> Callable[
 def _transpose_mix(comm: Communicator, given: dict[str, Any]) -> Adjoint:
     graph = comm._graph(given["topology"])
     receivers, senders = list_edges(comm, graph)
-    weights = [*map(graph.weight, receivers, senders)]
+    weights = [*map(graph.weight, receivers, senders, strict=True)]
     own = [] if given["own"] is None else [graph.W.diagonal()[get_ranks(comm)]]
     rows = receivers if comm._operations.lead else None
     return lambda gradients: (

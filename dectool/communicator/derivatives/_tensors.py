@@ -24,7 +24,9 @@ def flatten(x: Any) -> tuple[list[Any], Any]:
 def map_leaves(function: Callable[..., Any], x: Any, *others: Any) -> Any:
     """Apply a function to the corresponding leaves of containers of one structure."""
     leaves, structure = flatten(x)
-    return _tree.unflatten(structure, map(function, leaves, *(flatten(y)[0] for y in others)))
+    return _tree.unflatten(
+        structure, map(function, leaves, *(flatten(y)[0] for y in others), strict=False)
+    )
 
 
 def is_float(x: Any) -> bool:

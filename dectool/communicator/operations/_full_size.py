@@ -11,15 +11,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from dectool.communicator.arrays._arrays import Buffer, Leaf, Phantom
 from dectool.communicator.arrays._layout import Layout
 
 Collective = Callable[[Any, Sequence[Buffer], Layout], Sequence[Buffer]]
 """A collective with its options, as a function of the operations, the buffers and their layout."""
-
-_Method = TypeVar("_Method", bound=Callable[..., Sequence[Buffer]])
 
 
 class FullSize(NamedTuple):
@@ -30,7 +28,7 @@ class FullSize(NamedTuple):
     factor: int
 
 
-def timed_at_full_size(method: _Method) -> _Method:
+def timed_at_full_size[Method: Callable[..., Sequence[Buffer]]](method: Method) -> Method:
     """Let a collective of ``Operations`` go through ``_run_scaled`` if the network is scaled."""
 
     @wraps(method)
@@ -45,7 +43,7 @@ def timed_at_full_size(method: _Method) -> _Method:
         factor = math.ceil(ops._scale)
         return ops._run_scaled(collective, buffers, layout, _enlarge(buffers, layout, factor))
 
-    return cast("_Method", run)
+    return cast("Method", run)
 
 
 def _has_known_sizes(options: Iterable[Any]) -> bool:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -15,7 +15,6 @@ from dectool.errors import ArgumentError, ArgumentTypeError
 if TYPE_CHECKING:
     from dectool.topology import Topology
 
-_Plan = TypeVar("_Plan")
 _MOST_KEPT = 256
 
 
@@ -146,7 +145,7 @@ def check_weight(value: Any, argument: str) -> float:
     """Return a weight as a float; raise if it is not a finite number."""
     try:
         number = float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ArgumentTypeError(f"{argument} is {value!r}; a weight must be a number") from None
     if not math.isfinite(number):
         raise ArgumentError(f"{argument} is {number}; a weight must be finite")
@@ -190,9 +189,9 @@ def check_destinations(owner: int, size: int, dst_weights: Any) -> dict[int, flo
     return dict.fromkeys(plain)
 
 
-def kept_plan(
-    plans: dict[int, tuple[Topology, _Plan]], topology: Topology, make: Callable[[], _Plan]
-) -> _Plan:
+def kept_plan[Plan](
+    plans: dict[int, tuple[Topology, Plan]], topology: Topology, make: Callable[[], Plan]
+) -> Plan:
     """Return the plan of a topology from ``plans``, where a new one is kept by identity."""
     known = plans.get(id(topology))
     if known is None or known[0] is not topology:

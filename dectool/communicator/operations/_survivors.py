@@ -22,7 +22,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
@@ -215,7 +215,7 @@ class Survivors:
 
 
 @final
-class _Collective(Generic[T]):
+class _Collective[T]:
     """One collective of a group, from its first attempt to its commit."""
 
     def __init__(

@@ -177,10 +177,7 @@ class _Sharding:
         """
         shard = fsdp.fully_shard
         kind = fsdp.FSDPModule
-        # The second is its name before PyTorch 2.8.
-        names = "set_gradient_divide_factor", "set_reduce_scatter_divide_factor"
-        setter = next(name for name in names if hasattr(kind, name))
-        set_factor = getattr(kind, setter)
+        set_factor = kind.set_gradient_divide_factor
 
         def apply(
             shard: Any,
@@ -225,7 +222,7 @@ class _Sharding:
             lambda source: _replicate.divide_into_workers(source, apply),
         )
 
-        @FSDP_DIVIDE_FACTOR.replace(kind, setter)
+        @FSDP_DIVIDE_FACTOR.replace(kind, "set_gradient_divide_factor")
         def set_gradient_divide_factor(module: Any, factor: float) -> None:
             # The script's factor divides the sum over all ranks, and workers take their mean.
             factor /= len(self._peers)

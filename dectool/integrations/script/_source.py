@@ -117,7 +117,7 @@ def is_safe_to_import(file: Path) -> bool:
         return False
     try:
         body = ast.parse(file.read_bytes()).body
-    except (OSError, SyntaxError):  # it has been edited or removed since it started
+    except OSError, SyntaxError:  # it has been edited or removed since it started
         return False
     guards = [
         statement
@@ -199,7 +199,7 @@ def _find_imports(file: Path, root: str, seen: set[Path]) -> Iterator[str | None
     seen.add(file)
     try:
         body = parse(file).body
-    except (DataError, OSError):  # the import will say so, if it happens
+    except DataError, OSError:  # the import will say so, if it happens
         return
     for statement in body:
         if _sets_environment(statement):

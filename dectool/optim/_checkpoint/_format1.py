@@ -79,6 +79,6 @@ def _same(a: ast.expr, b: ast.expr) -> bool:
     if not (isinstance(a, ast.Call) and isinstance(b, ast.Call)):
         return ast.dump(a) == ast.dump(b)
     fields = {keyword.arg: keyword.value for keyword in b.keywords}
-    return all(map(_same, [a.func, *a.args], [b.func, *b.args])) and all(
+    return all(map(_same, [a.func, *a.args], [b.func, *b.args], strict=False)) and all(
         _same(keyword.value, fields[keyword.arg]) for keyword in a.keywords if keyword.arg in fields
     )

@@ -121,7 +121,7 @@ def read_manifest(directory: Path) -> Manifest | None:
             names = {*map(rank_file, range(manifest.ranks))}
             is_valid = safe and manifest.files and manifest.files.keys() <= names
             return manifest if is_valid else None
-    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError:
         return None
     raise DataError(
         f"{directory} has checkpoint format {content['format']}, but this version reads formats up "

@@ -188,7 +188,9 @@ class StepperState:
         step_end = self._step_end
         if is_late and step_end is not None:
             now = self._sample()
-            if len(now) != len(step_end.sample) or not all(map(torch.equal, now, step_end.sample)):
+            if len(now) != len(step_end.sample) or not all(
+                map(torch.equal, now, step_end.sample, strict=True)
+            ):
                 raise BackendError("the program has changed the weights after that step")
         # Schedulers may have stepped since, so use their state from the end of the step.
         state = _snapshot.capture(stepper) | ({} if step_end is None else step_end.schedules)

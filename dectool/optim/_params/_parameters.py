@@ -177,7 +177,7 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.nn.Parameter]:
 
 def same(a: Sequence[torch.Tensor], b: Sequence[torch.Tensor]) -> bool:
     """Return whether two sequences hold the same tensor objects."""
-    return len(a) == len(b) and all(map(operator.is_, a, b))
+    return len(a) == len(b) and all(map(operator.is_, a, b, strict=True))
 
 
 def spec(tensor: torch.Tensor) -> Spec:

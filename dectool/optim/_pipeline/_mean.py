@@ -6,7 +6,7 @@ import abc
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, TypeVar, cast, final
+from typing import Any, Literal, cast, final
 
 import torch
 
@@ -22,8 +22,6 @@ from dectool.optim._pipeline._exchange import Exchange, FlatModel
 
 ERRORS: Mapping[str, Literal["local", "counter"]] = {"error": "local", "draws": "counter"}
 """Kinds of the state of error feedback; ``mean_error`` is reset by every event."""
-
-_S = TypeVar("_S", bound=State)
 
 
 @final
@@ -260,9 +258,9 @@ def start_average(
     return mean.post_all()
 
 
-def average(
-    r: FlatModel, x: Buckets, compressor: Compressor | None = None, s: _S | None = None
-) -> _S:
+def average[S: State](
+    r: FlatModel, x: Buckets, compressor: Compressor | None = None, s: S | None = None
+) -> S:
     """Average a model-shaped buffer over all ranks, in place.
 
     Args:
@@ -274,4 +272,4 @@ def average(
     Returns:
         The next state.
     """
-    return cast(_S, start_average(r, x, compressor, s, later=False).state())
+    return cast(S, start_average(r, x, compressor, s, later=False).state())

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import torch
 
 from dectool import topology
@@ -16,10 +14,10 @@ from dectool.optim._params._pieces import by_pieces
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import RoundState
 
-_S = TypeVar("_S", bound=RoundState)
 
-
-def open_sum(r: Replica, s: _S, x: Buckets, name: str, compressor: Compressor | str | None) -> _S:
+def open_sum[S: RoundState](
+    r: Replica, s: S, x: Buckets, name: str, compressor: Compressor | str | None
+) -> S:
     """Open a sum on rank 0 that starts at ``x``; return the state, with an error if needed."""
     star = topology.star(r.comm.size)
     window = r.comm._open_window(x.flats, name, star, zero_init=True, codec=compressor)
@@ -27,7 +25,7 @@ def open_sum(r: Replica, s: _S, x: Buckets, name: str, compressor: Compressor | 
     return s if compressor is None else s.replace(error=r.zeros())
 
 
-def add_update(r: Replica, s: _S, window: Window, update: Buckets) -> _S:
+def add_update[S: RoundState](r: Replica, s: S, window: Window, update: Buckets) -> S:
     """Add an update to rank 0's value; return the state, with what compression has dropped."""
     if window._codec is None:
         window.add(update.flats, [0])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -11,7 +11,7 @@ from scipy import sparse
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import check_real_dtype, real_array
 
-MatrixLike: TypeAlias = ArrayLike | sparse.sparray | sparse.spmatrix
+MatrixLike = ArrayLike | sparse.sparray | sparse.spmatrix
 
 
 def real_matrix(values: Any, name: str, *, copy: bool = True) -> Any:

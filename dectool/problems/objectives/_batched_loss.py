@@ -128,7 +128,7 @@ class BatchedFunction:
                 results[:, place] = rows.reshape(len(X), *results.shape[2:])
             if stops:  # NumPy has caught it
                 raise stops[0]
-        except (NotVectorized, Exception):  # the loop raises a true error again
+        except NotVectorized, Exception:  # the loop raises a true error again
             self._has_failed = True
             return None
         finally:

@@ -467,7 +467,7 @@ def _takes_items(loss: Callable[..., Any], shard: Any) -> bool:
     """Return whether the loss requires the items of a shard as separate arguments."""
     try:
         signature = read_signature(loss)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     items = shard if isinstance(shard, tuple) else (shard,)
     for unpacks, arguments in ((False, (shard,)), (True, items)):

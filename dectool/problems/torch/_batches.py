@@ -81,7 +81,7 @@ def are_equal(first: Any, second: Any) -> bool:
     """Return whether the arrays, numbers and strings of two batches are equal."""
     left = [*_list_leaves(first)]
     right = [*_list_leaves(second)]
-    return len(left) == len(right) and all(map(_are_equal_leaves, left, right))
+    return len(left) == len(right) and all(map(_are_equal_leaves, left, right, strict=True))
 
 
 def sketch_batch(batch: Any) -> np.ndarray[Any, Any]:

@@ -105,7 +105,7 @@ def check_casts(copies: Copies, batch: Samples, dtypes: Any, name: str) -> None:
         found = evaluate(batch)
     except Exception as error:
         raise ArgumentError(f"{cast}, and then the model or the loss fails; {fix}") from error
-    if not all(map(partial(torch.allclose, equal_nan=True), found, expected)):
+    if not all(map(partial(torch.allclose, equal_nan=True), found, expected, strict=False)):
         raise ArgumentError(
             f"{cast}, and that changes the outputs or the loss; {fix}, or pass int64 values to "
             "confirm the conversion"
@@ -265,7 +265,7 @@ def translate_errors(copies: Copies, batch: Any) -> Iterator[None]:
     """Re-raise exceptions from the model as ``ArgumentError``, with an explanation."""
     try:
         yield
-    except (ArgumentError, Warning):
+    except ArgumentError, Warning:
         raise
     except Exception as error:
         reason = str(error).strip().partition("\n")[0].rstrip(".")

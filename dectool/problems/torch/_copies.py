@@ -446,7 +446,7 @@ class Copies:
         except RuntimeError:  # a loss with control flow; a mistake raises again
             if not self.is_plain:
                 raise
-        return torch.stack([*map(one, outputs, targets)])
+        return torch.stack([*map(one, outputs, targets, strict=False)])
 
     def _unflatten(self, X: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the parameters of one or more copies by name, as views."""

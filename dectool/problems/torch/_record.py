@@ -38,7 +38,7 @@ def trace_verified(
             repeated(*found, *copy_arguments())
     except Exception:  # fall back to eager execution if tracing fails
         return None
-    return repeated if all(map(torch.equal, found, expected)) else None
+    return repeated if all(map(torch.equal, found, expected, strict=False)) else None
 
 
 def trace(

@@ -94,7 +94,7 @@ def _accepted_optimizer(strategy: Strategy) -> Callable[..., torch.optim.Optimiz
     for make in _OPTIMIZERS:
         try:
             strategy.check(make(MLP(0).parameters()))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             continue
         return make
     raise ArgumentTypeError(

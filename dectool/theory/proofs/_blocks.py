@@ -215,8 +215,10 @@ def _remove_conserved(
         conserved = _find_conserved(steps, states)
         zeros = find_kernel(starts.T @ states[0] @ conserved[0])
         if not zeros.size:
-            return states, tuple(map(remove, states, conserved))
-        states = tuple(map(remove, states, (quantities @ zeros for quantities in conserved)))
+            return states, tuple(map(remove, states, conserved, strict=False))
+        states = tuple(
+            map(remove, states, (quantities @ zeros for quantities in conserved), strict=False)
+        )
 
 
 def _find_conserved(steps: tuple[BlockStep, ...], states: tuple[Floats, ...]) -> list[Floats]:

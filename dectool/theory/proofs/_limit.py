@@ -89,7 +89,7 @@ def remove_drift(system: LinearSystem) -> LinearSystem:
     if np.abs(np.linalg.eigvals(motion)).max(initial=0.0) < 1.0 - 1e-9:
         return system
     check_hidden_growth(motion, len(system.period), "the mean of the state over the ranks")
-    period = map(_subtract_mean, system.period, [*hidden[1:], hidden[0]])
+    period = map(_subtract_mean, system.period, [*hidden[1:], hidden[0]], strict=False)
     warm_up = (*system.warm_up[:-1], _subtract_mean(system.warm_up[-1], hidden[0]))
     return replace(system, warm_up=warm_up, period=tuple(period), centered=tuple(hidden))
 

@@ -51,7 +51,7 @@ def find_orbit(phases: Phases, blocks: tuple[Block, ...], *, floor: bool) -> Orb
 
 def _unroll(phases: Phases, block: Block) -> Iterator[tuple[Phase, BlockStep, Floats, Floats]]:
     """Yield each phase with its rows, its w and its next state, in the signals of a period."""
-    bases = list(map(BlockStep.embed, block.steps, block.states))
+    bases = list(map(BlockStep.embed, block.steps, block.states, strict=False))
     signals = np.split(scipy.linalg.block_diag(*bases), np.cumsum([*map(len, bases)])[:-1])
     for t, (phase, step) in enumerate(zip(phases.period, block.steps, strict=True)):
         unrolled = BlockStep(*(rows @ signals[t] for rows in step))

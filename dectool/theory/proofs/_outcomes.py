@@ -74,7 +74,9 @@ class _Joined:
             Operator("branch", drawn.probability, index=index) for index, drawn in enumerate(draws)
         ]
         results = [
-            rows[0] if (rows == rows[0]).all() else np.sum([*map(self._gate, branches, rows)], 0)
+            rows[0]
+            if (rows == rows[0]).all()
+            else np.sum([*map(self._gate, branches, rows, strict=False)], 0)
             for rows in np.swapaxes(ends, 0, 1)
         ]
         gates = range(first_branch, len(self._calls))

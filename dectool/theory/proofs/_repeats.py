@@ -25,8 +25,8 @@ def remember_gradients(system: LinearSystem) -> LinearSystem:
     points = [
         step.inputs[calls, : len(step.fields)] for step, calls in zip(steps, repeated, strict=True)
     ]
-    keeping = map(_keep_gradients, steps, [*points[1:], points[first]])
-    steps = tuple(map(_read_from_state, keeping, repeated))
+    keeping = map(_keep_gradients, steps, [*points[1:], points[first]], strict=False)
+    steps = tuple(map(_read_from_state, keeping, repeated, strict=False))
     return replace(system, warm_up=steps[:first], period=steps[first:])
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar, final
+from typing import final
 
 from dectool._display._progress import refresh_progress
 from dectool._utils._types import Floats
@@ -14,8 +14,6 @@ from dectool.theory.proofs._clarabel import MarginProgram
 from dectool.theory.proofs._cones import ConeProgram
 from dectool.theory.proofs._limit import Limit
 from dectool.theory.proofs._system import LinearSystem
-
-_Proved = TypeVar("_Proved", Certificate, BlockCertificate)
 
 _FLOOR_MARGIN = 1e-9
 _SLOWEST = 1.0 - 1e-9
@@ -81,9 +79,9 @@ class BlockProver:
         return certificate if certificate and certificate.verify() else None
 
 
-def bisect(
-    prove: Callable[[float], _Proved | None], below: float, best: _Proved, tolerance: float
-) -> _Proved:
+def bisect[Proved: (Certificate, BlockCertificate)](
+    prove: Callable[[float], Proved | None], below: float, best: Proved, tolerance: float
+) -> Proved:
     """Return the certificate of the smallest rate between one that has failed and a proved one."""
     while best.rate - below > tolerance * (1.0 - below):
         middle = (below + best.rate) / 2

@@ -66,7 +66,7 @@ class Transcript:
         values += [value for matrix in rows for value in matrix[matrix != 0]]
         self._exact = find_fractions(values, hints)
         fields = [["x0"], *(_name_fields(step.fields) for step in following)]
-        written = list(map(self._write_step, rows, cases, fields, fields[1:]))
+        written = list(map(self._write_step, rows, cases, fields, fields[1:], strict=False))
         self.start = [text for text, _ in written[:first]]
         self.period = [text for text, _ in written[first:]]
         self.names = [names for _, names in written[first:]]

@@ -113,7 +113,7 @@ def _find_moments(who: str, schedule: Schedule) -> tuple[Sample, Variance] | Non
         if not (is_trusted or variance.fits([drawn.graphs[k] for k in np.asarray(drawn.draws)])):
             return None
         mean = Topology(law.mean, name=schedule.name, require_connected=False)
-    except (AssertionError, ValueError):  # a user's function may insist on a symmetric X
+    except AssertionError, ValueError:  # a user's function may insist on a symmetric X
         return None
     # A step may treat a rank without neighbors specially, which few draws would show.
     empty = Topology(np.eye(law.size), name=schedule.name, require_connected=False)

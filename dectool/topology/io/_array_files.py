@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
 import numpy as np
-import scipy
 from scipy import sparse
 
 from dectool._io._source import Source
@@ -19,10 +18,6 @@ from dectool.errors import DataError
 _SPARSE = "shape.npy"
 """An archive member that scipy.sparse.save_npz writes."""
 _BANNER = re.compile(r"\s*%+ *MatrixMarket\b(.*)", re.IGNORECASE)
-# SciPy 1.15 adds this option, and 1.18 warns without it.
-_SPARSE_ARRAYS: dict[str, Any] = (
-    {"spmatrix": False} if np.lib.NumpyVersion(scipy.__version__) >= "1.15.0" else {}
-)
 """The first line of Matrix Market, which some collections write with a single percent sign."""
 
 
@@ -56,7 +51,7 @@ def read_binary(source: Source, first: bytes, key: str | None) -> Any | None:
 
         with source.binary() as stream:
             try:
-                content = loadmat(cast(Any, io.BytesIO(stream.read())), **_SPARSE_ARRAYS)
+                content = loadmat(cast(Any, io.BytesIO(stream.read())), spmatrix=False)
             except NotImplementedError:
                 raise DataError(
                     f"{source.name} is a MATLAB 7.3 file; write it with save(..., '-v7')"
@@ -89,7 +84,7 @@ def read_market(name: str, text: str) -> Any | None:
         if wrong := next((line for line in lines[1:] if not entry.fullmatch(line)), None):
             raise ValueError(f"{wrong!r} is not an entry of a {' '.join(kind)}")
         content = "\n".join([" ".join(["%%MatrixMarket", *kind]), *lines, ""])
-        matrix = mmread(io.BytesIO(content.encode()), **_SPARSE_ARRAYS)
+        matrix = mmread(io.BytesIO(content.encode()), spmatrix=False)
     except (ValueError, OverflowError) as error:
         raise DataError(
             f"{name} is not a valid Matrix Market file: {error}; write it with scipy.io.mmwrite"

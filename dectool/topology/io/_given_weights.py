@@ -39,7 +39,7 @@ def read_weights(graph: nx.Graph[Any], labels: tuple[Any, ...], attribute: str) 
             )
         try:
             values.append(float(value))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ArgumentTypeError(
                 f"{attribute!r} of the edge {u!r} - {v!r} must be a number, got {value!r}"
             ) from None

@@ -45,5 +45,5 @@ def _read_point(node: Mapping[str, Any], names: tuple[str, str] | None) -> tuple
             inner = node if names else node.get("graphics", node)  # GML
             x, y = (inner[name] for name in names or "xy")
         return float(x), float(y)
-    except (KeyError, IndexError, TypeError, ValueError):
+    except KeyError, IndexError, TypeError, ValueError:
         return _UNKNOWN

@@ -100,7 +100,7 @@ def imperfect(
     is_random = has_chance or tables["noise"].any() or isinstance(tables["delay"], range)
     number = check_schedule_seed(seed)
     links = Links(base, rules, **tables, idle_sends=idle_sends, seed=number if is_random else None)
-    words = [f"receive={'+'.join(rules)}", *map(_describe, tables, tables.values())]
+    words = [f"receive={'+'.join(rules)}", *map(_describe, tables, tables.values(), strict=True)]
     words += ["idle_sends=True"] if idle_sends else []
     words += [f"seed={seed}"] if is_random and seed else []
     name = f"{base.name} ({', '.join(filter(None, words))})"

@@ -245,7 +245,7 @@ def check_probabilities(
         return np.full(number, 1.0 / number)
     try:
         chances = np.asarray(probabilities, np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ArgumentTypeError(f"probabilities must be numbers, got {probabilities!r}") from None
     if chances.shape != (number,):
         raise ArgumentError(

@@ -192,7 +192,7 @@ def _read_matchings(base: Topology, matchings: Any) -> tuple[tuple[tuple[int, in
             [(u, v, ranks.get(u, -1), ranks.get(v, -1)) for u, v in getattr(one, "edges", one)]
             for one in matchings
         ]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ArgumentTypeError(
             f"matchings must be lists of edges, such as [[(0, 1), (2, 3)], [(1, 2)]], got "
             f"{shorten(repr(matchings), 60)}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -16,7 +16,7 @@ from dectool.topology._validation import is_matrix
 if TYPE_CHECKING:
     import networkx as nx
 
-EdgeSeconds: TypeAlias = "Mapping[tuple[Any, Any], float] | Callable[..., float] | str | Any"
+type EdgeSeconds = Mapping[tuple[Any, Any], float] | Callable[..., float] | str | Any
 """Seconds of each edge: a mapping, a function of its ends, an attribute's name, or an array."""
 
 _FORMS = (
@@ -94,7 +94,7 @@ def _read_attribute(graph: nx.Graph[Any] | Topology, pair: tuple[Any, Any], name
 def _as_array(given: Any, n: int) -> Floats:
     try:
         array = np.asarray(given, dtype=np.float64)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ArgumentTypeError(f"edge_seconds is a {type(given).__name__}; {_FORMS}") from None
     if array.shape != (n, n):
         raise ArgumentError(

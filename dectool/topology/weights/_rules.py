@@ -9,7 +9,7 @@ second has "boyd" in its name.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from scipy import sparse
@@ -24,7 +24,7 @@ from dectool.topology.weights._sinkhorn import sinkhorn
 if TYPE_CHECKING:
     import networkx as nx
 
-Weights: TypeAlias = "str | Callable[[nx.Graph[Any]], Any] | Mapping[tuple[int, int], float]"
+type Weights = str | Callable[[nx.Graph[Any]], Any] | Mapping[tuple[int, int], float]
 """A rule name, a function of the graph that returns a matrix, or a mapping {(i, j): W_ij}."""
 
 
@@ -181,7 +181,7 @@ def _from_mapping(edges: Edges, weights: Mapping[tuple[int, int], float]) -> Mat
 def _number(key: tuple[int, int], value: Any) -> float:
     try:
         return float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ArgumentTypeError(
             f"weights[{key[0]}, {key[1]}] must be a number, got {value!r} ({type(value).__name__})"
         ) from None

@@ -5,14 +5,14 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 import networkx as nx
 import numpy as np
 
 from dectool import topology
 
-_Graph: TypeAlias = "nx.DiGraph[Any]"
+type _Graph = nx.DiGraph[Any]
 _Peers = Iterator[tuple[list[int], list[int]]]
 
 

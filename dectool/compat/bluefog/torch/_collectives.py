@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable, Collection
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 import torch
 from torch import Tensor
@@ -17,8 +17,6 @@ from dectool.compat.bluefog.torch._basics import timeline_context
 from dectool.compat.bluefog.torch._calls import BlueFogCall as _Call
 from dectool.compat.bluefog.torch._session import PendingHandle as _Pending, current as _current
 from dectool.errors import ArgumentError, ArgumentTypeError, ContractError
-
-_P = ParamSpec("_P")
 
 _DIVIDED = 256 << 10
 """Size [byte] up to which a uniform average is a sum and a division, as in BlueFog.
@@ -40,9 +38,9 @@ _POLL = 1e-4
 """Time that an unsuccessful poll takes [s], so that a simulated polling loop ends."""
 
 
-def _variants(
-    translate: Callable[Concatenate[Tensor, _P], _Call], *, inplace: bool = False
-) -> tuple[Callable[Concatenate[Tensor, _P], Tensor], Callable[Concatenate[Tensor, _P], int]]:
+def _variants[**P](
+    translate: Callable[Concatenate[Tensor, P], _Call], *, inplace: bool = False
+) -> tuple[Callable[Concatenate[Tensor, P], Tensor], Callable[Concatenate[Tensor, P], int]]:
     """Return the blocking and the non-blocking form of an operation."""
     activity = translate.__name__[1:].upper()
 

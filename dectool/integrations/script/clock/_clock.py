@@ -164,8 +164,6 @@ def _has_helpers() -> bool:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return False
-    except AttributeError:  # macOS before Python 3.13; a needless wait costs only real time
-        pass
     return True
 
 

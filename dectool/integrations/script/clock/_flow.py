@@ -47,7 +47,7 @@ def find_printed(source: str, end: tuple[int, int], *, is_main: bool) -> list[st
     """
     try:
         return _Flow(ast.parse(source), is_main).follow(end)
-    except (_EscapeError, SyntaxError):
+    except _EscapeError, SyntaxError:
         return None
 
 

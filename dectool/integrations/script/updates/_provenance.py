@@ -115,5 +115,5 @@ def _find_storage(tensor: torch.Tensor) -> torch.UntypedStorage | None:
     """Return the memory of a tensor's values, unless a transform or a subclass hides it."""
     try:
         return (tensor._values() if tensor.is_sparse else tensor).untyped_storage()
-    except (RuntimeError, NotImplementedError):
+    except RuntimeError, NotImplementedError:
         return None

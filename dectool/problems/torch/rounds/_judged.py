@@ -164,7 +164,7 @@ def _are_close(first: Any, second: Any) -> bool:
     if isinstance(first, dict) and isinstance(second, dict):
         return _are_close([*first.items()], [*second.items()])
     if isinstance(first, list | tuple) and isinstance(second, list | tuple):
-        return len(first) == len(second) and all(map(_are_close, first, second))
+        return len(first) == len(second) and all(map(_are_close, first, second, strict=True))
     if not all(isinstance(one, np.ndarray | np.generic) for one in (first, second)):
         return type(first) is type(second) and bool(first == second)
     if first.dtype.kind != "f" or first.shape != second.shape:
