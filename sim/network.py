@@ -344,7 +344,7 @@ class AlphaBeta(NetworkModel):
         given = next((v for v in (self.latency, self.bandwidth) if not isinstance(v, float)), None)
         if given is None:
             return super().slowest(ranks)
-        return np.nonzero(~np.eye(len(given), dtype=bool))  # type: ignore[return-value]
+        return np.nonzero(~np.eye(len(given), dtype=bool))
 
     def check_size(self, size: int) -> None:
         """Raise if an array is not of shape (size, size)."""

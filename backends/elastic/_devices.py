@@ -104,7 +104,9 @@ def run_collective(
     (from_left,) = ops.wait([ops.expect(left, channel)])
     same_layout(layout, from_left.layout, f"rank {ops.rank} and rank {left} in {name}")
     # The terms of a mean are divided first, so that half precision does not overflow.
-    inputs = Scratch(x.scaled(1.0, n) for x in buffers) if name.endswith("(mean)") else buffers
+    inputs: Sequence[Any] = (
+        Scratch(x.scaled(1.0, n) for x in buffers) if name.endswith("(mean)") else buffers
+    )
     # These run in place on scratch buffers, so copy to leave the caller's arrays unchanged.
     if call.name in ("all_reduce", "broadcast") and inputs is buffers:
         inputs = Scratch(x.copy() for x in buffers)

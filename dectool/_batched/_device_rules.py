@@ -7,7 +7,7 @@ or raises where it does not apply. Each rank's values are dense, but there may b
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, final
+from typing import Any, cast, final
 
 import numpy as np
 from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
@@ -36,7 +36,7 @@ class Views:
         return self.whole[rank]
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self.whole)
+        return cast("Iterator[Any]", iter(self.whole))
 
 
 def _flatten(rows: Any) -> Any:

@@ -8,7 +8,7 @@ contraction (``-ffp-contract=off``) gives the same bytes.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -103,7 +103,7 @@ def minmax8_steps(x: Array) -> Array:
     by = _scales(*_ranges(x))
     with np.errstate(all="ignore"):
         distance: Any = 1.0 / by.scale.astype(np.float64) / by.shift
-    return np.where(by.finite, np.where(by.constant, 0.0, distance), np.inf)
+    return cast("Array", np.where(by.finite, np.where(by.constant, 0.0, distance), np.inf))
 
 
 def _stride(block: int) -> int:

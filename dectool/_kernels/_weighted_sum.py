@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache, lru_cache
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import scipy.sparse as sp
@@ -257,7 +257,7 @@ def sparse_product(matrix: sp.csr_array, stacked: Array, dtype: str) -> Array:
 def _times(matrix: sp.csr_array, wide: Array) -> Array:
     """Return ``matrix @ wide`` without SciPy's checks, which take longer than a small product."""
     if _csr_matvecs is None:
-        return matrix @ wide
+        return cast("Array", matrix @ wide)
     (rows, columns), (given, width) = matrix.shape, wide.shape
     if given != columns:
         raise ValueError(f"matrix has {columns} columns, but the array has {given} rows")

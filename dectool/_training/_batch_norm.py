@@ -20,7 +20,7 @@ def sync_batch_norm(layer: Any, x: torch.Tensor) -> Any:
     variance, mean = torch.var_mean(y, dims, correction=0) if count else (y.sum(dims),) * 2
     variance, mean = variance.double(), mean.double()
     sums = count * torch.cat([mean, variance + mean * mean, mean.new_ones(1)])
-    sums = SyncBatchNormSum.apply(sums, dist.ReduceOp.SUM, layer.process_group)  # type: ignore[no-untyped-call]
+    sums = SyncBatchNormSum.apply(sums, dist.ReduceOp.SUM, layer.process_group)
     total = sums[-1].item()
     mean, square = (sums[:-1] / total).chunk(2)
     mean, variance = mean.to(y.dtype), (square - mean * mean).clamp_min(0).to(y.dtype)
@@ -50,7 +50,7 @@ class DifferentiableAllReduce(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> Any:
         """Reduce the gradients in the same way."""
-        return DifferentiableAllReduce.apply(gradients[0], ctx.op, ctx.group), None, None  # type: ignore[no-untyped-call]
+        return DifferentiableAllReduce.apply(gradients[0], ctx.op, ctx.group), None, None
 
 
 class SyncBatchNormSum(torch.autograd.Function):

@@ -90,7 +90,7 @@ def watch_writes(tensor: torch.Tensor) -> None:
 
 def is_unwritten(tensor: torch.Tensor) -> bool:
     """Return whether nothing has asked for write access since :func:`watch_writes`."""
-    return bool(torch._C._is_cow_tensor(tensor))  # type: ignore[attr-defined]
+    return bool(torch._C._is_cow_tensor(tensor))
 
 
 def has_own_storage(tensor: torch.Tensor) -> bool:

@@ -7,7 +7,7 @@ import random
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -37,7 +37,7 @@ def global_states(libraries: Iterable[str] = LIBRARIES) -> dict[str, Any]:
 
 def _read_numpy_state() -> tuple[Any, ...]:
     """Return the state of NumPy's global generator, which is slow unless it is a known one."""
-    find_bits = np.random.get_bit_generator  # type: ignore[attr-defined]
+    find_bits = np.random.get_bit_generator
     with find_bits().lock:  # in a simulation, this installs the generator of the running rank
         bits = find_bits()
     memory = b""
@@ -65,8 +65,8 @@ def set_global_states(states: dict[str, Any]) -> None:
         key, *rest = states["numpy"]
         if rest[1]:  # a spare normal number
             _numpy_states.clear()
-        words: Any = np.frombuffer(key, np.uint32).tolist()  # NumPy reads a list much faster
-        np.random.set_state(("MT19937", words, *rest))  # noqa: NPY002
+        words = np.frombuffer(key, np.uint32).tolist()  # NumPy reads a list much faster
+        np.random.set_state(cast("Any", ("MT19937", words, *rest)))  # noqa: NPY002
     if "torch" in states:
         import torch
 

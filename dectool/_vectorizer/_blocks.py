@@ -58,7 +58,7 @@ class Block:
 
     def __init__(self, value: Any, rows: IndexArray) -> None:
         self.rows = rows
-        self.structure: list[Hashable] = []
+        self.structure: list[object] = []
         self.kinds: list[Hashable] = []
         self.columns: list[Any] = []
         self.frozen: list[bool] = []

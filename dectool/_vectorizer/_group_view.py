@@ -135,7 +135,7 @@ def _evaluate(call: tuple[str, Any, bool], arguments: Any, oracle: Oracle) -> An
     return getattr(VectorizedOracle(oracle), name)(*arguments, **({"pad": True} if pad else {}))
 
 
-def _describe(value: Any) -> Hashable:
+def _describe(value: Any) -> tuple[object, ...]:
     """Return the argument of a shared draw in a form that can be compared."""
     if type(value) is np.ndarray:
         return value.shape, value.dtype, value.tobytes()

@@ -67,7 +67,7 @@ class Roles:
 
 def _identify(value: Any) -> Hashable:
     """Return a key of a scalar or of an array, and the type and length of anything else."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind is np.ndarray:
         return value.shape, value.flat[:: 1 + value.size // _FIELDS].tobytes()
     if issubclass(kind, _SCALARS):

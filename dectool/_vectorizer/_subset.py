@@ -136,7 +136,7 @@ class SubsetOracle(Oracle):
             return
         self._selected = self._clock.rows = rows
         runs, self._rank = np.divmod(rows, len(self._of_ranks))
-        self._seed_places = self._seed_of_run[runs]
+        self._seed_places: Any = self._seed_of_run[runs]
         is_whole = len(rows) == len(self.numbers) == len(self._of_ranks)
         self._rows = slice(None) if is_whole else self._rank
         self._ranks = self._rank.tolist()

@@ -92,7 +92,9 @@ def _create_axes(count: int, width: int, ax: Any) -> list[Axes]:
 
 def _label(method: str, panels: Sequence[Panel]) -> str:
     """Return a method with its chosen values: one for all panels, or one for each in order."""
-    settings = [panel[method][0].settings if method in panel else {} for panel in panels]
+    settings: list[Mapping[str, Any]] = [
+        panel[method][0].settings if method in panel else {} for panel in panels
+    ]
     parts = [escape_text(method)]
     for name in dict.fromkeys(name for own in settings for name in own):
         texts = shorten_labels(format_values(own.get(name, "-") for own in settings))

@@ -9,13 +9,13 @@ call per rank and step.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from dectool._device_arrays._placement import rows_on, zeros_on
-from dectool._utils._types import Floats
+from dectool._utils._types import Array, Floats
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import ProblemCall
@@ -223,10 +223,13 @@ class _Newton:
 
     def allowed(self, X: Floats) -> Floats:
         """Return the tolerance on the gradient norm of each item."""
-        return TOLERANCE * np.maximum(self.terms, (self.problem._stiffness + self.c) * _norm(X))
+        return cast(
+            "Floats",
+            TOLERANCE * np.maximum(self.terms, (self.problem._stiffness + self.c) * _norm(X)),
+        )
 
 
-def _solve_linear(H: Floats, G: Floats) -> Floats:
+def _solve_linear(H: Array, G: Floats) -> Floats:
     """Return the solutions (items, dim) of linear systems; NaN for a singular matrix."""
     try:
         return np.asarray(np.linalg.solve(H, G[..., None])[..., 0])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from typing import cast
 
 import numpy as np
 
@@ -38,7 +39,7 @@ def choco_bounds(f: Facts) -> Iterator[Bound]:
     def envelope(history: History) -> Floats:
         # Replicas start at zero, and the first message only reduces their error.
         first = first_of(history, "consensus_error") ** 2 + float(np.sum(f.start(history) ** 2))
-        return np.sqrt(first * square ** steps_of(history))
+        return cast("Floats", np.sqrt(first * square ** steps_of(history)))
 
     yield f.bound(
         "contraction",

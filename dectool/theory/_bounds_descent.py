@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from typing import cast
 
 import numpy as np
 
@@ -93,7 +94,7 @@ def _neighborhood(f: Facts, limit: float) -> Bound:
         if np.any(f.start(history)):
             raise ArgumentError("the theorem applies to runs that start from zero; omit x0")
         away = float(np.linalg.norm(f.problem.optimum))
-        return away * factor ** steps_of(history) + radius
+        return cast("Floats", away * factor ** steps_of(history) + radius)
 
     step = min(limit, c1)
     return f.bound(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, final
+from typing import Any, cast, final
 
 import numpy as np
 
@@ -172,4 +172,6 @@ def _conserved_part(early: Floats, late: Floats, basis: Floats) -> Floats:
     with np.errstate(all="ignore"):
         slack = 1e-9 * max(1.0, float(np.abs(late).max(initial=0.0)))
         early, late = (s - basis @ (basis.T @ s) for s in (early, late))
-        return late if float(np.abs(late - early).max(initial=0.0)) > slack else early
+        return cast(
+            "Floats", late if float(np.abs(late - early).max(initial=0.0)) > slack else early
+        )

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, final
+from typing import Any, cast, final
 
 import numpy as np
 import scipy.linalg
@@ -186,7 +186,7 @@ class Iteration:
 
     def _omit_conserved(self, core: Floats) -> Floats:
         basis = nonconserved_basis(core, self._tolerance)
-        return basis.T @ core @ basis
+        return cast("Floats", basis.T @ core @ basis)
 
     def pack(self, state: Mapping[str, Any]) -> Floats:
         """Flatten a state into the vector s."""
@@ -198,7 +198,7 @@ class Iteration:
 
     def _advance(self, s: Floats) -> Floats:
         """Return M s + c."""
-        return self.matrix @ s + self.constant
+        return cast("Floats", self.matrix @ s + self.constant)
 
 
 @final
@@ -303,7 +303,7 @@ def _core(matrix: Floats) -> Floats:
     Q, R, _ = scipy.linalg.qr(matrix, mode="economic", pivoting=True, check_finite=False)
     rank = len(R) - count_near_zero(R, 1e-14)
     basis = Q[:, :rank]
-    return basis.T @ (matrix @ basis)
+    return cast("Floats", basis.T @ (matrix @ basis))
 
 
 def _count_conserved(core: Floats, tolerance: float) -> int:

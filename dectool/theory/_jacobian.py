@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import partial
-from typing import final
+from typing import cast, final
 
 import numpy as np
 
@@ -141,7 +141,9 @@ class Neighborhood:
         ahead, behind = (self._difference(h * direction) for h in (spacing, -spacing))
         for h, near, other in ((spacing, ahead, behind), (-spacing, behind, ahead)):
             if not np.isfinite(other).all():
-                return (4.0 * near - self._difference(2.0 * h * direction)) / (2.0 * h)
+                return cast(
+                    "Floats", (4.0 * near - self._difference(2.0 * h * direction)) / (2.0 * h)
+                )
         return (ahead - behind) / (2.0 * spacing)
 
     def _defect(self, matrix: Matrix, spacing: float) -> float:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from dectool._user_code._caches import holds_caches
-from dectool._utils._types import Floats
+from dectool._utils._types import Array, Floats
 from dectool.errors import ArgumentError
 from dectool.problems import Problem, Quadratic
 from dectool.problems._overrides import grads_of, hessians_of
@@ -113,9 +115,9 @@ def check_deterministic(problem: Problem, X: Floats) -> None:
         )
 
 
-def _check_hessians(problem: Problem, x: Floats, H: Floats) -> None:
+def _check_hessians(problem: Problem, x: Floats, H: Array) -> None:
     """Check that the gradients that algorithms get have the derivatives H, (n, d, d), at x."""
-    v = np.random.default_rng(0).normal(size=x.shape)
+    v: Any = np.random.default_rng(0).normal(size=x.shape)
     errors = []
     # One of the steps is accurate despite kinks and rounding.
     for h in np.array([1e-3, 1e-5, 1e-7]) * max(1.0, float(np.abs(x).max())):

@@ -17,7 +17,7 @@ from typing import NoReturn, final
 import numpy as np
 
 from dectool._display._progress import progress_bar, refresh_progress
-from dectool._utils._types import Floats
+from dectool._utils._types import Array, Floats
 from dectool.algorithms import State
 from dectool.errors import ArgumentError
 from dectool.theory._jacobian import Jacobian, Neighborhood, evaluate
@@ -350,5 +350,5 @@ def _tolerance(jacobian: Jacobian) -> float:
     return max(CONSERVED, 3.0 * jacobian.error)
 
 
-def _size(array: np.typing.NDArray[np.generic]) -> float:
+def _size(array: Array) -> float:
     return float(np.abs(array).max(initial=0.0))

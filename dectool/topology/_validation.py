@@ -75,7 +75,7 @@ def _compress(W: Any) -> Matrix:
     places = np.flatnonzero(W != 0)
     index = np.int32 if W.size < 2**31 else np.int64
     starts = places.searchsorted(np.arange(0, W.size + 1, n)).astype(index)
-    parts = W.take(places).astype(np.float64), (places % n).astype(index), starts
+    parts: Any = W.take(places).astype(np.float64), (places % n).astype(index), starts
     return sparse.csr_array(parts, shape=W.shape)
 
 
@@ -170,7 +170,9 @@ def check_connected(
     order = np.argsort(member, kind="stable")
     groups = np.split(order, np.flatnonzero(np.diff(member[order])) + 1)
     groups.sort(key=lambda group: int(group[0]))
-    named = [group.tolist() if labels is None else [labels[r] for r in group] for group in groups]
+    named = [
+        group.tolist() if labels is None else [labels[int(r)] for r in group] for group in groups
+    ]
     shown = [f"{{{listing(group, most=6)}}}" for group in named]
     support: Any = W.astype(bool)  # the stubs of SciPy type != as a bool
     remedy = explain_largest_component(directed=(support != support.T).nnz > 0)

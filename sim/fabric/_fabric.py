@@ -374,12 +374,13 @@ class Fabric(NetworkModel):
         def slower(codec: Codec) -> Codec:
             return Codec(codec.compress / factor, codec.decompress / factor)
 
-        speeds = {
+        slowed: dict[str, Any] = {
             "codec": slower(self.codec),
             "compressors": {name: slower(one) for name, one in (self.compressors or {}).items()},
             "sum_bandwidth": float(self.sum_bandwidth) / factor,
+            "message_scale": self.message_scale * factor,
         }
-        return Fabric(**self._arguments() | speeds | {"message_scale": self.message_scale * factor})
+        return Fabric(**self._arguments() | slowed)
 
     def transfer(self, source: Any, dest: Any, nbytes: Any, start: Any) -> tuple[Any, Any]:
         """Return the end of sending and the arrival [s] of a message on an idle fabric."""

@@ -376,7 +376,7 @@ class FaultyRemoteOperations(RemoteOperations, Fallible):
                 group.mirror.call("count_from", first)
                 group.count_from(first)
             self.survivors.enter(self, step)
-        return step
+        return cast(int, step)
 
 
 def _field(name: str) -> Any:

@@ -34,7 +34,8 @@ def slow_down(network: NetworkModel | None, factor: float) -> NetworkModel | Non
         return None
     arguments = network._arguments()
     if not _has_plain_links(network):
-        return Fabric(**arguments | {"message_scale": network.message_scale * factor})
+        arguments["message_scale"] = network.message_scale * factor
+        return Fabric(**arguments)
     links = {key: _slow_links(arguments[key], factor) for key in _BETWEEN_NODES if key in arguments}
     return Fabric(**arguments | links)
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -282,7 +282,7 @@ class Clocks:
         released, arrivals = network.transfer(sources, edges.targets, size, start)
         senders, last = edges.last
         self.port[senders] = released[last]
-        return arrivals
+        return cast("Times", arrivals)
 
     def deliver(self, messages: RoundTraffic) -> None:
         """Advance the clocks by the messages of one round."""

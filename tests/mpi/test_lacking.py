@@ -104,7 +104,7 @@ def test_a_job_does_without(
 def test_the_c_library_makes_memory_where_python_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
     from dectool.backends.mpi.memory._shared_memory import SharedMemory, attach
 
-    monkeypatch.delattr(os, "memfd_create")
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # conda's Python has none
     memory = SharedMemory(100)
     attach(memory.place)[:3] = b"abc"
     assert memory.map[:3] == b"abc"

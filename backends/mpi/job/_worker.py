@@ -16,7 +16,7 @@ import sys
 import time
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from dectool._user_code._modules import summarize_modules
 from dectool._utils._processes import end_with_parent
@@ -284,7 +284,7 @@ def _share_job(packed: memoryview | None, world: MPI.Intracomm) -> JobSpec:
     else:
         spec = unpickle(packed, "parent or child")
         broadcast(world, pickle.dumps(replace(spec, job=spec.job[: spec.common])))
-    return spec
+    return cast("JobSpec", spec)
 
 
 def _unname_shared_memory(world: MPI.Intracomm) -> None:

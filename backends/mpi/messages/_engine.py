@@ -545,6 +545,6 @@ class MPIEngine(MPIMailbox):
             lambda: len(self.ended) == others and not self.sends.posted and not self._incoming,
             tuple,
         )
-        counts = [(*key, len(messages)) for key, messages in self.unclaimed.items()]
-        counts += [(*key, reader.left) for key, reader in self.shared_buffers.read.items()]
-        return [(source, channel) for source, channel, count in counts for _ in range(count)]
+        counts = [(key, len(messages)) for key, messages in self.unclaimed.items()]
+        counts += [(key, reader.left) for key, reader in self.shared_buffers.read.items()]
+        return [key for key, count in counts for _ in range(count)]

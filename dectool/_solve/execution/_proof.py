@@ -68,7 +68,7 @@ class Proof:
 
 def _list_types(state: dict[str, Any]) -> frozenset[Hashable]:
     """Return the types in each field, apart from the basic ones, and the fields that share any."""
-    types: set[Hashable] = set()
+    types: set[tuple[object, ...]] = set()
     owners: dict[int, str] = {}
     for name, value in state.items():
         for item in () if type(value) in _IMMUTABLE else walk(value):

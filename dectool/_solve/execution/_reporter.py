@@ -269,7 +269,7 @@ class Reporter:
             number=step,
             inboxes=self.save_inboxes(step) if keep and self.save_inboxes else None,
             timing=self._clock.save_timing() if keep and self._saves_timing else None,
-            **{"ends_run": step == program.steps} | fields,
+            **dict[str, Any](ends_run=step == program.steps) | fields,
         )
         if self.held:
             report = report._replace(**self.held)

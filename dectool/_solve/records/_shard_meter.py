@@ -270,7 +270,7 @@ class ShardMeter:
         own = self._evaluate(partial(self._problem._local_metrics, X, self._comm.rank))
         if "gradient" in own and not is_last:  # the user's function may reuse its result
             own["gradient"] = own["gradient"].copy()
-        return own
+        return cast("dict[str, Any]", own)
 
     def _measure_distance(self, x: Any, origin: Any) -> Any:
         if origin is None:

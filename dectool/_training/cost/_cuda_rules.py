@@ -60,7 +60,7 @@ class CudaRules(TorchFunctionMode):
             if not self._fused_attention:
                 with self:
                     return _attend_unfused(q, k, v, given.get("dropout_p", 0.0))
-            return _Attention.apply(q, k, v, bool(given.get("is_causal")), self._meter)  # type: ignore[no-untyped-call]
+            return _Attention.apply(q, k, v, bool(given.get("is_causal")), self._meter)
         if func is functional.dropout and kwargs.get("training") and 0 < kwargs.get("p", 0) < 1:
             return torch.native_dropout(args[0], kwargs["p"], True)[0]
         return func(*args, **kwargs)

@@ -89,9 +89,9 @@ class FusedLoss(TorchFunctionMode):
         record = self._operators.append
         if self._kind == "softmax":
             logits = functional.linear(head.x, head.weight, head.bias)
-            return _Softmax.apply(logits, shape, record)  # type: ignore[no-untyped-call]
+            return _Softmax.apply(logits, shape, record)
         x = head.x.to(head.dtype).flatten(0, -2)
-        return _Chunked.apply(x, head.weight.to(head.dtype), head.bias, shape, record)  # type: ignore[no-untyped-call]
+        return _Chunked.apply(x, head.weight.to(head.dtype), head.bias, shape, record)
 
 
 class _Softmax(torch.autograd.Function):

@@ -223,7 +223,7 @@ class CachedForward:
     ) -> object:
         """Return a copy of a recorded output, attached to the parameters and to ``sources``."""
         trained = [p for p in self._module.parameters() if p.requires_grad]
-        anchor = _Anchor.apply(self._zero_gradient, *trained)  # type: ignore[no-untyped-call]
+        anchor = _Anchor.apply(self._zero_gradient, *trained)
         places = {id(x): index for index, x in enumerate(example.tensors)}
 
         def renew(x: Tensor) -> Tensor:

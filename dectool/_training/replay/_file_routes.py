@@ -366,7 +366,7 @@ def _save(
         return result
 
 
-_READS: set[_Call] = {_read, _read_link, _load, _load_model}
+_READS: tuple[_Call, ...] = (_read, _read_link, _load, _load_model)
 _RUN_SCRIPTS_CODE = {_open, _load, _load_model, _save, _write_file}
 """Routes that take other things than paths, and choose when to see the real files."""
 

@@ -152,7 +152,7 @@ def _guard(result: Any, refuse: Adjoint, tracked: list[torch.Tensor], like: Any)
 
 def _attach(result: Any, outputs: list[torch.Tensor], adjoint: Adjoint, inputs: Any) -> Any:
     """Return a container in which some tensors are the outputs of one node."""
-    attached = Communication.apply(adjoint, outputs, *inputs)  # type: ignore[no-untyped-call]
+    attached = Communication.apply(adjoint, outputs, *inputs)
     by_id = dict(zip(map(id, outputs), attached, strict=False))
     return map_leaves(lambda leaf: by_id.get(id(leaf), leaf), result)
 

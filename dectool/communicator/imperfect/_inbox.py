@@ -148,7 +148,7 @@ class Inbox:
         They do not depend on k itself, so that a step is the same map of them in every period.
         """
         places, owners = self.rings.list_by_arrival(k)
-        saved = {"edges": self.rings.edges}
+        saved: dict[str, Any] = {"edges": self.rings.edges}
         is_stale = np.zeros(len(places), bool)
         if not self.adds:
             is_stale = self._sent[places] <= self._newest[owners]

@@ -104,7 +104,7 @@ def _allreduce_in_half(
     ops: Operations, buffers: Sequence[Any], layout: Layout, op: str, half: str
 ) -> Sequence[Buffer]:
     """Let NCCL sum in half precision, in one call, as the hooks of PyTorch's DDP do."""
-    out = buffers if type(buffers) is Scratch else [x.empty() for x in buffers]
+    out: Sequence[Any] = buffers if type(buffers) is Scratch else [x.empty() for x in buffers]
     terms = [x.copy() if x.dtype == half else x.astype(half) for x in buffers]
     for into, total in zip(out, ops.allreduce(Scratch(terms), layout, op, "auto"), strict=True):
         if into.dtype == half:

@@ -156,7 +156,7 @@ class _Sharding:
         # hybrid strategy the script expects the group of a node, and otherwise the whole world.
         if is_hybrid not in self._created_groups:
             ranks_per_worker = size // self._count_workers([*range(size)])
-            worker_group = dist.new_subgroups(ranks_per_worker)[0]  # type: ignore[no-untyped-call]
+            worker_group = dist.new_subgroups(ranks_per_worker)[0]
             self._created_groups[is_hybrid] = worker_group
             self._groups.append(worker_group)
             if not is_hybrid and ranks_per_worker < size:

@@ -141,7 +141,7 @@ class FusedSigns:
         return [8 * blocks * w - x.numel() for x, w in zip(tensors, self._widths, strict=True)]
 
     def _join(self, tensors: Sequence[Tensor], blocks: int) -> Tensor:
-        parts = []
+        parts: list[Tensor] = []
         for x, padding in zip(tensors, self._count_padding(tensors, blocks), strict=True):
             parts += [x, self._zeros[:padding]] if padding else [x]
         return torch.cat(parts).view(-1, 8)

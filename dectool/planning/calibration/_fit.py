@@ -183,7 +183,10 @@ def _nic(
     link = _link("nic", between, nics, given, assumed)
     best = max(streams, key=lambda stream: stream.rate, default=None)
     if best is not None and best.rate > link.capacity:
-        more = {"bandwidth": _round(best.rate), "source": f"{link.source}; {best.source}"}
+        more: dict[str, Any] = {
+            "bandwidth": _round(best.rate),
+            "source": f"{link.source}; {best.source}",
+        }
         return Link(**link.to_dict() | more)
     if best is not None and between[0].library == "nccl":
         warn(f"{best.source} is ignored: {between[0].source} shows a faster network")

@@ -6,7 +6,7 @@ import re
 import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -146,7 +146,7 @@ def _relabel(data: Dataset, own: Names, names: Names, argument: str) -> NDArray[
             f"{listing([*names.classes])}; correct or remove those samples, or load all files with "
             "like=, a Dataset that has every class"
         )
-    return np.array([*names.classes.values()])[places][inverse]
+    return cast("NDArray[Any]", np.array([*names.classes.values()])[places][inverse])
 
 
 def _get_title(name: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from functools import cached_property
-from typing import Any, Self, final
+from typing import Any, Self, cast, final
 
 import numpy as np
 from numpy.typing import DTypeLike
@@ -115,14 +115,14 @@ class Dense(Features):
     def times(self, X: FloatArray) -> FloatArray:
         """See `Features.times`."""
         if X.ndim == 3:
-            return (self._rows[:, None] @ X[..., None])[..., 0]
-        return self._rows[:, None] @ X
+            return cast("FloatArray", (self._rows[:, None] @ X[..., None])[..., 0])
+        return cast("FloatArray", self._rows[:, None] @ X)
 
     def back(self, R: FloatArray) -> FloatArray:
         """See `Features.back`."""
         if R.ndim == 3:
-            return (R[..., None, :] @ self._rows[:, None])[..., 0, :]
-        return self._rows[:, None].swapaxes(-1, -2) @ R
+            return cast("FloatArray", (R[..., None, :] @ self._rows[:, None])[..., 0, :])
+        return cast("FloatArray", self._rows[:, None].swapaxes(-1, -2) @ R)
 
     def gram(self, W: FloatArray) -> FloatArray:
         """See `Features.gram`."""

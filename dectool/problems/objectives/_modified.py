@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, final
+from typing import Any, cast, final
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -119,7 +119,7 @@ class Noisy(_Modified):
         purpose = f"noise {self._noises}"  # nested problems have independent noise
         xi = draw.standard_normal(purpose, len(X), self.dim)
         noise = np.asarray(self._std[rows] * xi, X.dtype, like=X)
-        return self._base._estimates(X, rows, draw) + noise[:, None]
+        return cast("FloatArray", self._base._estimates(X, rows, draw) + noise[:, None])
 
     def _inverses(self, Y: Any, weight: Any, near: Any, rows: Rows) -> Any:
         return self._base._invert(Y, weight, near, rows)

@@ -58,7 +58,7 @@ def sketch_samples(shard: Any) -> Sketch:
     columns = _list_columns(shard) or [np.empty((0, 1), np.uint8)]
     columns = [column for column in columns if count_rows(column) == count_rows(columns[0])]
     encoded = [*map(_encode_rows, columns)]
-    hashes = np.sum([_hash(rows, seed) for seed, rows in enumerate(encoded)], axis=0)
+    hashes = np.sum([_hash(rows, seed) for seed, rows in enumerate(encoded)], 0, np.uint64)
     is_real = np.zeros(len(hashes), bool)
     for column in columns:
         if isinstance(column, np.ndarray) and column.dtype.kind == "f" and column.size:

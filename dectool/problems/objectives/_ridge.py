@@ -66,7 +66,7 @@ def _solve_normal_equations(A: Any, t: Floats, w: Floats, l2: float) -> Floats |
     gram = gram if isinstance(gram, np.ndarray) else gram.toarray()
     gram[np.diag_indices_from(gram)] += l2
     factor, failed = dpotrf(gram.T, lower=True)
-    if failed or not dpocon(factor, np.linalg.norm(gram, 1), "L")[0] > _WELL_CONDITIONED:
+    if failed or not dpocon(factor, np.linalg.norm(gram, 1), uplo="L")[0] > _WELL_CONDITIONED:
         return None
     # The second solve is for the residual of B itself, which has the digits that squaring loses.
     if is_wide:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -257,4 +257,4 @@ def _noisy_iterates(
 def _standard_errors(decay: Floats, samples: int) -> Floats:
     """Return relative standard errors of variances that are estimated from correlated samples."""
     squares = decay**2
-    return np.sqrt(2.0 / samples * (1.0 + squares) / (1.0 - squares))
+    return cast("Floats", np.sqrt(2.0 / samples * (1.0 + squares) / (1.0 - squares)))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import NamedTuple, final
+from typing import NamedTuple, cast, final
 
 import numpy as np
 import scipy.linalg
@@ -208,7 +208,7 @@ def _remove_conserved(
     def remove(states: Floats, quantities: Floats) -> Floats:
         """Return a basis of the states in which some quantities of (R11) are 0."""
         basis: Floats = np.linalg.qr(quantities, mode="complete").Q
-        return states @ basis[:, quantities.shape[1] :]
+        return cast("Floats", states @ basis[:, quantities.shape[1] :])
 
     states = tuple(np.eye(step.x.shape[2] - step.free) for step in steps)
     while True:

@@ -56,7 +56,7 @@ states, so the displacement of a period grows with the distance between them, an
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, NamedTuple, final
+from typing import Any, NamedTuple, cast, final
 
 import numpy as np
 import scipy.linalg
@@ -86,7 +86,7 @@ class Channel(NamedTuple):
     def deviation(self) -> Floats:
         """Return the e in v = center z + radius e, with which (R5) reads |e| <= |z|."""
         low, high = self.mixing.low, self.mixing.high
-        return (2 * self.received - (low + high) * self.sent) / (high - low)
+        return cast("Floats", (2 * self.received - (low + high) * self.sent) / (high - low))
 
 
 class Band(NamedTuple):

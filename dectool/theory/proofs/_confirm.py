@@ -10,7 +10,7 @@ from contextlib import suppress
 import numpy as np
 
 from dectool._solve.pilot._unnoticed import hide_effects
-from dectool._utils._types import Floats
+from dectool._utils._types import Array, Floats
 from dectool.algorithms import Algorithm
 from dectool.errors import UnsupportedOperation
 from dectool.problems import Problem, Quadratic
@@ -53,7 +53,7 @@ def check_constants(problem: Problem, mu: float, L: float, *, quick: bool = Fals
             _check_secants(problem, start + scale * offset, 0.05 * direction, mu, L)
 
 
-def _check_secants(problem: Problem, X: Floats, direction: Floats, mu: float, L: float) -> None:
+def _check_secants(problem: Problem, X: Array, direction: Floats, mu: float, L: float) -> None:
     """Turn a secant from X toward the most extreme curvature, by power iteration."""
     length = np.linalg.norm(direction, axis=1)
     gradients = local_gradients(problem, X)

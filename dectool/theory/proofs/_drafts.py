@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from fractions import Fraction
 from itertools import product
-from typing import final
+from typing import Any, final
 
 import numpy as np
 import scipy.linalg
@@ -91,7 +91,8 @@ def _convert_window(certificate: Certificate, text: Transcript, t: int) -> Data:
     averages = []
     for k, channel in enumerate(window.bands[0].channels):
         places = channel.received.argmax(axis=1)
-        scale = np.outer(units[places], units[places])
+        # With the type of an array, mypy takes minutes for the quotients below.
+        scale: Any = np.outer(units[places], units[places])
         average: Data = defaultdict(list, calls=[names[place] for place in places])
         for band, R, S in zip(window.bands, unknowns.R, unknowns.S, strict=True):
             radius = (band.channels[k].mixing.high - band.channels[k].mixing.low) / 2

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import final
+from typing import cast, final
 
 import numpy as np
 import scipy.linalg
@@ -112,7 +112,7 @@ def _subtract_mean(step: LinearStep, combinations: Floats) -> LinearStep:
 
 def _transition(step: LinearStep, *, mean: bool) -> Floats:
     """Return the next mean or disagreement, from the state and the unknown calls of (R11)."""
-    return step.next @ _solve_averages(step, mean=mean)
+    return cast("Floats", step.next @ _solve_averages(step, mean=mean))
 
 
 def _solve_averages(step: LinearStep, *, mean: bool) -> Floats:

@@ -462,7 +462,7 @@ def _describe_class(mixing: Mixing) -> str:
 
 def _check_count(name: str, value: object) -> int:
     """Return a positive integer, which may be written as a float such as 1e4."""
-    if isinstance(value, float | np.floating) and value.is_integer():
+    if isinstance(value, float | np.floating) and float(value).is_integer():
         value = int(value)
     return check_int(name, value, 1)
 

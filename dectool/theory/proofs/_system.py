@@ -155,7 +155,7 @@ def drop_unused_fields(system: LinearSystem) -> LinearSystem:
     used = [np.zeros(len(step.x), bool) for step in steps]
     used[0][:] = True
     count = -1
-    while count != (count := sum(mask.sum() for mask in used)):
+    while count != (count := sum(int(mask.sum()) for mask in used)):
         for step, mask, after in reversed([*zip(steps, used, successors, strict=True)]):
             read = step.next[used[after][: len(step.next)]]
             mask |= np.vstack([step.inputs, step.outputs, step.x, read]).any(axis=0)

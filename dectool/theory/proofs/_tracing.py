@@ -451,7 +451,7 @@ class _RealRun:
         with np.errstate(all="ignore"):
             replay = Replay(system, self._schedule, self._regularizer)
             run = replay.list_iterates(self._x0, self._h, self._b)
-            iterates = [*itertools.islice(run, steps + 1)]
+            iterates = np.array([*itertools.islice(run, steps + 1)])
             error = np.abs(iterates[-1] - x).max()
         if np.isfinite(iterates).all() and not error <= 1e-9 * np.abs(iterates).max():
             raise Refusal(

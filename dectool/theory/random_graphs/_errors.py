@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import final
+from typing import cast, final
 
 import numpy as np
 import scipy.linalg
@@ -159,7 +159,7 @@ class Moments:
     def _project(self, S: Floats) -> Floats:
         S = S - self._conserved @ (self._conserved.T @ S)
         S -= (S @ self._conserved) @ self._conserved.T
-        return (S + S.T) / 2
+        return cast("Floats", (S + S.T) / 2)
 
     def _iterate(self, periods: int) -> Floats:
         """Return S after some periods."""
@@ -183,7 +183,7 @@ class Moments:
         B = self._basis
         mean = B.T @ self._mean_period @ B
         mean[-1, -1] = 1.0  # the sum of the probabilities, without rounding
-        return B @ apply_matrix_power(mean, periods, B.T @ self._early[-1][-1])
+        return cast("Floats", B @ apply_matrix_power(mean, periods, B.T @ self._early[-1][-1]))
 
     @cached_property
     def _mean_period(self) -> Floats:

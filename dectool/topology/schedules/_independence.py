@@ -26,7 +26,7 @@ _COMMON = 12
 def find_dependence(graphs: Sequence[Topology], draws: Ints) -> str | None:
     """Describe evidence that the steps ``graphs[draws[k]]`` are not IID; None if there is none."""
     draws = draws[:_TESTED]
-    graphs = graphs[: draws.max() + 1]
+    graphs = graphs[: int(draws.max()) + 1]
     # Differences of IID steps have random signs. No period divides both offsets.
     differences = [
         features[:offset] - features[offset : 2 * offset]

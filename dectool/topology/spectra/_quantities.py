@@ -237,7 +237,7 @@ def _contraction_to_mean(who: str, schedule: Schedule) -> float:
         keeps_mean = True
     else:
         moment = law.backward(np.ones((law.size, law.size)))  # of the column sums
-        keeps_mean = np.abs(moment - 1.0).max() <= TOLERANCE
+        keeps_mean = float(np.abs(moment - 1.0).max()) <= TOLERANCE
     if not keeps_mean:
         raise TopologyError(
             f"{who} needs rows and columns that sum to 1, and some columns in steps of "

@@ -45,7 +45,7 @@ def max_degree(edges: Edges) -> Matrix:
 
 def max_degree_boyd(edges: Edges) -> Matrix:
     """W_ij = 1/d_max. Boyd, Diaconis & Xiao, SIAM Rev. 46(4), 2004."""
-    return _constant(edges, 1.0 / max(1, edges.in_degrees.max()))
+    return _constant(edges, 1.0 / max(1, int(edges.in_degrees.max())))
 
 
 def best_constant(edges: Edges) -> Matrix:

@@ -6,7 +6,7 @@ import itertools
 import math
 import time
 from statistics import median_low
-from typing import Any, final
+from typing import Any, cast, final
 
 from dectool._training import _torch_compat
 from dectool.integrations.script import _curve, _state
@@ -40,7 +40,7 @@ class PaceRecorder:
             self._is_done = decision == b"True"
             if steps in (1, 2) and _state.current().comm.rank == 0:
                 self._epoch_steps = _estimate_epoch_steps(steps)
-        return self._is_done
+        return cast(bool, self._is_done)
 
     def collect(self) -> dict[str, Any]:
         """Return the findings in a form for JSON."""

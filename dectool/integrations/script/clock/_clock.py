@@ -17,7 +17,7 @@ import time
 import timeit
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from types import CodeType, FrameType, SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast, final
 
 from dectool._training._script_patches import CLOCKS
@@ -76,7 +76,7 @@ class ScriptClock:
         self._ticked_at = 0.0  # that time [s]
         # The last sleep: the caller's code and instruction, and clock.latest after it. An equal
         # triple at the next sleep shows a polling loop.
-        self._sleep: tuple[CodeType | None, int, float] | None = None
+        self._sleep: tuple[object, ...] | None = None
         # The real perf_counter() when it began to run in real time, or None before that.
         self._detached_at: float | None = None
 

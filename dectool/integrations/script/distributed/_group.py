@@ -128,7 +128,7 @@ class ScriptProcessGroup(dist.ProcessGroup):
 
     def __init__(self, about: Any, opts: object = None) -> None:
         """Create a group for ``torch.distributed``, which passes its description as ``about``."""
-        super().__init__(about.group_rank, about.group_size)  # type: ignore[call-arg]
+        super().__init__(about.group_rank, about.group_size)
         self._name = str(about.group_id)
         self._store = about.store
         # Two communicators with their pending receives: the main thread's, and that of all others.

@@ -128,7 +128,8 @@ def install(options: _state.Options) -> None:
         )
         # The device and the options are meant for the backend that the script asked for.
         arguments.pop("device_id", None)
-        group = new_group(**{**arguments, "backend": backend, "pg_options": None})
+        arguments.update(backend=backend, pg_options=None)
+        group = new_group(**arguments)
         # A rank outside the group gets a placeholder.
         if isinstance(group, dist.ProcessGroup):
             requested_backends[group] = name

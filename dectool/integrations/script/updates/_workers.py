@@ -65,5 +65,7 @@ def restrict(rank: _state.RankContext, group: dist.ProcessGroup | None) -> dist.
         return group or world
     parts = _parts.setdefault(world, {})
     if inside not in parts:
-        parts[inside] = dist.new_group([*inside], use_local_synchronization=True)
+        parts[inside] = cast(
+            "dist.ProcessGroup", dist.new_group([*inside], use_local_synchronization=True)
+        )
     return parts[inside]

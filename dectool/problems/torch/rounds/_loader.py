@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Iterator, Sequence
-from typing import Any, Self, final
+from typing import Any, Self, cast, final
 
 import numpy as np
 import torch
@@ -120,7 +120,10 @@ class _Order(Sampler[int]):
         return self._count
 
     def __iter__(self) -> Iterator[int]:
-        return iter(self._reader.grad._comm.rng("local.epoch").permutation(self._count).tolist())
+        return cast(
+            "Iterator[int]",
+            iter(self._reader.grad._comm.rng("local.epoch").permutation(self._count).tolist()),
+        )
 
 
 @final

@@ -6,10 +6,10 @@ import math
 from collections import Counter
 from collections.abc import Iterator
 from fractions import Fraction
+from typing import Any
 
 import numpy as np
 
-from dectool._utils._types import Floats
 from dectool.theory.proofs._blocks import find_bases, find_kernel
 from dectool.theory.proofs._drafts import name_compressor
 from dectool.theory.proofs._exact_recursion import Data
@@ -138,7 +138,7 @@ def _list_blocks(graphs: Schedule) -> Data:
     if sum(U.shape[1] for U in bases) < size - 1:  # the matrices have no common blocks
         bases = [find_kernel(np.ones((1, size)))]
     blocks = [(U.T @ matrices @ U).round(_DIGITS) + 0.0 for U in bases]
-    near: Floats = sum(U @ block @ U.T for U, block in zip(bases, blocks, strict=True)) + 1.0 / size
+    near: Any = sum(U @ block @ U.T for U, block in zip(bases, blocks, strict=True)) + 1.0 / size
     distance = np.linalg.norm(matrices - near, 2, axis=(1, 2)).max()
     counts = Counter(tuple(tuple(map(tuple, M)) for M in block.tolist()) for block in blocks)
     return {

@@ -429,7 +429,7 @@ class Inequalities:
                 constants[term] += sum(costs)
                 continue
             period = costs[self.setting.first :]
-            constants[term] = sum(period) / len(period)
+            constants[term] = Fraction(sum(period), len(period))
             surplus = max(total - K * constants[term] for K, total in enumerate(accumulate(costs)))
             ranks = (self.setting.ranks or 1) if term == "sigma^2 / n" else 1
             constants[IN_EVERY_STEP[term]] += surplus / ranks

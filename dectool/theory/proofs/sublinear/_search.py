@@ -324,6 +324,8 @@ class _Floats:
 
     def _measure_terms(self, values: dict[Key, Floats]) -> dict[str, float]:
         return {
-            term: sum(weight * np.trace(np.atleast_2d(values[k])) for k, weight in weights.items())
+            term: sum(
+                weight * float(np.trace(np.atleast_2d(values[k]))) for k, weight in weights.items()
+            )
             for term, weights in self._terms.items()
         }
