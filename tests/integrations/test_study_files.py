@@ -128,10 +128,11 @@ def test_native_writers_of_pytorch_and_a_pickled_log_go_to_the_overlay(home):
     """
     after = """
     pickle.dump(losses, open(f"{home}/losses.pkl", "wb"))
-    traced = torch.jit.trace(net, torch.ones(1))
-    for path in ("last.pt", f"{home}/last.pt"):
-        traced.save(path)
-        assert torch.jit.load(path).weight == net.weight
+    if torch.__version__ < "2.16":  # that release has no torch.jit.trace
+        traced = torch.jit.trace(net, torch.ones(1))
+        for path in ("last.pt", f"{home}/last.pt"):
+            traced.save(path)
+            assert torch.jit.load(path).weight == net.weight
     with torch.package.PackageExporter(f"{home}/epoch9.pt") as exporter:
         exporter.save_text("notes", "text", "trained")
     """
