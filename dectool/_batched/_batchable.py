@@ -141,7 +141,9 @@ def find_doubts(
 
 def _check_identity(operands: Operands, index: int) -> Iterator[NotVectorized]:
     """Yield the doubt about a test with ``is``, unless no operand can be a stand-in."""
-    if operands.steps[index - 2].opname == "COPY" and callable(operands.steps[index - 1].argval):
+    loads = [operands.steps[index - 2].opname, operands.steps[index - 1].opname]
+    # Python 3.14 gives such a constant by its number. A bool there comes from `case True`.
+    if loads == ["COPY", "LOAD_COMMON_CONSTANT"] and type(operands.read(index)[0]) is not bool:
         return  # a call such as any(...) first tests for the built-in function
     right, start = operands.read(index)
     left, _ = operands.read(start)

@@ -83,7 +83,8 @@ def list_changes(before: Snapshot, now: Snapshot) -> Iterator[tuple[Holder, Any,
     """Yield each object of ``before`` with a key whose value has changed, and its new value."""
     for identity, holder in now.items():
         if (earlier := before.get(identity)) is not None:
-            for key in holder.contents | earlier.contents:
+            removed = (key for key in earlier.contents if key not in holder.contents)
+            for key in itertools.chain(holder.contents, removed):
                 old, new = earlier.contents.get(key), holder.contents.get(key)
                 is_equal = type(old) is type(new) and type(old) in _SCALARS and old == new
                 if old is not new and not is_equal:

@@ -70,7 +70,9 @@ def test_elias_coding_is_short_where_few_are_not_zero():
     arrays(
         np.float32,
         st.integers(1, 50),
-        elements=st.sampled_from([0.0, -0.0, 1.0, -1.0, 2.0, -2.0, np.inf, -np.inf, np.nan, 1e-40]),
+        elements=st.sampled_from(
+            np.float32([0.0, -0.0, 1, -1, 2, -2, np.inf, -np.inf, np.nan, 1e-40]).tolist()
+        ),
     ),
     st.integers(1, 50),
 )

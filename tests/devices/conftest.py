@@ -8,7 +8,6 @@ from __future__ import annotations
 import importlib
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -63,5 +62,4 @@ def choose(comm: Any, device: str, transport: str, deterministic: str = "1") -> 
 
 def load(comm: Any) -> None:
     importlib.import_module("dectool.testing")
-    with suppress(ImportError):  # PyTorch 2.6 cannot host it; the tests that use it then fail
-        importlib.import_module("tests.devices.fake_gpu")
+    importlib.import_module("tests.devices.fake_gpu")

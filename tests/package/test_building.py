@@ -38,7 +38,7 @@ def test_extensions_serve_every_version_of_python(monkeypatch: pytest.MonkeyPatc
     assert asked["options"] == {"bdist_wheel": {"py_limited_api": "cp314"}}
     for extension in asked["ext_modules"]:
         assert extension.py_limited_api
-        assert ("Py_LIMITED_API", "0x030b0000") in extension.define_macros
+        assert ("Py_LIMITED_API", "0x030e0000") in extension.define_macros
 
 
 def test_a_free_threaded_python_has_no_stable_interface(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,7 +54,7 @@ def test_a_free_threaded_python_has_no_stable_interface(monkeypatch: pytest.Monk
 @pytest.mark.sample(2)
 @needs_compiler
 @pytest.mark.parametrize("source", SOURCES, ids=lambda source: source.stem)
-@pytest.mark.parametrize("macro", [(), ("-DPy_LIMITED_API=0x030b0000",)], ids=["whole", "stable"])
+@pytest.mark.parametrize("macro", [(), ("-DPy_LIMITED_API=0x030e0000",)], ids=["whole", "stable"])
 def test_sources_compile_with_either_interface(source: Path, macro: tuple[str, ...]) -> None:
     include = sysconfig.get_paths()["include"]
     command = ["gcc", "-Werror", "-Wall", "-fsyntax-only", f"-I{include}", *macro, str(source)]

@@ -43,7 +43,7 @@ def create_from_functions(user):
 
 def create_network(_):
     torch = pytest.importorskip("torch")
-    if not torch.__version__.startswith("2.13."):
+    if torch.__version__ < "2.13":
         pytest.skip("the key covers the attributes of nn.Module, which differ between versions")
     model = torch.nn.Linear(2, 2, bias=False, dtype=torch.float64)
     torch.nn.init.eye_(model.weight)

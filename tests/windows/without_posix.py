@@ -51,6 +51,8 @@ def disguise(module, name, substitute=None):
     attribute = property(get, lambda module, value: vars(module).update({name: value}))
     if type(module) is ModuleType:
         methods = {"__reduce__": lambda module: (importlib.import_module, (module.__name__,))}
+        # Without this hook, Python 3.14 reads a module's variable directly after the first time.
+        methods["__getattr__"] = ModuleType.__getattribute__
         module.__class__ = type("Disguised", (ModuleType,), methods)
     setattr(type(module), name, attribute)
 

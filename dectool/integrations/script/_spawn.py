@@ -18,7 +18,6 @@ from collections.abc import Callable, Sequence
 from multiprocessing.context import set_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from multiprocessing.resource_sharer import DupFd
-from multiprocessing.synchronize import SemLock
 from typing import Any
 
 import torch.distributed as dist
@@ -89,15 +88,6 @@ def _spawn(
     return None if join else finished
 
 
-class _SpawnPickler(ForkingPickler):
-    def reducer_override(self, value: Any) -> Any:
-        """Refuse a lock that only a fork can share, and pickle everything else as usual."""
-        # Before Python 3.11.5, unpickling such a lock crashes the process.
-        if isinstance(value, SemLock) and vars(value)["_semlock"].name is None:
-            raise RuntimeError("a lock of the 'fork' context is shared only by forking")
-        return NotImplemented
-
-
 def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> bytes:
     """Pickle the function and arguments of ``spawn`` for another rank; ``None`` if that fails.
 
@@ -110,7 +100,7 @@ def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> by
     starting: Any = types.SimpleNamespace(DupFd=DupFd, duplicate_for_child=lambda fd: fd)
     set_spawning_popen(starting)
     try:
-        return bytes(_SpawnPickler.dumps((fn, args)))
+        return bytes(ForkingPickler.dumps((fn, args)))
     except (pickle.PicklingError, AttributeError, TypeError, RuntimeError) as error:
         if warn and isinstance(error, RuntimeError):
             warnings.warn(

@@ -107,7 +107,7 @@ def stochastic_block(
         sizes: Size of each community, each at least 1; ranks are numbered community by community.
         p_in: Probability of an edge inside a community, 0 to 1.
         p_out: Probability of an edge between communities, 0 to 1.
-        seed: Non-negative integer; the same seed gives the same graph.
+        seed: Non-negative integer; the same seed gives the same graph with one version of NetworkX.
         weights: Weight rule name, function of the graph, or mapping {(i, j): W_ij}.
 
     Raises:

@@ -17,7 +17,7 @@ ABSENT = {
     os: """
         copy_file_range eventfd fdatasync getrandom getresuid getxattr listxattr memfd_create
         pidfd_open pipe2 posix_fadvise posix_fallocate sched_getaffinity sched_setaffinity
-        sched_setscheduler setxattr splice waitid O_DIRECT O_PATH O_TMPFILE""",
+        sched_setscheduler setxattr splice O_DIRECT O_PATH O_TMPFILE""",
     signal: "pidfd_send_signal sigtimedwait sigwaitinfo SIGPWR SIGRTMIN",
     select: "epoll",
     fcntl: "F_GETPIPE_SZ F_SETPIPE_SZ",
