@@ -52,8 +52,13 @@ def _patch_engine() -> None:
         if not reaches(roots, inputs, Communication):
             return run()
         __deadlock_hint__ = HINT  # noqa: F841 (read by the deadlock report)
-        # Otherwise all ranks would share the engine's thread for a GPU.
-        gradients = _run_in_thread(torch.autograd.set_multithreading_enabled(False)(run))
+
+        def run_without_device_threads() -> Any:
+            # Otherwise all ranks would share the engine's thread for a GPU.
+            with torch.autograd.set_multithreading_enabled(False):
+                return run()
+
+        gradients = _run_in_thread(run_without_device_threads)
         if creates_graph:
             adopt_nodes((*roots, *root_gradients), gradients)
         return gradients

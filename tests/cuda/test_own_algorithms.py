@@ -62,6 +62,7 @@ def clip_to_percentile(g):
     return np.minimum(g, np.percentile(g, 75))
 
 
+@pytest.mark.filterwarnings("ignore:Setting the shape on a NumPy array:DeprecationWarning")
 def test_steps_equal_numpy(gpus):
     lines = [*idioms.ON_DEVICE.strip().splitlines(), *idioms.THROUGH_HOST.strip().splitlines()]
     sources = [

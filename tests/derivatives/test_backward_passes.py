@@ -76,6 +76,17 @@ def test_a_backward_pass_may_follow_the_block_and_the_block_ends():
     np.testing.assert_allclose(dectool.run(program, topology=GRAPH, backend="sim").values, W.sum(0))
 
 
+@pytest.mark.parametrize("backend", ["sim", "stacked"])
+def test_a_simulation_leaves_autograds_threads_enabled(backend):
+    def program(comm):
+        with comm.differentiable():
+            comm.allreduce(create_leaf(comm)).sum().backward()
+
+    with torch.autograd.set_multithreading_enabled(True):
+        dectool.run(program, 2, backend=backend)
+        assert torch.autograd.is_multithreading_enabled()
+
+
 def test_split_learning_sends_activations_as_data():
     def program(comm):
         w = torch.tensor([2.0], requires_grad=True)

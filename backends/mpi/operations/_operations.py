@@ -160,6 +160,13 @@ class MPIOperations(StreamingOperations):
         """Return whether there are other ranks, and NCCL connects all."""
         return self.size > 1 and self._devices.links.by_themselves
 
+    def prepare_backward(self) -> None:
+        """Make this thread run its later backward passes itself."""
+        import torch
+
+        # With a thread for each device, the order of adjoints would depend on each rank's timing.
+        torch.autograd.set_multithreading_enabled(False)
+
     def count_launches(self) -> int:
         """Return the ends of NCCL transfers that this rank has started."""
         return 0 if self.engine.ledger is None else self.engine.ledger.count

@@ -11,7 +11,7 @@ nccl.cpp         collectives, sends and receives, through files
 launches.py      checks that all ranks launch them in one order
 kernels.py       runs CUDA operators with CPU kernels, and reads the counters
 dry_run.py       instead, runs PyTorch's own operators up to their launch
-cupy_runtime.py  redirects CuPy's copy of the CUDA runtime
+cupy_runtime.py  redirects CuPy's calls of CUDA
 ===============  ==========================================================
 """
 
