@@ -44,7 +44,7 @@ jobs:
           - { name: open-mpi, make: test test-slow MPI=openmpi }
           # Without the frameworks: transformers requires a newer PyTorch.
           - name: oldest-torch
-            make: oldest-torch test test-slow TESTS="tests/optim tests/problems tests/derivatives tests/package/test_torch_compat.py tests/conformance/test_coverage.py tests/integrations/test_scripts.py tests/integrations/test_study_files.py"
+            make: oldest-torch test test-slow TESTS="tests/optim tests/problems tests/derivatives tests/package/test_torch_compat.py tests/conformance/test_coverage.py tests/integrations/test_scripts.py tests/integrations/test_sharded.py tests/integrations/test_study_files.py"
           # The newest release, which may be beyond the bound of the extra all.
           - name: newest-torch
             make: newest-torch test test-slow TESTS="tests/optim tests/problems tests/integrations tests/compat tests/package/test_torch_compat.py tests/conformance/test_coverage.py"

@@ -634,7 +634,8 @@ def take_shard(whole: torch.Tensor, like: Any) -> torch.Tensor:
 
 def create_default_mesh() -> Any:
     """Return the mesh that ``fully_shard`` takes if it is given none."""
-    return sys.modules["torch.distributed.fsdp._fully_shard._fully_shard"]._init_default_mesh()
+    module = sys.modules["torch.distributed.fsdp._fully_shard._fsdp_init"]
+    return module._init_default_fully_shard_mesh()
 
 
 def _list_fsdp2_groups(module: torch.nn.Module) -> list[Any]:
