@@ -224,7 +224,7 @@ bench-all: bench etcd  ## those, and all other benchmarks
 	$(BIN)/python -m benchmarks.networks
 	$(BIN)/python -m benchmarks.resnet
 	$(BIN)/python -m benchmarks.lora
-	$(BIN)/python -m benchmarks.compression
+	$(BIN)/python -m benchmarks.compressors
 	$(BIN)/python -m benchmarks.mpi
 	$(BIN)/python -m benchmarks.bare
 	$(BIN)/python -m benchmarks.collectives

@@ -60,6 +60,13 @@ def test_every_package_is_listed():
     assert set(PACKAGES) == folders_with_init()
 
 
+@pytest.mark.parametrize("folder", ["benchmarks", "examples"])
+def test_no_script_hides_a_module_of_the_standard_library(folder):
+    """Python searches a script's directory first, also for the imports of its own modules."""
+    names = {path.stem for path in (ROOT / folder).rglob("*.py")}
+    assert not names & sys.stdlib_module_names
+
+
 def test_package_list_is_sorted_and_unique():
     assert sorted(set(PACKAGES)) == PACKAGES
 

@@ -4,7 +4,7 @@ Sixteen ranks hold non-IID shards of scikit-learn's 1,797 digits (Dirichlet labe
 softmax regression with CHOCO-SGD on a ring, once for each compressor. Traffic counts payload
 bytes. Time is simulated, for links of 0.1, 1 and 10 Gbit/s.
 
-    python -m examples.compression [--output DIRECTORY] [--steps STEPS]
+    python -m examples.compressors [--output DIRECTORY] [--steps STEPS]
 """
 
 from __future__ import annotations

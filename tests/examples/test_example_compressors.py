@@ -17,16 +17,16 @@ pytest.importorskip("sklearn", reason="needs the extra data")
 
 
 def test_it_draws_a_figure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from examples import compression as example
+    from examples import compressors as example
 
-    monkeypatch.setattr(sys, "argv", ["compression", "--steps", "10", "--output", str(tmp_path)])
+    monkeypatch.setattr(sys, "argv", ["compressors", "--steps", "10", "--output", str(tmp_path)])
     example.main()
     assert (tmp_path / "compression.png").stat().st_size > 10_000
 
 
 def test_bytes_and_seconds_follow_from_the_payloads() -> None:
     """Each step a rank computes, then sends two payloads one after the other."""
-    from examples import compression as example
+    from examples import compressors as example
 
     problem = problems.SoftmaxRegression.from_data(problems.digits(), n=example.RANKS, l2=1e-3)
     for name, by_rate in example.courses(problem, 5).items():
