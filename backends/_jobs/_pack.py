@@ -21,6 +21,7 @@ from typing import Any, ForwardRef
 import numpy as np
 
 from dectool._user_code._annotations import evaluate_annotations
+from dectool._user_code._deferred_imports import read_globals
 from dectool._user_code._modules import QualifiedName, apply
 from dectool._utils._optional import require
 from dectool._utils._unpickling import Channel, create_unpickler, unpickle
@@ -293,6 +294,8 @@ def pickler_class() -> Any:
                 name = value.__name__
                 if getattr(special, name, None) is value:
                     return getattr, (special, name)
+            if isinstance(value, FunctionType):
+                read_globals(value)  # the proxy of a lazy import cannot be pickled
             if isinstance(value, ForwardRef):  # it may hold all variables of its module
                 return ForwardRef, (value.__forward_arg__,)
             try:

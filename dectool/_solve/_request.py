@@ -60,6 +60,7 @@ from dectool._solve.execution._placement import Placement
 from dectool._solve.execution._tasks import join_tasks
 from dectool._solve.records._costs import infer_evaluations
 from dectool._user_code._caches import check_caches
+from dectool._user_code._walk import import_ahead
 from dectool._utils._checks import check_int
 from dectool._utils._tasks import count_tasks
 from dectool.algorithms import Algorithm, TorchAlgorithm, check_needs
@@ -114,6 +115,7 @@ class Request:
         self.algorithm = algorithm
         self.options = options
         self.lock = lock
+        import_ahead((algorithm, options.channel))
         self._given = find_continuation(options.resume, options.checkpoint, options.x0)
         self._check_task(problem)
         self._check_measures()

@@ -1,7 +1,7 @@
 """Reads a user's code: the objects that it reaches, what it changes, and its hashes.
 
-``_walk`` finds the objects that the code can reach, without running it. One module answers each
-question about them:
+``_walk`` finds the objects that the code can reach, without running it; ``_deferred_imports`` loads
+the modules that it would import later. One module answers each question about these objects:
 
 - ``_generators``: Which random generators does the code hold? Each rank gets its own stream of
   them, and checkpoints store them by position.

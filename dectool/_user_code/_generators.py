@@ -18,7 +18,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._user_code._code import list_instructions
-from dectool._user_code._walk import find_reachable, list_names
+from dectool._user_code._walk import find_reachable, import_ahead, list_names
 from dectool._utils._origin import is_dectool
 from dectool.errors import ArgumentError
 
@@ -82,6 +82,7 @@ class OwnGenerators:
     @property
     def _generators(self) -> list[Any]:
         if self._found is None:
+            import_ahead(self._root if self else None)
             self._found = _select(find_reachable(self._root)) if self else []
             if len(self._found) != len(self._initial):  # they were created in the caller's process
                 self._initial = [(_get_state(one), True) for one in self._found]

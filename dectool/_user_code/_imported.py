@@ -17,6 +17,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from dectool._user_code._code import is_written, list_codes, names_in
+from dectool._user_code._deferred_imports import list_imported
 from dectool._user_code._environment import PREFIX, digest_variable, is_setting
 from dectool._user_code._modules import find_loaded
 from dectool._user_code.hashing._imports import compile_source, list_imports, list_with_parents
@@ -69,7 +70,7 @@ def find_function_inputs(values: Iterable[Any]) -> dict[str, str]:
     modules: list[str] = []
     digests: dict[str, str] = {}
     for value in filter(is_written, values):
-        modules += list_imports(value.__code__, value.__globals__.get("__package__"))
+        modules += list_imported(value)
         names = set(names_in(value.__code__))
         if "__import__" in names or {"sys", "modules"} <= names:  # no patch sees the name
             modules += find_loaded()

@@ -19,7 +19,6 @@ from types import (
     CellType,
     CodeType,
     FunctionType,
-    MappingProxyType,
     MethodType,
     ModuleType,
 )
@@ -28,7 +27,8 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._user_code._code import globals_in, is_user_module, names_in
-from dectool._user_code._walk import read_slots
+from dectool._user_code._deferred_imports import list_imported, read_globals
+from dectool._user_code._walk import READ_ONLY_MAPPINGS, read_slots
 from dectool._utils._origin import is_builtin, read_members
 
 _MOST_OBJECTS = 4000
@@ -60,7 +60,7 @@ _DATA_MODULES = (
 )  # fmt: skip
 """Libraries whose objects have all their data in attributes."""
 
-_CONTAINERS = (dict, list, tuple, deque, set, frozenset, MappingProxyType)
+_CONTAINERS = (dict, list, tuple, deque, set, frozenset, *READ_ONLY_MAPPINGS)
 _EMPTY_CELL = CellType()
 
 ABSENT = object()
@@ -348,7 +348,7 @@ def _read_wrapper(wrapper: Any) -> Contents:
 
 def _read_items(base: Any, most: int, container: Any) -> Contents:
     length = base.__len__(container)
-    is_mapping = base in (dict, MappingProxyType)
+    is_mapping = base in (dict, *READ_ONLY_MAPPINGS)
     items = base.items(container) if is_mapping else enumerate(base.__iter__(container))
     if length > most:
         items = [*itertools.islice(items, _LONG), ("__len__", length), ("__id__", id(container))]
@@ -433,7 +433,7 @@ def _read_class(kind: type) -> Contents | None:
 
 
 def _read_function(function: FunctionType) -> Contents:
-    code, scope = function.__code__, function.__globals__
+    code, scope = function.__code__, read_globals(function)
     found: Contents = {"__code__": code}
     found |= zip(code.co_freevars, function.__closure__ or (), strict=True)
     if defaults := function.__defaults__:
@@ -443,7 +443,7 @@ def _read_function(function: FunctionType) -> Contents:
         return found
     found |= {name: scope[name] for name in globals_in(code) if name in scope}
     names = names_in(code)
-    modules = [*found.values(), *map(sys.modules.get, names)]
+    modules = [*found.values(), *map(sys.modules.get, (*list_imported(function), *names))]
     modules += [cell.cell_contents for cell in function.__closure__ or () if cell != _EMPTY_CELL]
     entered = set()
     while modules:

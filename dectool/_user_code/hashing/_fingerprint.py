@@ -16,6 +16,7 @@ import numpy as np
 
 from dectool._user_code._caches import CacheOwner, list_assigned
 from dectool._user_code._code import globals_in, names_in
+from dectool._user_code._deferred_imports import read_globals
 from dectool._user_code._modules import changes
 from dectool._user_code.hashing import _hashing
 from dectool._user_code.hashing._hashing import Hasher, is_users
@@ -150,7 +151,7 @@ class Fingerprint:
             self.variables[value.__module__, name] = scope[name]
         if isinstance(value, FunctionType) and _hashing.has_users_code(value):
             code = value.__code__
-            scope = value.__globals__
+            scope = read_globals(value)
             self.functions.append(value)
             self._names.update(names_in(code), (c for c in code.co_consts if type(c) is str))
             names = [name for name in globals_in(code) if name in scope and name[:2] != "__"]

@@ -18,7 +18,7 @@ from dectool._utils._origin import is_dectool
 def add_imported_files(code: CodeType, package: str | None, files: dict[str, bytes]) -> None:
     """Add the source of each module of the user's that code imports, directly or not, by name."""
     for name in list_imports(code, package):
-        if name in files or (file := _find_file(name)) is None:
+        if name in files or (file := find_file(name)) is None:
             continue
         with suppress(OSError, SyntaxError, ValueError):  # the import itself reports these
             files[name] = file.read_bytes()
@@ -59,7 +59,7 @@ def list_with_parents(name: str) -> Iterator[str]:
         name = name.rpartition(".")[0]
 
 
-def _find_file(name: str) -> Path | None:
+def find_file(name: str) -> Path | None:
     """Return the source file of a module, if it is the user's."""
     top, *parts = name.split(".")
     try:

@@ -22,6 +22,7 @@ from dectool._solve._solve import solve
 from dectool._user_code._code import is_user_module
 from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._global_generators import global_states, set_global_states
+from dectool._user_code._walk import import_ahead
 from dectool._utils._scopes import set_variable
 from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm, State
@@ -105,6 +106,7 @@ def extract_system(
 
 def _trace_deterministic(algorithm: Algorithm, mixing: Mixing, features: Features) -> LinearSystem:
     """Trace an algorithm. A random draw is reported before anything that it may have caused."""
+    import_ahead(algorithm)
     own = OwnGenerators(algorithm, 0)
     if own.unseeded:
         raise Refusal("random", f"the algorithm {own.unseeded}")
