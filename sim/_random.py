@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 
 from dectool._batched._values import RUNNING_RANK
-from dectool._utils._scopes import set_variable
 from dectool.communicator import entry_for_each, has_entry_for_each
 from dectool.communicator._random import create_streams
 from dectool.errors import ArgumentError, UnsupportedOperation
@@ -22,9 +21,9 @@ _VECTORS = {
 """The parameters for which one rank cannot pass a number, so a vector is the same on all ranks."""
 
 
-def for_all_ranks() -> AbstractContextManager[None]:
+def for_all_ranks() -> AbstractContextManager[object]:
     """Clear :data:`RUNNING_RANK` for a block, and restore it afterwards."""
-    return set_variable(RUNNING_RANK, None)
+    return RUNNING_RANK.set(None)
 
 
 class StackedGenerator:

@@ -6,15 +6,14 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
-from dectool._utils._scopes import set_variable
 from dectool.communicator import Settings
 
 _watchers: ContextVar[tuple[Callable[[Settings], None], ...]] = ContextVar("watchers", default=())
 
 
-def watch_runs(watcher: Callable[[Settings], None]) -> AbstractContextManager[None]:
+def watch_runs(watcher: Callable[[Settings], None]) -> AbstractContextManager[object]:
     """Call a function with the settings of each MPI run without hosts that starts in the block."""
-    return set_variable(_watchers, (watcher, *_watchers.get()))
+    return _watchers.set((watcher, *_watchers.get()))
 
 
 def report_run(settings: Settings) -> None:

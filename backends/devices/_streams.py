@@ -151,12 +151,11 @@ class Streams:
         # Events must not be queried while a CUDA graph is being captured.
         if not branch.is_captured:
             self._forget_finished()
-        token = _branch.set(branch)
         try:
-            branch.catch_up()
-            yield branch
+            with _branch.set(branch):
+                branch.catch_up()
+                yield branch
         finally:
-            _branch.reset(token)
             # The branch is remembered so that its arrays stay alive until this event has completed.
             branch.end = self._device.record(branch.stream)
             with self._lock:
@@ -216,14 +215,12 @@ class Streams:
         """
         if not hasattr(self._thread, "apart"):
             self._thread.apart = self._device.stream()
-        token = _branch.set(None)
-        apart_token = _is_apart.set(True)
-        try:
-            with self._device.as_program(library, self._thread.apart):
-                yield
-        finally:
-            _is_apart.reset(apart_token)
-            _branch.reset(token)
+        with (
+            _branch.set(None),
+            _is_apart.set(True),
+            self._device.as_program(library, self._thread.apart),
+        ):
+            yield
 
     def is_capturing(self, library: str) -> bool:
         """Return whether the program's stream is capturing a CUDA graph."""

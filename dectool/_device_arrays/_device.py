@@ -17,7 +17,6 @@ from dectool._device_arrays._dtypes import PYTHON_NUMBERS, TORCH_DTYPES
 from dectool._device_arrays._generator import DeviceGenerator
 from dectool._device_arrays._mirrors import copy_to_device
 from dectool._device_arrays._placement import current_device, map_arrays
-from dectool._utils._scopes import set_variable
 from dectool._utils._types import T
 from dectool._utils._warnings import Advice
 
@@ -66,7 +65,7 @@ class ArrayDevice:
     def as_current(self) -> Iterator[None]:
         """Run steps on this device, and free its cached data afterwards."""
         try:
-            with set_variable(current_device, self), self.selected():
+            with current_device.set(self), self.selected():
                 yield
         except Exception as error:
             if "DeviceArray" in str(error):

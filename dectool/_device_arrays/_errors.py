@@ -7,12 +7,7 @@ import traceback
 
 import torch
 
-# PyTorch has AcceleratorError from version 2.8 on.
-_TYPES = (
-    torch.OutOfMemoryError,
-    torch.cuda.CudaError,
-    getattr(torch, "AcceleratorError", torch.cuda.CudaError),
-)
+_TYPES = (torch.OutOfMemoryError, torch.cuda.CudaError, torch.AcceleratorError)
 _MESSAGE = re.compile(
     r"\b(cuda|hip|nvrtc|miopen|cu(blas|dnn|fft|rand|solver|sparse))"
     r"(( driver| runtime| frontend)?:? error|_status_|_error_)"

@@ -11,7 +11,6 @@ import numpy as np
 
 from dectool._io._containers import map_items
 from dectool._utils._device_base import is_device_array as is_device_array
-from dectool._utils._scopes import set_variable
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
@@ -26,7 +25,7 @@ metric_device: ContextVar[Callable[[], ArrayDevice] | None] = ContextVar("metric
 @contextmanager
 def leave_device() -> Iterator[None]:
     """Return a context in which the communicator and the problem give NumPy arrays."""
-    with set_variable(current_device, None):
+    with current_device.set(None):
         yield
 
 

@@ -12,7 +12,6 @@ from html import escape
 from typing import Any
 
 from dectool._display._tracebacks import shell
-from dectool._utils._scopes import set_variable
 
 _Advance = Callable[..., None]
 """Takes the step reached and what to say of it; by name, a new ``total`` and the time ``left``."""
@@ -32,14 +31,14 @@ _open_bars: set[_Advance] = set()
 """The bars of a notebook. No context variable, since a bar may be closed in another cell."""
 
 
-def hide_progress() -> AbstractContextManager[None]:
+def hide_progress() -> AbstractContextManager[object]:
     """Draw no bar by default inside the block, which is part of something that has its own."""
-    return set_variable(_is_hidden, True)
+    return _is_hidden.set(True)
 
 
-def show_status(get_status: Callable[[], str]) -> AbstractContextManager[None]:
+def show_status(get_status: Callable[[], str]) -> AbstractContextManager[object]:
     """End the bars that the block opens with a text, such as the latest metrics."""
-    return set_variable(_status, get_status)
+    return _status.set(get_status)
 
 
 def is_shown(show: bool | None) -> bool:
@@ -103,7 +102,7 @@ def search_progress(label: str, unit: str = "", total: int = 0) -> Iterator[Call
     with (
         _notebook_bar(label, total, unit) as advance,
         hide_progress(),
-        set_variable(_redraw, redraw),
+        _redraw.set(redraw),
     ):
         yield count
 

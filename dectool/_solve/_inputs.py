@@ -19,7 +19,6 @@ from dectool._user_code._files import MOST_FILES, ReadFiles, is_data_file
 from dectool._user_code._imported import find_function_inputs
 from dectool._user_code._searches import SEPARATOR
 from dectool._user_code._walk import find_reachable, list_names
-from dectool._utils._scopes import set_variable
 from dectool.errors import ArgumentError
 from dectool.problems import Network, Problem
 from dectool.problems.objectives._on_demand import get_loader
@@ -101,7 +100,7 @@ def collect_sources(sources: Sources) -> Iterator[None]:
     files = ReadFiles(only_users=True)
     try:
         with (
-            set_variable(current_sources, sources),
+            current_sources.set(sources),
             files.watch() if sources.is_stored else nullcontext(),
         ):
             yield

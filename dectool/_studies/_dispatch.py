@@ -19,7 +19,6 @@ from dectool._studies._storage import DOUBT
 from dectool._user_code._modules import prepare_to_send
 from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._one_thread import one_thread
-from dectool._utils._scopes import set_variable
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
@@ -153,7 +152,7 @@ def _run_with_doubt(manifest: Manifest, job: Callable[[], Any]) -> Any:
         "results may differ, and are not stored. Give them the same files, and restart them; "
         "compute a value that is meant to differ inside a function"
     )
-    with set_variable(has_other_code, True):
+    with has_other_code.set(True):
         return {**job(), DOUBT: doubt}
 
 

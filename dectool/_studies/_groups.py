@@ -185,8 +185,12 @@ class _Group:
             # In the last rows, the reference also reveals values that leak from the first member.
             run = JointRun(joined[::-1])
             quiet = np.errstate(over="ignore", invalid="ignore")
-            seeds = use_study_seeds(member.seed for member in joined)
-            with watch_effects(joined) as effects, record_warnings() as warned, quiet, seeds:
+            with (
+                watch_effects(joined) as effects,
+                record_warnings() as warned,
+                quiet,
+                use_study_seeds(member.seed for member in joined),
+            ):
                 try:
                     with suppress(NotVectorized):
                         run.run()

@@ -10,7 +10,6 @@ from contextvars import ContextVar
 from typing import final
 
 from dectool._utils._origin import is_dectool
-from dectool._utils._scopes import set_variable
 from dectool.errors import AdviceWarning
 
 adviser: ContextVar[Callable[[str], None] | None] = ContextVar("adviser", default=None)
@@ -68,5 +67,5 @@ def advise_once() -> Iterator[None]:
                 warnings.filters, warnings.showwarning = filters, handler
                 warn(text)
 
-    with set_variable(adviser, show):
+    with adviser.set(show):
         yield

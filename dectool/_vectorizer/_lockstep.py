@@ -223,17 +223,17 @@ class Lockstep:
         return count >= _FEWEST_TOGETHER
 
     def _answer(self, request: Request, values: Sequence[Any], ranks: Any) -> Sequence[Any]:
-        token = RANKS.set(len(values))
         try:
-            if request[0] == ORACLE:
-                answers: list[Any] = self.grad.call(ranks, partial(_evaluate, values, *request[1]))
-                return answers
-            return self._operate(request, values)
+            with RANKS.set(len(values)):
+                if request[0] == ORACLE:
+                    answers: list[Any] = self.grad.call(
+                        ranks, partial(_evaluate, values, *request[1])
+                    )
+                    return answers
+                return self._operate(request, values)
         except Exception as error:
             note_hidden(error)
             raise NotVectorized(f"raises {error!r}") from error
-        finally:
-            RANKS.reset(token)
 
     def _operate(self, request: Request, values: Sequence[Any]) -> Sequence[Any]:
         name, args, options = request

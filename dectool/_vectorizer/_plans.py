@@ -271,12 +271,11 @@ class BatchedCalls:
         method = self.spot.record(getattr(algorithm, name))
         if self._data is None:
             return run_vectorized(method, self._rows, self.comm, value, self._grad)
-        token = TALLY.set(None if self._plan.held is None else Tally())
-        try:
-            with self._data.batch(algorithm, self._rows):
-                state = run_vectorized(method, self._rows, self.comm, value, self._grad)
-        finally:
-            TALLY.reset(token)
+        with (
+            TALLY.set(None if self._plan.held is None else Tally()),
+            self._data.batch(algorithm, self._rows),
+        ):
+            state = run_vectorized(method, self._rows, self.comm, value, self._grad)
         if self._plan.has_tables and _has_table(state):
             raise NotVectorized("keeps a container that other variables refer to")
         return state

@@ -208,12 +208,13 @@ class SpotCheck:
             for _, given, _ in list_parts(state, 0, "", _FIELDS):
                 if type(given) is Batched:
                     self._roles.note(rows, given._rows)
-        token = LOOKUPS.set(partial(self._roles.note, rows))
         try:
-            result = method(Recording(comm, "comm", tapes), state, Recording(grad, "grad", tapes))
-            for tape in tapes:
-                tape.note_call("return", tape.describe(result, "state"), None)
+            with LOOKUPS.set(partial(self._roles.note, rows)):
+                result = method(
+                    Recording(comm, "comm", tapes), state, Recording(grad, "grad", tapes)
+                )
+                for tape in tapes:
+                    tape.note_call("return", tape.describe(result, "state"), None)
         finally:
-            LOOKUPS.reset(token)
             tapes.clear()
         return result

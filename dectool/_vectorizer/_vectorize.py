@@ -58,9 +58,9 @@ def run_vectorized(function: Callable[..., Any], size: int, *args: Any) -> Any:
             tell a mistake from a limit of :class:`Batched`.
     """
     stops: list[NotVectorized] = []
-    tokens = RANKS.set(size), STOPS.set(stops)
     try:
-        result = function(*args)
+        with RANKS.set(size), STOPS.set(stops):
+            result = function(*args)
     except NotVectorized as stop:
         if stops and stop.cure == "lookups":  # NumPy asks an index for a number, then for an array
             stop.keys = stops[0].keys
@@ -71,9 +71,6 @@ def run_vectorized(function: Callable[..., Any], size: int, *args: Any) -> Any:
         note_hidden(error)
         failure = NotVectorized(f"raises {error!r} when it runs for all ranks at once")
         raise failure.with_traceback(error.__traceback__) from error
-    finally:
-        RANKS.reset(tokens[0])
-        STOPS.reset(tokens[1])
     if stops:  # a bare `except:` has caught it
         raise stops[0]
     return result
@@ -259,11 +256,8 @@ class VectorizedCommunicator:
             return map_leaves(lambda leaf: convert(leaf, is_number=next(numbers)), result)
 
         sent = rows(x) if _has_array(x) else map_leaves(rows, x)
-        token = AS_VIEWS.set(is_shared)
-        try:
+        with AS_VIEWS.set(is_shared):
             result = getattr(self._comm, name)(sent, **options)
-        finally:
-            AS_VIEWS.reset(token)
         if name in NON_BLOCKING:
             return LazyRequest(lambda: finish(result.wait()))
         return finish(result)

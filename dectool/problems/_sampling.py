@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 
-from dectool._utils._scopes import set_variable
 from dectool.communicator import entry_for_each
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
@@ -97,7 +96,7 @@ def _restricted(
     """Call an override while ``super().grad`` and ``super().value`` see only the minibatch."""
     found = []
     for j, rank in enumerate(problem.ranks[rows].tolist()):
-        with set_variable(_RESTRICTED, (problem, chosen[j : j + 1])):
+        with _RESTRICTED.set((problem, chosen[j : j + 1])):
             found.append(local(problem, X[j : j + 1], slice(rank, rank + 1)))
     return np.concatenate(found)
 

@@ -10,8 +10,6 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
-from dectool._utils._scopes import set_variable
-
 study_seeds: ContextVar[tuple[int, ...]] = ContextVar("study_seeds", default=())
 """That seed; none outside a study, and several while runs are computed together."""
 
@@ -21,6 +19,6 @@ def get_study_seed() -> int:
     return next(iter(study_seeds.get()), 0)
 
 
-def use_study_seeds(seeds: Iterable[int]) -> AbstractContextManager[None]:
+def use_study_seeds(seeds: Iterable[int]) -> AbstractContextManager[object]:
     """Set :data:`study_seeds` for a block."""
-    return set_variable(study_seeds, tuple(dict.fromkeys(seeds)))
+    return study_seeds.set(tuple(dict.fromkeys(seeds)))

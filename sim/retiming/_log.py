@@ -18,7 +18,6 @@ from enum import IntEnum
 from numbers import Integral
 from typing import Any, NamedTuple, final
 
-from dectool._utils._scopes import set_variable
 from dectool.communicator import Channel
 
 FORMAT = 1
@@ -121,7 +120,7 @@ _requested: ContextVar[RunLog | None] = ContextVar("requested log", default=None
 def logging_run(*, has_processes: bool) -> Iterator[RunLog]:
     """Yield the log of the first simulation that starts in the block."""
     log = RunLog(has_processes=has_processes)
-    with set_variable(_requested, log):
+    with _requested.set(log):
         yield log
 
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, final
 
 from dectool._solve.arguments._offload import check_offload
 from dectool._utils._optional import require
-from dectool._utils._scopes import set_variable
 from dectool.communicator.arrays._devices import install, shares_device
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
@@ -79,7 +78,7 @@ class SolveDevice:
         with self.open().selected():
             previous = install(Arrays(TorchGpu()))
             try:
-                with set_variable(shares_device, True):
+                with shares_device.set(True):
                     yield
             finally:
                 install(previous)

@@ -44,7 +44,7 @@ def is_local(problem: Problem, *, optimum: bool) -> bool:
     return loads_shards(problem) or not (optimum or is_builtin(type(problem._source)))
 
 
-def forbid_search() -> AbstractContextManager[None]:
+def forbid_search() -> AbstractContextManager[object]:
     """Return a context in which the optimum cannot be searched on shards that a function loads."""
     return refuse_loading(
         "the search for the optimum needs all shards, and a real process loads only its own. Pass "

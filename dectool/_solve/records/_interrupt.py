@@ -8,7 +8,6 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from dectool._display._tracebacks import shell
-from dectool._utils._scopes import set_variable
 from dectool.errors import DectoolError
 
 if TYPE_CHECKING:
@@ -33,9 +32,9 @@ def attach_comparison(error: BaseException, comparison: Comparison) -> None:
     error.add_note(f"{runs_are} in {_keep(error, 'comparison')}")
 
 
-def expect_errors() -> AbstractContextManager[None]:
+def expect_errors() -> AbstractContextManager[object]:
     """Create no variables for the errors of dectool in a block, which handles them."""
-    return set_variable(_expects_errors, True)
+    return _expects_errors.set(True)
 
 
 def _keep(error: BaseException, attribute: str) -> str:

@@ -28,7 +28,6 @@ from dectool._solve.records._report import Reports
 from dectool._solve.records._rows import LARGE, Rows
 from dectool._solve.records._side_effects import SideEffectCheck
 from dectool._utils._columns import read_error, require_number, select_numbers
-from dectool._utils._scopes import set_variable
 from dectool._utils._types import Array
 from dectool.errors import ArgumentError
 from dectool.history import History
@@ -432,7 +431,7 @@ class Records:
                 record |= _measure_own(of_mean, to_host(mean).reshape(shape))
             return record
 
-        with set_variable(metric_device, None if self.device is None else self.device.open):
+        with metric_device.set(None if self.device is None else self.device.open):
             values = dict(self.call(measure))
         known = len(self._blanks)
         for name, value in values.items():

@@ -20,7 +20,6 @@ from dectool._kernels._room import clear_caches
 from dectool._solve._streams import SideStreams
 from dectool._solve.records._divergence import Scales
 from dectool._solve.records._side_effects import SideEffectCheck
-from dectool._utils._scopes import set_variable
 from dectool._utils._unpickling import unpickle
 from dectool.communicator._exchanges import ExchangeLog
 from dectool.communicator.altered._access import unaltered
@@ -343,5 +342,5 @@ class ShardMeter:
 
 def _call_on(device: ArrayDevice | None, function: Callable[[], Any]) -> Any:
     """Call a function, in which the problem and the communicator return arrays of a device."""
-    with set_variable(current_device, device):
+    with current_device.set(device):
         return function()

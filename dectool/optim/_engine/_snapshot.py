@@ -14,7 +14,6 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from dectool._io._atomic import written_whole
-from dectool._utils._scopes import set_variable
 from dectool._utils._warnings import warn
 from dectool.errors import ArgumentTypeError, ContractError
 from dectool.optim._engine import _plain_optimizers, _serialization
@@ -120,7 +119,7 @@ def capture(stepper: StrategyStepper) -> dict[str, Any]:
 
 def _capture_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     # The capture has the strategy's state already.
-    with set_variable(_plain_optimizers.omits_strategies, True):
+    with _plain_optimizers.omits_strategies.set(True):
         state = {k: v for k, v in optimizer.state_dict().items() if k != _serialization.KEY}
     return {**state, "state": localize(state["state"])} if "state" in state else state
 

@@ -120,21 +120,17 @@ class BatchedFunction:
         results = np.empty(X.shape if self._result else X.shape[:2], X.dtype)
         # A batched step may be running, which a failure here must not stop.
         stops: list[NotVectorized] = []
-        tokens = RANKS.set(len(X)), STOPS.set(stops), RUNNING_RANK.set(None)
         try:
-            for place in range(X.shape[1]):
-                x = Batched(X[:, place].copy().reshape(len(X), *self._shape))
-                rows = self._check_result(self._copy.function(x, *arguments))
-                results[:, place] = rows.reshape(len(X), *results.shape[2:])
+            with RANKS.set(len(X)), STOPS.set(stops), RUNNING_RANK.set(None):
+                for place in range(X.shape[1]):
+                    x = Batched(X[:, place].copy().reshape(len(X), *self._shape))
+                    rows = self._check_result(self._copy.function(x, *arguments))
+                    results[:, place] = rows.reshape(len(X), *results.shape[2:])
             if stops:  # NumPy has caught it
                 raise stops[0]
         except NotVectorized, Exception:  # the loop raises a true error again
             self._has_failed = True
             return None
-        finally:
-            RANKS.reset(tokens[0])
-            STOPS.reset(tokens[1])
-            RUNNING_RANK.reset(tokens[2])
         return results
 
     def _check_result(self, result: Any) -> Any:

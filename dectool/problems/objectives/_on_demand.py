@@ -22,7 +22,6 @@ from dectool._user_code._files import ReadFiles
 from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._global_generators import seed_globals
 from dectool._user_code._inputs import Change
-from dectool._utils._scopes import set_variable
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._finite_sum import FiniteSum
@@ -35,9 +34,9 @@ NO_SAMPLES = "the function that loads the shards returns no samples for any rank
 _refusal: ContextVar[str] = ContextVar("refusal", default="")
 
 
-def refuse_loading(message: str) -> AbstractContextManager[None]:
+def refuse_loading(message: str) -> AbstractContextManager[object]:
     """Raise an ``ArgumentError`` if the block needs a shard that this process has not loaded."""
-    return set_variable(_refusal, message)
+    return _refusal.set(message)
 
 
 class Summary(NamedTuple):

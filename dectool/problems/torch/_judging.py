@@ -6,12 +6,10 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
 
-from dectool._utils._scopes import set_variable
-
 judged_model: ContextVar[Any] = ContextVar("judged_model", default=None)
 """The ``JudgedModel`` of a ``TorchAlgorithm``, or ``None`` for the original model."""
 
 
-def use_model(model: Any) -> AbstractContextManager[None]:
+def use_model(model: Any) -> AbstractContextManager[object]:
     """Set `judged_model` for a block."""
-    return set_variable(judged_model, model)
+    return judged_model.set(model)

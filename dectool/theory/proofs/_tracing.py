@@ -23,7 +23,6 @@ from dectool._user_code._code import is_user_module
 from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._global_generators import global_states, set_global_states
 from dectool._user_code._walk import import_ahead
-from dectool._utils._scopes import set_variable
 from dectool._utils._types import Floats
 from dectool.algorithms import Algorithm, State
 from dectool.algorithms._states import _like, _parts
@@ -113,7 +112,7 @@ def _trace_deterministic(algorithm: Algorithm, mixing: Mixing, features: Feature
     before = global_states()
     own_before = own.read()
     refusals: list[Refusal] = []
-    with set_variable(REFUSALS, refusals), suppress(Refusal):
+    with REFUSALS.set(refusals), suppress(Refusal):
         system = _Trace(algorithm, mixing, features).find_period()
     if global_states() != before or own.read() != own_before:
         set_global_states(before)

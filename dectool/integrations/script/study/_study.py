@@ -244,8 +244,11 @@ def _run(options: Options, work: Path, settings: dict[str, Any]) -> Outcome:
     n = settings.pop("n")
     backend = settings.pop("backend")
     # `log` records the run's communication, so that it can be timed for another network.
-    seeds = use_study_seeds([settings["seed"]])
-    with record_runtime_warnings() as texts, logging_run(has_processes=True) as log, seeds:
+    with (
+        record_runtime_warnings() as texts,
+        logging_run(has_processes=True) as log,
+        use_study_seeds([settings["seed"]]),
+    ):
         everyone = launch(options, n, backend, settings, last=True)._observed
     warned = [" ".join(text.split()) for text in texts]
     if not (ranks := [observed for observed in everyone if observed and observed.log is not None]):
