@@ -138,8 +138,7 @@ def picture_of(draw: Callable[[Axes], object], about: str) -> str:
 
         from dectool.plotting._style import style
 
-        with warnings.catch_warnings(), style(_WIDTH, _HEIGHT):
-            warnings.simplefilter("ignore")
+        with warnings.catch_warnings(action="ignore"), style(_WIDTH, _HEIGHT):
             figure = Figure()
             draw(figure.add_subplot())
             content = io.BytesIO()

@@ -64,8 +64,7 @@ def _compute_steps(schedule: Schedule) -> tuple[list[Topology], list[str]]:
     count = period if period is not None and period <= _CACHED else _PANELS
     deadline = time.monotonic() + _PATIENCE
     steps = list[Topology]()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"):
         for k in range(count):
             try:
                 steps.append(schedule.at(k))

@@ -426,8 +426,8 @@ class _RealRun:
 
     def _solve(self, steps: int) -> tuple[int, Floats]:
         smooth = Quadratic(h=self._h, b=self._b)
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of speed and divergence, on a problem nobody chose
+        # Warnings of speed and divergence would be about a problem that nobody chose.
+        with warnings.catch_warnings(action="ignore"):
             history = solve(
                 self._algorithm,
                 smooth if self._regularizer is None else Composite(smooth, self._regularizer),

@@ -245,8 +245,8 @@ def _by_preconditioning(apply: Operator, inverse: Operator, size: int) -> Floats
         return LinearOperator((size, size), matvec=lambda v: map_(np.ravel(v)), dtype=np.float64)
 
     start = inverse(generic(size))[:, None]
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # convergence is checked below
+    # Convergence is checked below.
+    with warnings.catch_warnings(action="ignore", category=UserWarning):
         _, found = lobpcg(
             column(lambda v: v - apply(v)), start, M=column(inverse), tol=_RESIDUAL,
             maxiter=100, largest=False,
