@@ -151,3 +151,24 @@ def test_the_definitions_of_a_script_reach_other_processes(tmp_path):
     header = HEADERS.get("undefined", HEADERS["objects"])
     (tmp_path / "script.py").write_text(header + SOURCE + ON_PROCESSES, encoding="utf-8")
     subprocess.run([sys.executable, "script.py"], cwd=tmp_path, check=True)
+
+
+@pytest.mark.parametrize(
+    ("result", "reads_annotation"),
+    [
+        ("dataclasses.fields(Config)[0].type(1.9)", True),
+        ("typing.get_type_hints(Config)['scale'](1.9)", True),
+        ("Config.__annotations__['scale'](1.9)", True),
+        ("dataclasses.fields(Config)[0].name", False),
+        ("Config(1.9).scale", False),
+    ],
+)
+def test_a_key_follows_an_annotation_that_the_code_reads(result, reads_annotation):
+    def find_key(annotation):
+        scope = {"__name__": "__main__"}
+        config = f"@dataclasses.dataclass\nclass Config:\n    scale: {annotation}"
+        exec(f"import dataclasses, typing\n{config}\nscale = lambda: {result}", scope)
+        return fingerprint(scope["scale"])
+
+    assert find_key("int") == find_key("int")
+    assert (find_key("int") != find_key("float")) == reads_annotation

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 import sys
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator
 from types import FunctionType, ModuleType
 from typing import Any, final
@@ -27,6 +28,9 @@ from dectool._utils._origin import is_dectool
 
 Variable = tuple[str, str]
 """The name of a module, and a name in it."""
+
+_ANNOTATIONS = frozenset({"__annotations__", "get_annotations", "get_type_hints"})
+_FIELDS = frozenset({"__dataclass_fields__", "fields"})
 
 
 def fingerprint(value: Any, root: str | None = None) -> str:
@@ -87,6 +91,7 @@ class Fingerprint:
         self.assigned: list[dict[str, Any]] = []
         self.generators: list[Any] = []
         self._modules: dict[str, ModuleType] = {}
+        self._classes: list[type] = []
         self._names: set[str] = set()
         self._reusable: dict[int, tuple[Any, bytes]] = {}
         self._reads_arrays = reads_arrays
@@ -149,7 +154,9 @@ class Fingerprint:
         name = value.__qualname__.partition(".")[0]
         if name in (scope := getattr(sys.modules.get(value.__module__), "__dict__", {})):
             self.variables[value.__module__, name] = scope[name]
-        if isinstance(value, FunctionType) and _hashing.has_users_code(value):
+        if isinstance(value, type):
+            self._classes.append(value)
+        elif _hashing.has_users_code(value):
             code = value.__code__
             scope = read_globals(value)
             self.functions.append(value)
@@ -180,6 +187,9 @@ class Fingerprint:
             for name in sorted(vars(function).keys() & self._names):
                 if not name.startswith("__"):
                     yield (str(number), name), vars(function)[name]
+        if any(map(_may_read_annotations, self.functions)):
+            for number, kind in enumerate(self._classes):
+                yield ("annotations", str(number)), get_annotations(kind, format=Format.STRING)
 
 
 def hash_variable(value: Any) -> str:
@@ -200,6 +210,12 @@ def list_own_parts(value: Any) -> Iterator[Any]:
         yield from _hashing.list_closure(value)
     else:
         yield from _hashing.list_parts(value)
+
+
+def _may_read_annotations(function: FunctionType) -> bool:
+    """Return whether a function may read a class's annotations, which its hash leaves out."""
+    names = set(names_in(function.__code__))
+    return bool(names & _ANNOTATIONS) or ("type" in names and bool(names & _FIELDS))
 
 
 def _is_generator(value: Any) -> bool:
