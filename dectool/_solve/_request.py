@@ -31,6 +31,7 @@ from dectool._solve.arguments._checkpoint import (
     blank_redefined,
     check_checkpoint,
     check_nodes,
+    check_objects,
     check_record_file,
     check_resume,
     find_continuation,
@@ -62,6 +63,7 @@ from dectool._solve.records._costs import infer_evaluations
 from dectool._user_code._caches import check_caches
 from dectool._user_code._walk import import_ahead
 from dectool._utils._checks import check_int
+from dectool._utils._origin import is_vectorized
 from dectool._utils._tasks import count_tasks
 from dectool.algorithms import Algorithm, TorchAlgorithm, check_needs
 from dectool.algorithms._field_order import check_field_order
@@ -263,6 +265,8 @@ class Request:
             with_parts=self.place.records_here and not self.keeps_states,
         )
         if history is not None:
+            if options.check and not is_vectorized(self.algorithm):
+                check_objects(history)
             replaced = _list_replaced(self.metrics)
             history = blank_redefined(history, replaced)
             self._keep_graphs(history.about.get("schedule_seed", 0))

@@ -7,6 +7,7 @@ import sys
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator
+from dataclasses import is_dataclass
 from enum import Enum
 from itertools import islice, pairwise
 from types import FunctionType, SimpleNamespace
@@ -48,6 +49,11 @@ def is_own_object(value: Any) -> bool:
     if not is_user_module(modules[0]):
         return type(value) is SimpleNamespace
     return all(module in _STATELESS_BASES or is_user_module(module) for module in modules)
+
+
+def is_own_dataclass(value: Any) -> bool:
+    """Return whether a value is an instance of one of the user's dataclasses."""
+    return is_dataclass(type(value)) and is_own_object(value)
 
 
 def list_parts(value: Any, row: int, path: str, most: int) -> list[Part]:

@@ -10,7 +10,9 @@ import numpy as np
 
 from dectool._batched._ragged import Ragged
 from dectool._batched._values import Batched
+from dectool._io._containers import map_items
 from dectool._vectorizer._blocks import GroupedState
+from dectool._vectorizer._one_row import is_own_dataclass
 from dectool._vectorizer._vectorize import BatchedPayload
 from dectool.algorithms._rank_states import RankStates, find_layout
 from dectool.algorithms._states import (
@@ -69,7 +71,9 @@ def _list_separate(tree: Any) -> list[Any]:
     def note(leaf: Any) -> None:
         if type(leaf) is Batched and type(leaf._rows) in (list, Ragged):
             values.append(leaf._rows[0])
-        elif issubclass(type(leaf), np.ndarray) and not is_stacked_exactly(leaf):
+        elif is_own_dataclass(leaf) or (
+            issubclass(type(leaf), np.ndarray) and not is_stacked_exactly(leaf)
+        ):
             values.append(leaf)
 
     map_leaves(note, tree)
@@ -85,6 +89,8 @@ def _select(value: Any, row: int, known: dict[int, Any]) -> Any:
             known[id(value)] = value.payload.row(row)
         elif type(value) is Batch:
             known[id(value)] = replace(value, indices=_select(value.indices, row, known))
+        elif is_own_dataclass(value):
+            known[id(value)] = map_items(lambda item: _select(item, row, known), value)
         elif is_flat(value) or (parts := _parts(value)) is None:
             known[id(value)] = value
         else:

@@ -83,10 +83,12 @@ class RankStates(NamedTuple):
         known = [layout for layout in layouts if layout is not None]
         return RankStates(known[:1] if len({*known}) == 1 else known, values, fields)
 
-    @property
-    def is_uniform(self) -> bool:
-        """Whether arrays with a rank axis can hold the states."""
+    def is_uniform(self, gathered: dict[str, Any]) -> bool:
+        """Return whether arrays with a rank axis can hold the states."""
         needs_rank = any(own.views or own.fortran or own.copies for own in self.layouts)
+        # An alias may lie inside the ranks' own objects, such as their dataclasses.
+        aliased = [path for own in self.layouts for pair in own.aliases for path in pair]
+        needs_rank |= any(_read(gathered, path) is _ABSENT for path in aliased)
         return not (self.fields or needs_rank or self.layouts[1:])
 
     def drop_edited(self, gathered: dict[str, Any]) -> RankStates:

@@ -9,6 +9,7 @@ import sys
 import tempfile
 import warnings
 from collections import deque
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -37,6 +38,11 @@ FIELDS = {
     "equal on rank 0 only": ("y.copy() if comm.rank else y", "y *= 0.5; v *= 0.5; g = g + v"),
     "alias in a deque": ("deque([y, -y], maxlen=2)", "y += 0.1; v.rotate(); g = g + v[0]"),
     "one list twice": ("[[x * 0]] * 2", "v[0][0] = g; g = g + v[1][0]"),
+    "dataclass": (
+        "Memory(x * 0, comm.rank / 9)",
+        "g = g * v.t + v.m / 2; v = Memory(g, v.t)",
+    ),
+    "alias in a dataclass": ("Memory(y, 0)", "y *= 0.5; g = g + v.m"),
     "view": ("y[:0:-1]", "v *= 0.9; g = g + y"),
     "fortran": ("np.outer(x, y).T", "g = g + np.tanh(v @ g)"),
     "long int": ("1 << 10 * comm.rank", "v = v * 3; g = g * (1 + v % 7 / 9)"),
@@ -73,6 +79,12 @@ class Generated(Algorithm):
 """
 
 
+@dataclass
+class Memory:
+    m: np.ndarray
+    t: float
+
+
 class Traced(sim.NetworkModel):
     """Links whose bandwidth falls with time."""
 
@@ -97,6 +109,8 @@ def describe(value, seen):
         seen.append(value)
         items = value.items() if isinstance(value, dict) else enumerate(value)
         return type(value), same, [(key, describe(item, seen)) for key, item in items]
+    if isinstance(value, Memory):
+        return Memory, describe(vars(value), seen)
     if hasattr(value, "bit_generator"):
         return value.bit_generator.state
     return type(value), repr(value)
@@ -142,7 +156,7 @@ def check(seed, folder, backends=("stacked", "sim"), gathers=(True,)):
     def solve(steps, is_watched=False, **more):
         source = write(seed, "WATCH(comm, s, grad.step)" if is_watched else "pass")
         source = source.replace("comm.now()", "0.0") if is_real else source
-        method = build(source, seed, LR=lr, WATCH=watch)
+        method = build(source, seed, LR=lr, WATCH=watch, Memory=Memory)
         return dectool.solve(method, problem, steps=steps, **options | more)
 
     whole = solve(STEPS, backend="sim")

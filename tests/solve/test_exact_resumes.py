@@ -86,6 +86,42 @@ def test_a_large_state_keeps_the_fields_of_some_ranks():
     np.testing.assert_array_equal(resumed.x, dectool.solve(Server(), problem, steps=4).x)
 
 
+@dataclass
+class Memory:
+    g: np.ndarray
+
+
+class Normalized(Algorithm):
+    """The memory holds the array y, which each step changes in place."""
+
+    def init(self, comm, x, grad):
+        y = grad(x)
+        return State(x=x, y=y, memory=Memory(y))
+
+    def step(self, comm, s, grad):
+        y = s.y
+        y += grad(s.x)
+        return s.replace(x=s.x - 0.1 * s.memory.g / np.linalg.norm(s.memory.g))
+
+
+def test_a_vectorized_step_resumes_with_each_ranks_dataclass(tmp_path):
+    half = dectool.solve(Normalized(), PROBLEM, steps=3, checkpoint=tmp_path, checkpoint_every=3)
+    assert half.about["execution"] == "batched"
+    whole = dectool.solve(Normalized(), PROBLEM, steps=6, backend="sim")
+    for resume in (half, tmp_path):
+        resumed = dectool.solve(Normalized(), PROBLEM, steps=6, resume=resume)
+        np.testing.assert_array_equal(resumed.x, whole.x)
+
+
+def test_a_dataclass_that_version_0_11_has_stored_for_all_ranks_is_refused():
+    half = dectool.solve(Normalized(), PROBLEM, steps=3)
+    half.about["version"] = "0.11.0"
+    dectool.solve(Normalized(), PROBLEM, steps=6, resume=half)
+    half.state["memory"][:] = [Memory(half.state["y"])] * 4
+    with pytest.raises(ArgumentError, match=r"arrays of all ranks .* 'memory'; start a new run"):
+        dectool.solve(Normalized(), PROBLEM, steps=6, resume=half)
+
+
 def test_an_edit_of_the_history_takes_effect():
     half = dectool.solve(Server(), PROBLEM, steps=3)
     half.state["rate"][1] = 0.0

@@ -161,6 +161,22 @@ def test_a_step_without_a_matrix_is_refused(reason):
         theory.predict(REFUSED[reason], SAMPLES, PATH)
 
 
+@dataclass
+class Momentum:
+    m: np.ndarray
+
+
+def test_arrays_in_a_dataclass_belong_to_the_state():
+    def step(comm, s, grad):
+        m = 0.8 * s.memory.m + grad(s.x)
+        return {"x": s.x - 0.1 * m, "memory": Momentum(m)}
+
+    method = define(step, lambda x: {"memory": Momentum(0 * x)})
+    problem = problems.Quadratic(h=np.ones((4, 2)), b=np.ones((4, 2)))
+    # The heavy ball with complex roots contracts by the square root of its momentum.
+    assert theory.rate(method, problem, PATH) == pytest.approx(np.sqrt(0.8))
+
+
 def test_a_step_in_init_belongs_to_the_prediction():
     algorithm = descend(lambda comm, x, grad: grad(x))
     type(algorithm).init = lambda self, comm, x, grad: State(x=x - 0.1 * grad(x))

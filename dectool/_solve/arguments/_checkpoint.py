@@ -33,6 +33,7 @@ from dectool._utils._columns import AGAINST_OPTIMUM, read_error
 from dectool._utils._tasks import may_be_task
 from dectool._utils._text import listing
 from dectool._utils._warnings import warn
+from dectool._vectorizer._one_row import is_own_object
 from dectool.errors import ArgumentError, ArgumentTypeError, DataError, UnsupportedOperation
 from dectool.history import UNFINISHED, History
 from dectool.problems import Problem
@@ -323,6 +324,31 @@ def read_resume(resume: Any, *, with_values: bool = True) -> History:
             f"scratch, or pass the same path as checkpoint= too{shared}"
         )
     return History._read(file, with_values=with_values)
+
+
+def check_objects(history: History) -> None:
+    """Refuse a history in which each rank's object may have the arrays of all ranks.
+
+    Up to 0.11, a vectorized step stored a dataclass so. Such an array cannot be told from one that
+    has n rows on every rank.
+
+    Raises:
+        ArgumentError: It has such an object.
+    """
+    from dectool.algorithms._states import walk
+
+    is_old = history.about.get("version", "0.10.").startswith(("0.10.", "0.11."))
+    if not is_old or history.about.get("backend") != "stacked":
+        return
+    for name, value in history.state.items():
+        objects = [*filter(is_own_object, walk(value))]
+        lengths = [item.shape[:1] for item in walk(objects) if type(item) is np.ndarray]
+        if history._starts.shape[:1] in lengths:
+            raise ArgumentError(
+                "resume is from dectool 0.11 or earlier, which stored the arrays of all ranks in "
+                f"each rank's object in the state's {name!r}; start a new run with x0=history.x, "
+                "or pass check=False if each rank's arrays do have one row per rank"
+            )
 
 
 def check_resume(

@@ -428,9 +428,10 @@ class Program:
         assert self.resume is not None
         if (own := self.resume._rank_states) is None:
             return start
-        if not (own.is_uniform or (self.device is not None and self.device.stacks_ranks)):
+        state = own.correct(start.state)
+        if not (own.is_uniform(state) or (self.device is not None and self.device.stacks_ranks)):
             raise NotVectorized("resumes states that differ in their fields", cure="groups")
-        return start._replace(state=own.correct(start.state), layout=own.get_layout(0))
+        return start._replace(state=state, layout=own.get_layout(0))
 
     def _select_state(self, comm: Communicator, rank: int) -> State:
         return self._restore_state(comm, select_start(None, self.resume, rank), dict, rank)
