@@ -90,6 +90,7 @@ def _select(value: Any, row: int, known: dict[int, Any]) -> Any:
         elif type(value) is Batch:
             known[id(value)] = replace(value, indices=_select(value.indices, row, known))
         elif is_own_dataclass(value):
+            known[id(value)] = value  # it may refer to itself
             known[id(value)] = map_items(lambda item: _select(item, row, known), value)
         elif is_flat(value) or (parts := _parts(value)) is None:
             known[id(value)] = value

@@ -145,8 +145,7 @@ def _run(
         optimizer._lifecycle.finish_average()
         return sent, operators
 
-    with warnings.catch_warnings():  # the plan's own run gives those that matter
-        warnings.simplefilter("ignore")
+    with warnings.catch_warnings(action="ignore"):  # the plan's own run gives those that matter
         result = run(program, topology=candidate.topology, network=fabric)
     found: tuple[list[int], list[Operator]] = result.values[0]
     return found

@@ -113,6 +113,17 @@ def test_a_vectorized_step_resumes_with_each_ranks_dataclass(tmp_path):
         np.testing.assert_array_equal(resumed.x, whole.x)
 
 
+def test_a_dataclass_may_refer_to_itself():
+    class Linked(Normalized):
+        def init(self, comm, x, grad):
+            state = super().init(comm, x, grad)
+            state.memory.owner = state.memory
+            return state
+
+    linked = dectool.solve(Linked(), PROBLEM, steps=3)
+    np.testing.assert_array_equal(linked.x, dectool.solve(Normalized(), PROBLEM, steps=3).x)
+
+
 def test_a_dataclass_that_version_0_11_has_stored_for_all_ranks_is_refused():
     half = dectool.solve(Normalized(), PROBLEM, steps=3)
     half.about["version"] = "0.11.0"
