@@ -85,7 +85,8 @@ def test_init_in_a_shell_names_the_command_that_works(slurm):
     shell = "srun --nodes=2 --mpi=pmi2 --pty bash"
     status, output = slurm.run_in_shell(shell, "python train.py")
     assert status != 0
-    advice = re.search(r"Launch all with: (.*)", output)[1].replace("SCRIPT", "train.py")
+    # In a terminal, Python ends the message of an exception with a color code.
+    advice = re.search(r"Launch all with: ([^\x1b\n]*)", output)[1].replace("SCRIPT", "train.py")
     status, output = slurm.run_in_shell(shell, f"python -m {advice}")
     assert status == 0, output
     assert list_ranks(output) == [f"rank {k} of 2 on node {k}: 0.5" for k in range(2)], output
