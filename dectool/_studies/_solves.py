@@ -50,8 +50,10 @@ _OF_STORAGE = {
 @contextmanager
 def record_warnings() -> Iterator[list[str]]:
     """Collect the warnings of a run, which hold for it whenever it is loaded."""
-    with warnings.catch_warnings(), record_runtime_warnings() as texts:
-        warnings.simplefilter("default", RuntimeWarning)
+    with (
+        warnings.catch_warnings(action="default", category=RuntimeWarning),
+        record_runtime_warnings() as texts,
+    ):
         warnings.filterwarnings("ignore", ".* diverged", RuntimeWarning)  # the status says so
         yield texts
 

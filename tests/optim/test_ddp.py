@@ -1,6 +1,7 @@
 """optim.DistributedDataParallel trains as a hand-wrapped optimizer does."""
 
 import copy
+import gc
 import pickle
 
 import pytest
@@ -59,6 +60,29 @@ def test_gradient_all_reduce_needs_no_optimizer():
         return model.module.weight.grad.item()
 
     assert dectool.run(program, 2).values == [1.0, 1.0]
+
+
+@pytest.mark.parametrize("strategy", [optim.AllReduce(), optim.ATC()], ids=repr)
+def test_a_wrapper_that_is_replaced_after_a_skipped_step_may_live_on_one_rank(strategy):
+    def program(comm, keeping):
+        torch.manual_seed(0)
+        linear = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(linear.parameters(), lr=0.1)
+        model = optim.DistributedDataParallel(linear, strategy, comm)
+        kept = []
+        for step in range(4):
+            optimizer.zero_grad()
+            model(torch.tensor([1.0 + comm.rank])).square().backward()
+            if step == 1:
+                kept += [model] if comm.rank in keeping else []
+                model = optim.DistributedDataParallel(linear, strategy, comm)
+                gc.collect()
+            else:
+                optimizer.step()
+        return linear.weight.item()
+
+    expected = dectool.run(program, 2, args=([],)).values
+    assert dectool.run(program, 2, args=([1],)).values == expected
 
 
 def test_given_optimizers_are_taken_over_at_once_and_no_others():

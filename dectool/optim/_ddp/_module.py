@@ -156,6 +156,7 @@ class WrappedModule:
                 earlier._retire_engines(earlier.engines)
                 # The replaced wrapper must neither claim the next step nor warn about it.
                 earlier._forwards_at_step = earlier._forward_count
+                earlier._known_optimizers.clear()  # their counts lag after a skipped step
                 earlier._warned = True
         # A rank that rejoins waits for a peer here, before the loop whose steps it may skip.
         get_recovery(comm, strategy, workers)
