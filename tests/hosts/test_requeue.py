@@ -1,6 +1,7 @@
 """The manual's long run through the time limits and node failures of a real Slurm."""
 
 import re
+import sys
 
 import pytest
 
@@ -45,6 +46,7 @@ def test_a_run_survives_two_time_limits(slurm, monkeypatch):  # noqa: F811
     status, output = slurm.submit("sbatch experiment.sbatch 5000")
     assert status == 0, output
     check_against_simulation(slurm, 5000, monkeypatch)
+    del sys.modules["tracking"]  # a later study would look for its file
 
 
 def test_a_run_is_requeued_after_its_node_has_crashed(slurm, monkeypatch):  # noqa: F811

@@ -48,7 +48,6 @@ def check_against_simulation(slurm, steps, monkeypatch):
     script = (slurm.home / "experiment.py").read_text()
     with chdir(slurm.home):
         exec(script.replace('"mpi"', '"stacked"').replace("gather=False,", ""), names := {})
-    del sys.modules["tracking"]  # a later study would look for its file
     simulated = names["history"]
     for name, value in simulated.state.items():
         assert real.state[name].tobytes() == value.tobytes()
