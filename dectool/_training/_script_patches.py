@@ -445,6 +445,7 @@ GPU_PARALLEL = Patch(
     (
         "torch.nn.parallel.DistributedDataParallel.__init__",
         "torch.nn.parallel.DistributedDataParallel._passing_sync_batchnorm_handle",
+        "torch.nn.parallel.DistributedDataParallel._setup_in_backward_optimizers",
         *_name_all("torch", "nn.SyncBatchNorm.forward cpu.device_count cpu.Stream.synchronize"),
         *_name_all("torch.distributed", "init_device_mesh fsdp.FullyShardedDataParallel.__init__"),
         *_name_all("torch.distributed.device_mesh", "init_device_mesh DeviceMesh.__init__"),

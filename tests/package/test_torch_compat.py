@@ -32,6 +32,7 @@ OVERRIDDEN = [
     *(f"{_DDP}.{name}" for name in ("_set_static_graph", "_get_ddp_logging_data")),
     *(f"{_DDP}.{name}" for name in ("_register_builtin_comm_hook", "_active_ddp_module")),
     *(f"{_DDP}.{name}" for name in ("_passing_sync_batchnorm_handle", "_pre_forward")),
+    f"{_DDP}._setup_in_backward_optimizers",
     "torch.distributed.Reducer._rebuild_buckets",
     *(f"{_GROUP}.{name}" for name in ("_device_types", "_get_backend", "_reduce_scatter_base")),
     *(f"{_GROUP}.{name}" for name in ("_start_coalescing", "_end_coalescing")),

@@ -30,7 +30,6 @@ Variable = tuple[str, str]
 """The name of a module, and a name in it."""
 
 _ANNOTATIONS = frozenset({"__annotations__", "get_annotations", "get_type_hints"})
-_FIELDS = frozenset({"__dataclass_fields__", "fields"})
 
 
 def fingerprint(value: Any, root: str | None = None) -> str:
@@ -215,7 +214,9 @@ def list_own_parts(value: Any) -> Iterator[Any]:
 def _may_read_annotations(function: FunctionType) -> bool:
     """Return whether a function may read a class's annotations, which its hash leaves out."""
     names = set(names_in(function.__code__))
-    return bool(names & _ANNOTATIONS) or ("type" in names and bool(names & _FIELDS))
+    return bool(names & _ANNOTATIONS) or (
+        "type" in names and bool(names & {"fields", "__dataclass_fields__"})
+    )
 
 
 def _is_generator(value: Any) -> bool:

@@ -20,9 +20,11 @@ from dectool._training._torch_compat import (
     keep_empty_shards_on_cpu,
     keep_flat_parameters_in_place,
 )
+from dectool._utils._scopes import set_attribute
 from dectool.communicator import when_imported
 from dectool.integrations.script import _state
 from dectool.integrations.script.gpu._patching import on_host, redirect, replace, unavailable
+from dectool.integrations.script.gpu._runtime import Stream
 
 _GRAPHS = {"CUDAGraph", "Graph", "graph", "graph_pool_handle", "make_graphed_callables"}
 
@@ -134,6 +136,13 @@ def _patch_parallelism() -> None:
         construct(self, module, *(None for _ in args[:2]), *args[2:], **named)
 
     replace(GPU_PARALLEL, ddp, "__init__", on_cpu)
+    # A CUDA build of PyTorch would create a real stream for the optimizers of a backward pass.
+    replace(
+        GPU_PARALLEL,
+        ddp,
+        "_setup_in_backward_optimizers",
+        set_attribute(torch, "Stream", Stream)(ddp._setup_in_backward_optimizers),
+    )
     # Both refuse a SyncBatchNorm on the CPU.
     replace(GPU_PARALLEL, ddp, "_passing_sync_batchnorm_handle", lambda self, module: None)
     replace(
