@@ -39,8 +39,13 @@ def test_statements(line):
 
 
 # The newest NumPy advises against two of these idioms, which still work.
-@pytest.mark.filterwarnings("ignore:np.append converted Python numeric scalars:FutureWarning")
-@pytest.mark.filterwarnings("ignore:Setting the shape on a NumPy array:DeprecationWarning")
+allows_old_idioms = pytest.mark.filterwarnings(
+    "ignore:np.append converted Python numeric scalars:FutureWarning",
+    "ignore:Setting the shape on a NumPy array:DeprecationWarning",
+)
+
+
+@allows_old_idioms
 @pytest.mark.parametrize(("size", "dtype"), [(4, "f8"), (5, "f4")])
 @pytest.mark.parametrize("line", lines(idioms.ON_DEVICE))
 def test_views_ties_and_mixed_types_stay_on_the_device(line, size, dtype):
@@ -61,6 +66,7 @@ def test_generated_steps():
     check_generated(range(40))
 
 
+@allows_old_idioms
 @pytest.mark.nightly
 def test_many_generated_steps():
     check_generated(range(40, 1000))
