@@ -151,7 +151,9 @@ def test_only_an_import_that_the_step_reaches_raises(load):
 def test_the_running_script_is_not_imported_ahead(load, monkeypatch):
     method = create_method(load, ("", "if grad.step > 9: import PAPER.helper", "+"))
     package = importlib.import_module(method.__module__.partition(".")[0])
-    monkeypatch.setattr(sys.modules["__main__"], "__file__", f"{package.__path__[0]}/helper.py")
+    monkeypatch.setitem(
+        vars(sys.modules["__main__"]), "__file__", f"{package.__path__[0]}/helper.py"
+    )
     solve(method)
     assert not hasattr(package, "helper")
 
