@@ -6,7 +6,6 @@ for ``_mapping``. The rest of dectool calls :func:`require_posix` before it impo
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import mmap
 import os
@@ -16,7 +15,6 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
 from typing import Any
 
 from dectool.errors import BackendError
@@ -129,35 +127,6 @@ def read_resource_limits() -> dict[str, int]:
     kinds = {"vms": resource.RLIMIT_AS, "data": resource.RLIMIT_DATA}
     limits = {name: resource.getrlimit(kind)[0] for name, kind in kinds.items()}
     return {name: limit for name, limit in limits.items() if limit != resource.RLIM_INFINITY}
-
-
-@cache
-def load_libc() -> ctypes.CDLL:
-    """Return the C library, with the signatures of ``mmap`` and ``munmap``; POSIX only."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    number = ctypes.c_int
-    size = ctypes.c_size_t
-    address = ctypes.c_void_p
-    libc.mmap.argtypes = [address, size, number, number, number, ctypes.c_long]
-    libc.mmap.restype = address
-    libc.munmap.argtypes = [address, size]
-    return libc
-
-
-def last_os_error() -> OSError:
-    """Return the error of this thread's latest call to the C library."""
-    number = ctypes.get_errno()
-    return OSError(number, os.strerror(number))
-
-
-def map_pages(at: int | None, size: int, flags: int, descriptor: int, offset: int = 0) -> int:
-    """Call ``mmap`` for reading and writing, and return the address; POSIX only."""
-    address: int = load_libc().mmap(
-        at, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, descriptor, offset
-    )
-    if address == ctypes.c_void_p(-1).value:  # MAP_FAILED
-        raise last_os_error()
-    return address
 
 
 # -- processes -------------------------------------------------------------------------------------

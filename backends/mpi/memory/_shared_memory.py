@@ -14,10 +14,8 @@ import mmap
 import os
 import stat
 import sys
-import weakref
+from functools import cache
 from typing import Any, NamedTuple
-
-from dectool._utils._system import last_os_error, load_libc, map_pages
 
 MOST_RANKS = 1024
 """Maximum number of ranks on a node that can share memory; must match `_shared.h`."""
@@ -72,7 +70,9 @@ class SharedMemory:
             address: Address of the first page.
             flags: ``mmap.MAP_SHARED`` or ``mmap.MAP_PRIVATE``.
         """
-        map_pages(address, self.place.size, flags | _FIXED, self._descriptor)
+        mode = mmap.PROT_READ | mmap.PROT_WRITE, flags | _FIXED
+        if _load_libc().mmap(address, self.place.size, *mode, self._descriptor, 0) != address:
+            raise _last_os_error()
         self.map = None
 
     def __del__(self) -> None:
@@ -113,19 +113,33 @@ def _create_anonymous_file() -> int:
         if hasattr(os, "memfd_create"):
             return os.memfd_create("dectool")
         # Python was built for an older C library, without memfd_create.
-        make = getattr(load_libc(), "memfd_create", None)
+        make = getattr(_load_libc(), "memfd_create", None)
         if make is not None:
             descriptor: int = make(b"dectool", _CLOSE_ON_EXEC)
             if descriptor < 0:
-                raise last_os_error()
+                raise _last_os_error()
             return descriptor
     raise OSError("this system does not support anonymous shared memory")
 
 
 def _map_file(descriptor: int, size: int) -> Any:
-    """Map a file; unlike :class:`mmap.mmap`, the buffer holds no descriptor."""
-    address = map_pages(None, size, mmap.MAP_SHARED, descriptor)
-    buffer = (ctypes.c_char * size).from_address(address)
-    # Unmap with the last reference, but not at exit, when other threads may still use the memory.
-    weakref.finalize(buffer, load_libc().munmap, address, size).atexit = False
-    return buffer
+    """Map a file, without keeping a descriptor open for the mapping."""
+    return mmap.mmap(descriptor, size, trackfd=False)
+
+
+@cache
+def _load_libc() -> ctypes.CDLL:
+    """Return the C library, with the signature of ``mmap``."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    number = ctypes.c_int
+    size = ctypes.c_size_t
+    address = ctypes.c_void_p
+    libc.mmap.argtypes = [address, size, number, number, number, ctypes.c_long]
+    libc.mmap.restype = address
+    return libc
+
+
+def _last_os_error() -> OSError:
+    """Return the error of this thread's latest call to the C library."""
+    number = ctypes.get_errno()
+    return OSError(number, os.strerror(number))
