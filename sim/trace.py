@@ -320,8 +320,7 @@ class Trace:
             flow = {"name": record.operation, "cat": "message", "id": number, "pid": 0}
             at_start = {"ph": "s", "ts": record.start * 1e6, "tid": record.source}
             at_end = {"ph": "f", "bp": "e", "ts": record.arrival * 1e6, "tid": record.dest}
-            events.append({**flow, **at_start, "args": {"bytes": record.nbytes}})
-            events.append({**flow, **at_end})
+            events += [{**flow, **at_start, "args": {"bytes": record.nbytes}}, {**flow, **at_end}]
         events += [
             {
                 "name": f"age in window {use.window!r} from {use.source}",

@@ -24,7 +24,7 @@ from dectool._utils._warnings import Advice, warn
 from dectool.errors import ArgumentError
 from dectool.history import History
 from dectool.metrics import measure
-from dectool.problems.torch._judging import use_model
+from dectool.problems.torch._judging import judged_model
 
 if TYPE_CHECKING:
     from dectool._solve._request import Request
@@ -114,7 +114,7 @@ class Resumption:
         # The stored objective has the ranks' masks, unless version 0.11 or earlier has written it.
         if other and (judge := create_judge(request.algorithm, request.problem)):
             ranks = judged.models(request.problem.ranks).tolist()
-            with use_model(judge.choose_last(self.history.state, ranks)):
+            with judged_model.set(judge.choose_last(self.history.state, ranks)):
                 return describe()
         return other
 

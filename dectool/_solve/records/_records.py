@@ -41,7 +41,7 @@ from dectool.metrics import (
     _widen,
 )
 from dectool.problems import Problem
-from dectool.problems.torch._judging import use_model
+from dectool.problems.torch._judging import judged_model
 
 if TYPE_CHECKING:
     from dectool.problems.torch.rounds._judged import ModelJudge
@@ -221,7 +221,7 @@ class Records:
             else:  # the meter evaluates a `Network` at once
                 given = reports.observation.values
                 extras = [given[rank].extras for rank in judged.models(self.problem.ranks)]
-                with use_model(self.judge.choose(extras, rows)):
+                with judged_model.set(self.judge.choose(extras, rows)):
                     self._meter.add(x, judged)
             norm = _norm(rows)
             if not norm < math.inf and not (is_finite := _find_finite(rows)).all():

@@ -27,7 +27,7 @@ from dectool.communicator.operations._rounds import SMALL, choose_allreduce
 from dectool.metrics import AGAINST_OPTIMUM, _find_worst, _list_origins, _widen
 from dectool.problems import Among, Composite
 from dectool.problems.objectives._on_demand import OnDemand
-from dectool.problems.torch._judging import use_model
+from dectool.problems.torch._judging import judged_model
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
@@ -213,7 +213,7 @@ class ShardMeter:
         means = [mean.reshape(1, 1, -1) for mean in judged]
         records = []
         for X, x, of_rank in zip(means, iterates, extras, strict=True):
-            with use_model(self._choose_model(of_rank, X[0, 0], x)):
+            with judged_model.set(self._choose_model(of_rank, X[0, 0], x)):
                 records.append(self._evaluate_shard(X, is_last=X is means[-1]))
         if "gradient" in records[0]:
             gradients = self._average([own.pop("gradient") for own in records], self._ranks)

@@ -95,10 +95,9 @@ class Manifest:
         if name == self.frozen:
             return directory / name if is_intact_frozen(directory / name) else None
         # An interrupted save may have left the file in staging. Format 1 has no checksums (None).
-        for path in (directory / self.staging / name, directory / name):
-            if exists(path) and (self.files[name] is None or self.files[name] == checksum(path)):
-                return path
-        return None
+        paths = filter(exists, (directory / self.staging / name, directory / name))
+        intact = (p for p in paths if self.files[name] is None or self.files[name] == checksum(p))
+        return next(intact, None)
 
 
 def read_manifest(directory: Path) -> Manifest | None:

@@ -2,14 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
 
 judged_model: ContextVar[Any] = ContextVar("judged_model", default=None)
 """The ``JudgedModel`` of a ``TorchAlgorithm``, or ``None`` for the original model."""
-
-
-def use_model(model: Any) -> AbstractContextManager[object]:
-    """Set `judged_model` for a block."""
-    return judged_model.set(model)

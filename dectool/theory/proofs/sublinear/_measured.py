@@ -26,8 +26,8 @@ def measure_problem(problem: Problem, theorem: Theorem) -> Measured:
         noise = float(np.linalg.norm(std, axis=1).max())
     heterogeneity = 0.0
     if theorem.needs("heterogeneity"):
-        with hide_effects(problem), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of an optimum that the user has not asked for
+        # Warnings would be about an optimum that the user has not asked for.
+        with hide_effects(problem), warnings.catch_warnings(action="ignore"):
             heterogeneity = _find_heterogeneity(problem, theorem)
     return Measured(problem.size, noise, heterogeneity)
 
