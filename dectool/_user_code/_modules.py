@@ -4,11 +4,11 @@ Ranks import modules from their files, since modules sent by value would define 
 and fail on objects that cannot be pickled. However, the caller may have changed a setting after the
 import, replaced a function, or edited the file without a reload. These changes are detected by
 comparing the module with its source, for names to which the file assigns plain data exactly once,
-by an expression that is safe to evaluate again, and for functions without decorators. Other values
-that a module computes on import, such as a device name or a start time, may be meant to differ
-between processes, so they are not among the changes. Under MPI, rank 0 reports its values, and a
-warning lists those that differ from the driver's. Studies and elastic runs check the values that
-their jobs use; see ``backends/_jobs/_manifest.py``.
+by an expression that is safe to evaluate again, for aliases of functions and classes, and for
+functions without decorators. Other values that a module computes on import, such as a device name
+or a start time, may be meant to differ between processes, so they are not among the changes. Under
+MPI, rank 0 reports its values, and a warning lists those that differ from the driver's. Studies and
+elastic runs check the values that their jobs use; see ``backends/_jobs/_manifest.py``.
 
 After ``importlib.reload``, a cluster starts new processes, since a rank cannot distinguish
 references to the old classes from references to the new ones.
@@ -27,6 +27,7 @@ from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from importlib.machinery import SourceFileLoader
+from operator import attrgetter
 from pathlib import Path, PurePath
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -258,6 +259,14 @@ def _differs(
     That is so for functions and plain data that differ from the parsed ``file``, and for those sent
     in an earlier run (``was_sent``), since the ranks no longer hold the file's value.
     """
+    if callable(value) and qualified_name in file.values:
+        with suppress(Exception):  # the file does not just name an object, as in ACT = np.tanh
+            path = ast.unparse(file.values[qualified_name])
+            # If the value has that name, it is the target that has changed, as by a patch.
+            return was_sent or (
+                value != attrgetter(path)(module)
+                and getattr(value, "__name__", "") != path.rpartition(".")[2]
+            )
     if isinstance(value, FunctionType):
         if qualified_name in file.functions:
             return was_sent or value.__code__ not in file.codes

@@ -8,18 +8,22 @@ import enum
 import math
 import numbers
 import os
+import re
 import socket
 from collections import deque
 from collections.abc import Container
 from pathlib import PurePath
-from types import FunctionType, SimpleNamespace
+from types import BuiltinFunctionType, FunctionType, SimpleNamespace
 from typing import Any
 
 import numpy as np
 
 MAX_ITEMS = 1000
 """Maximum number of items in a setting; larger objects are treated as data."""
-_SCALARS = (type(None), numbers.Number, str, bytes, range, PurePath, enum.Enum, np.dtype, np.bool_)
+_SCALARS = (
+    type(None), numbers.Number, str, bytes, range, PurePath, enum.Enum, re.Pattern,
+    np.dtype, np.bool_, np.ufunc,
+)  # fmt: skip
 
 
 def summarize_setting(value: Any, modules: Container[str] = ()) -> str:
@@ -52,7 +56,7 @@ def _summary(value: Any, modules: Container[str], budget: list[int], depth: int)
     name = f"{kind.__module__}.{kind.__name__}"
     if issubclass(kind, _SCALARS) or name in ("torch.dtype", "torch.device"):
         return repr(value)[:MAX_ITEMS]
-    if issubclass(kind, (type, FunctionType)):
+    if issubclass(kind, (type, FunctionType, BuiltinFunctionType)):
         return str(value.__qualname__)
     if name in ("numpy.ndarray", "torch.Tensor"):
         is_small = math.prod(value.shape) <= MAX_ITEMS

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import importlib
+import io
+import math
 import os
 import re
 import sys
@@ -164,6 +166,44 @@ def test_overrides_of_simple_expressions_hold_on_ranks(
         return settings.STEPS, settings.OPT, settings.OUT, settings.SEED, settings.MASK.tolist()
 
     assert both(program, cluster) == ((80, {"lr": 0.5}, Path("other"), 3, [True, False]),) * 2
+
+
+ALIASES = """
+import math, numpy as np
+def relu(x):
+    return max(x, 0)
+UFUNC = np.sin
+BUILTIN = math.sin
+OWN = relu
+KIND = np.float32
+draw = np.random.default_rng(0).normal
+"""
+
+
+def test_another_function_for_an_alias_holds_on_ranks(load: Load, cluster: dectool.Cluster) -> None:
+    settings: Any = load("aliased_here", ALIASES)
+    assert [name for name in _modules.changes(set()) if name[0] == "aliased_here"] == []
+
+    def program(comm: Any) -> Any:
+        return settings.UFUNC(0), settings.BUILTIN(0), settings.OWN(0), settings.KIND.__name__
+
+    settings.UFUNC = np.cos
+    settings.BUILTIN = math.exp
+    settings.OWN = lambda x: x + 1
+    settings.KIND = np.float64
+    assert both(program, cluster) == ((1, 1, 1, "float64"),) * 2
+    settings.UFUNC = np.sin
+    settings.OWN = settings.relu
+    assert both(program, cluster) == ((0, 1, 0, "float64"),) * 2
+
+
+def test_a_patch_of_its_target_is_no_change_of_an_alias(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    load("patched_here", "import math, sys\nroot = math.cbrt\nlog = sys.stderr.write\n")
+    monkeypatch.setattr(math, "cbrt", math.sqrt)
+    monkeypatch.setattr(sys, "stderr", io.StringIO())
+    assert [name for name in _modules.changes(set()) if name[0] == "patched_here"] == []
 
 
 def test_a_warning_names_values_that_ranks_compute_differently(
