@@ -98,10 +98,13 @@ def hash_used(program: object, args: Sequence[Any]) -> dict[str, str]:
     for (module, name), value in used.variables.items():
         if module not in used.imports:  # such a module may or may not be loaded yet
             parts[f"{VALUE}{name}"].append(value)
+    if used.hidden:
+        parts[f"{VALUE}a ufunc or similar object"].append(used.hidden)
     hashes = {}
     for name, values in parts.items():
         with suppress(Exception):  # as in `describe`
-            hashes[name] = hash_variable(frozenset(map(hash_variable, values)))
+            digests = (hash_variable(value, reads_hidden=value is used.hidden) for value in values)
+            hashes[name] = hash_variable(frozenset(digests))
     return hashes
 
 

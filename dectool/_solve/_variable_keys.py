@@ -29,6 +29,7 @@ from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._uses import Uses
 from dectool._user_code._walk import read_slots
 from dectool._user_code.hashing import _hashing
+from dectool._user_code.hashing._hidden import list_hidden
 from dectool._user_code.hashing._pieces import Pieces
 from dectool._user_code.hashing._source_text import describe_source
 from dectool._utils._optional import is_tensor
@@ -88,7 +89,7 @@ class _Walk:
     """Hashes one variable at a time, and queues those that it meets."""
 
     def __init__(self, ignored: Collection[Any], *, is_coarse: bool = False) -> None:
-        self._simplify = _coarsen if is_coarse else lambda part: part
+        self._is_coarse = is_coarse
         self._ignored = {*map(id, ignored)}
         self._pending: deque[tuple[str, Any]] = deque()
         self._arrays: list[tuple[str, Any]] = []
@@ -108,7 +109,7 @@ class _Walk:
             self._count = 0
             self._path, self._value = self._pending.popleft()
             with suppress(Exception):  # a check must not fail the run
-                value = self._simplify(self._value)
+                value = self._visit(self._value)
                 is_empty = isinstance(value, dict) and not value
                 keys[self._path] = EMPTY if is_empty else hasher.digest(value).hex()[:16]
         keys.update(self._sum_arrays())
@@ -143,10 +144,16 @@ class _Walk:
         self._arrays.append((self._create_path(f"{self._path}#array"), array))
         return array.shape
 
+    def _visit(self, part: Any) -> Any:
+        """Return what counts of a part; its hidden contents get a key of their own."""
+        if hidden := list_hidden(part):
+            self._pending.append((self._create_path(f"{self._path}#hidden"), hidden))
+        return _coarsen(part) if self._is_coarse else part
+
     def _list_parts(self, value: Any) -> Iterator[Any]:
         if time.thread_time() > self._deadline:
             raise TimeoutError
-        for part in map(self._simplify, self._describe(value)):
+        for part in map(self._visit, self._describe(value)):
             self._count += 1
             if self._count > _PARTS:
                 raise TimeoutError

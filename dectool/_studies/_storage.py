@@ -6,7 +6,6 @@ import json
 import os
 import re
 import shutil
-import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -30,7 +29,7 @@ from dectool._studies._versions import (
 )
 from dectool._user_code._files import has_changed, is_readable
 from dectool._user_code._searches import SEPARATOR
-from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint
+from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint, hash_variable
 from dectool._user_code.hashing._hashing import move_path
 from dectool._utils._grouping import group_by
 from dectool._utils._memory import available_bytes, memory_limit
@@ -74,6 +73,9 @@ _TRAINABLE = "trainable"
 
 _OPTIMA = "optima"
 """The entry of an outcome with the hash of the assigned optima, which its key leaves out too."""
+
+_HIDDEN = "hidden"
+"""The entry of an outcome with the hash of ``Fingerprint.hidden``, which its key leaves out too."""
 
 CACHED = "cached"
 """The entry of an outcome with the hashes of the results that the user's caches had in its run."""
@@ -177,13 +179,17 @@ def hash_optima(code: object) -> str:
     return fingerprint(find_used(code).assigned)[:_KEY]
 
 
-def describe_unkeyed(trial: Trial, *, with_flags: bool = True) -> Outcome:
+def describe_unkeyed(trial: Trial, *, searches_job: bool = True) -> Outcome:
     """Return the entries by which a stored outcome is repeated although its key is the same."""
     kept, given = trial.cached
     entries = {_OPTIMA: trial.optima, _KEPT: kept, _GIVEN: json.dumps(given) if given else ""}
-    # The key of a problem covers its layers.
-    if with_flags and not trial.group and "torch" in sys.modules:
-        entries[_TRAINABLE] = find_used(trial.job).trainable
+    if searches_job:
+        used = find_used(trial.job)
+        # The key of a problem covers its layers.
+        entries[_TRAINABLE] = "" if trial.group else used.trainable
+        if used.hidden:
+            # The first part covers the globals of functions, and the second nested objects.
+            entries[_HIDDEN] = fingerprint((used.hidden, hash_variable(used.hidden)))[:_KEY]
     return {name: value for name, value in entries.items() if value}
 
 
@@ -363,9 +369,9 @@ class Reader:
                     return f"workers of dectool 0.5 and earlier ignored your {'.'.join(name)}"
             if unkeyed is not None and not content.get("is_verified"):
                 return "only the driver can check a result of dectool 0.5 and earlier"
-            if trial:  # a search for frozen tensors takes time
-                has_flags = bool(content["outcome"].get(_TRAINABLE))
-                unkeyed = describe_unkeyed(trial, with_flags=has_flags)
+            if trial:  # a search of the job takes time
+                needs_search = any(map(content["outcome"].get, (_TRAINABLE, _HIDDEN)))
+                unkeyed = describe_unkeyed(trial, searches_job=needs_search)
             if unkeyed is not None and (reason := _compare_unkeyed(content["outcome"], unkeyed)):
                 return reason
             if content["format"] in (1, _FORMAT):
@@ -394,6 +400,8 @@ def _compare_unkeyed(stored: Outcome, unkeyed: Outcome) -> str:
     flags = stored.get(_TRAINABLE)
     if flags and flags != unkeyed.get(_TRAINABLE, flags):
         return "other parameters of a model are frozen"
+    if _HIDDEN in stored and stored[_HIDDEN] != unkeyed.get(_HIDDEN):
+        return "a ufunc, a matrix factorization, a pattern or a similar object has changed"
     optima = unkeyed.get(_OPTIMA, "")
     if stored.get(_OPTIMA, optima) != optima:
         return "another optimum or optimal_value is assigned to the problem"

@@ -10,6 +10,7 @@ import random
 import sys
 from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from types import FunctionType, ModuleType
 from typing import Any, final
 
@@ -21,6 +22,7 @@ from dectool._user_code._deferred_imports import read_globals
 from dectool._user_code._modules import changes
 from dectool._user_code.hashing import _hashing
 from dectool._user_code.hashing._hashing import Hasher, is_users
+from dectool._user_code.hashing._hidden import list_hidden
 from dectool._user_code.hashing._imports import add_imported_files
 from dectool._utils._installed import is_installed
 from dectool._utils._optional import is_tensor
@@ -71,6 +73,7 @@ class Fingerprint:
         changes: The settings and functions of all these modules that differ from their files.
         trainable: The flag ``requires_grad`` of each tensor as a digit, which the keys leave out.
         assigned: The values that were assigned to each problem's cached properties; likewise.
+        hidden: The result of ``list_hidden`` for each reference to such an object; likewise.
         generators: The random generators, unless their states count.
     """
 
@@ -89,6 +92,7 @@ class Fingerprint:
         self.trainable = ""
         self.assigned: list[dict[str, Any]] = []
         self.generators: list[Any] = []
+        self._hidden: list[Any] = []
         self._modules: dict[str, ModuleType] = {}
         self._classes: list[type] = []
         self._names: set[str] = set()
@@ -108,10 +112,12 @@ class Fingerprint:
         # A hash may meet further functions, which name further attributes.
         while new := [item for item in self._list_attributes() if item[0] not in extras]:
             extras |= {name: hasher.digest(attribute) for name, attribute in new}
+            self._hidden += [part for _, attribute in new for part in list_hidden(attribute)]
         extras |= {(name,): hasher.digest(source) for name, source in self.imports.items()}
         # Whether these modules are loaded yet must not change the key, so only their changes count.
         for name, change in changes(set(), among=self.imports).items():
             extras[name] = hasher.digest(change)
+        self.hidden = list(self._hidden)  # without those of the modules below
         self.key = self.earlier_key
         if extras:
             self.key = hasher.digest((self.earlier_key, sorted(extras.items()))).hex()
@@ -147,6 +153,7 @@ class Fingerprint:
         for part in _hashing.list_parts(value):
             if type(part) is str:  # it may be an argument of getattr
                 self._names.add(part)
+            self._hidden += list_hidden(part)
             yield part
 
     def _note_definition(self, value: FunctionType | type) -> None:
@@ -191,12 +198,17 @@ class Fingerprint:
                 yield ("annotations", str(number)), get_annotations(kind, format=Format.STRING)
 
 
-def hash_variable(value: Any) -> str:
+def hash_variable(value: Any, *, reads_hidden: bool = True) -> str:
     """Return a hash of one variable that other processes of the same Python can repeat.
 
     A function counts by its bytecode, and without its globals, which are variables of their own.
+    Hashes that earlier versions have stored lack the results of ``list_hidden``.
     """
-    return Hasher(list_own_parts, None).digest(value).hex()[:16]
+
+    def list_parts(part: Any) -> Iterator[Any]:
+        return chain(list_own_parts(part), list_hidden(part) if reads_hidden else ())
+
+    return Hasher(list_parts, None).digest(value).hex()[:16]
 
 
 def list_own_parts(value: Any) -> Iterator[Any]:

@@ -172,7 +172,8 @@ def list_contents(value: Any) -> list[Any] | None:
             return [str(value.dtype), tuple(value.shape)]
         flat = value.detach().cpu().to_dense().contiguous().reshape(-1)
         return [str(value.dtype), tuple(value.shape), flat.view(sys.modules["torch"].uint8).numpy()]
-    if str(kind.__module__).startswith("scipy.sparse"):  # Cython's types have a descriptor
+    # The __module__ of Cython's types is a descriptor.
+    if str(kind.__module__).startswith("scipy.sparse") and hasattr(kind, "tocoo"):
         return [value.shape, (entries := value.tocoo()).row, entries.col, entries.data]
     return None
 
@@ -311,7 +312,7 @@ def list_state(value: Any) -> Iterator[Any]:
     """Yield what pickle would save of an object, without its caches."""
     try:
         reduced = value.__reduce_ex__(4)
-    except Exception:  # a lock, a file: nothing that decides a result
+    except Exception:  # such as a lock or a file; see `_hidden` for those that decide a result
         yield getattr(value, "__wrapped__", None)
         return
     if isinstance(reduced, str):
