@@ -23,7 +23,8 @@ _PERIOD = 0.2
 _LINES = (5.0, 300.0)
 """Least and most seconds between two lines of a log; in between, a tenth of the time so far."""
 
-_status: ContextVar[Callable[[], str]] = ContextVar("dectool_status", default=str)
+bar_status: ContextVar[Callable[[], str]] = ContextVar("dectool_status", default=str)
+"""Returns the text that ends each new bar, such as the latest metrics."""
 _is_hidden = ContextVar("dectool_hides_progress", default=False)
 _redraw: ContextVar[Callable[[], None] | None] = ContextVar("dectool_redraw", default=None)
 """Draws the bar of the search that is under way."""
@@ -34,11 +35,6 @@ _open_bars: set[_Advance] = set()
 def hide_progress() -> AbstractContextManager[object]:
     """Draw no bar by default inside the block, which is part of something that has its own."""
     return _is_hidden.set(True)
-
-
-def show_status(get_status: Callable[[], str]) -> AbstractContextManager[object]:
-    """End the bars that the block opens with a text, such as the latest metrics."""
-    return _status.set(get_status)
 
 
 def is_shown(show: bool | None) -> bool:
@@ -121,7 +117,7 @@ def _in_notebook() -> bool:
 @contextmanager
 def _log_lines(label: str, total: int, unit: str) -> Iterator[_Advance]:
     """Print a line now and then, and one at the end."""
-    get_status = _status.get()
+    get_status = bar_status.get()
     stream = sys.stderr  # a simulation replaces it while a rank has its turn
     began = time.monotonic()
     due = began + _LINES[0]
@@ -163,7 +159,7 @@ def _terminal_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
         def render(self, task: Task) -> Text:
             return Text(get_status())
 
-    get_status = _status.get()
+    get_status = bar_status.get()
     columns = (
         TextColumn("{task.description}", markup=False),
         BarColumn(),
@@ -188,7 +184,7 @@ def _notebook_bar(label: str, total: int, unit: str) -> Iterator[_Advance]:
     first: tuple[float, int] | None = None
     drawn = began + _DELAY - _PERIOD
     name: str | None = None
-    get_status = _status.get()
+    get_status = bar_status.get()
 
     def advance(step: int, note: str = "", total: int = total, left: str | None = None) -> None:
         nonlocal first, drawn, name

@@ -12,7 +12,7 @@ import numpy as np
 
 from dectool._display._job_log import is_batch_job, log_line
 from dectool._display._live_curve import LiveCurve
-from dectool._display._progress import _in_notebook, is_shown, show_status
+from dectool._display._progress import _in_notebook, bar_status, is_shown
 from dectool._runtime._run import start
 from dectool._runtime._seeded_schedule import name_random_schedules
 from dectool._solve._ending import (
@@ -138,7 +138,7 @@ class PreparedSolve:
                 )
                 replaced = _list_replaced(request.metrics)
                 self._monitor = Monitor(options.on_record, streams, replaced, curve)
-                stack.enter_context(show_status(self._monitor.get_status))
+                stack.enter_context(bar_status.set(self._monitor.get_status))
             yield shows_bar
         if curve is not None:  # after an exception, it stays on the screen
             curve.close()

@@ -14,6 +14,7 @@ import mmap
 import os
 import stat
 import sys
+from ctypes import c_int, c_long, c_size_t, c_void_p
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -131,11 +132,8 @@ def _map_file(descriptor: int, size: int) -> Any:
 def _load_libc() -> ctypes.CDLL:
     """Return the C library, with the signature of ``mmap``."""
     libc = ctypes.CDLL(None, use_errno=True)
-    number = ctypes.c_int
-    size = ctypes.c_size_t
-    address = ctypes.c_void_p
-    libc.mmap.argtypes = [address, size, number, number, number, ctypes.c_long]
-    libc.mmap.restype = address
+    libc.mmap.argtypes = [c_void_p, c_size_t, c_int, c_int, c_int, c_long]
+    libc.mmap.restype = c_void_p
     return libc
 
 
