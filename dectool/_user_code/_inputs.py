@@ -45,7 +45,7 @@ _SAMPLE = 1021
 
 _VALUES = (type(None), int, float, complex, str, bytes, range, np.number, np.bool_, PurePath)
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
-_WRAPPED: dict[type, tuple[str, ...]] = {
+WRAPPED: dict[type, tuple[str, ...]] = {
     BuiltinMethodType: ("__self__", "__name__"),
     MethodType: ("__func__", "__self__"),
     cached_property: ("func",),
@@ -108,7 +108,7 @@ class Change(NamedTuple):
                 name = holder.__name__ if key == "__dict__" else name
             elif issubclass(kind, type):
                 name = f"{holder.__name__}.{key}"
-            elif kind in _WRAPPED or is_builtin(kind):
+            elif kind in WRAPPED or is_builtin(kind):
                 name = ""
             elif name and issubclass(kind, _CONTAINERS):
                 name += f"[{key!r}]" if type(key) in _PLAIN else "[...]"
@@ -244,7 +244,7 @@ class Inputs:
             return _read_function
         if kind is CellType:
             return _read_cell
-        if kind in _WRAPPED:
+        if kind in WRAPPED:
             return _read_wrapper
         if issubclass(kind, type):
             return _read_class
@@ -284,7 +284,7 @@ def read_structure(value: Any) -> Contents | None:
         or (kind is np.ndarray and not value.dtype.hasobject)
     ):
         return {}
-    if kind in (FunctionType, ModuleType, *_WRAPPED) or issubclass(kind, (type, *_CONTAINERS)):
+    if kind in (FunctionType, ModuleType, *WRAPPED) or issubclass(kind, (type, *_CONTAINERS)):
         return None
     if is_builtin(kind) and not kind.__dictoffset__ and hasattr(kind, "_list_cache_inputs"):
         return dict(value._list_cache_inputs())
@@ -343,7 +343,7 @@ def _read_cell(cell: CellType) -> Contents:
 
 
 def _read_wrapper(wrapper: Any) -> Contents:
-    return {name: getattr(wrapper, name) for name in _WRAPPED[type(wrapper)]}
+    return {name: getattr(wrapper, name) for name in WRAPPED[type(wrapper)]}
 
 
 def _read_items(base: Any, most: int, container: Any) -> Contents:

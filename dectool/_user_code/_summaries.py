@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import enum
 import math
 import numbers
@@ -12,11 +11,14 @@ import re
 import socket
 from collections import deque
 from collections.abc import Container
+from dataclasses import fields, is_dataclass
 from pathlib import PurePath
-from types import BuiltinFunctionType, FunctionType, SimpleNamespace
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
+
+from dectool._user_code._inputs import WRAPPED
 
 MAX_ITEMS = 1000
 """Maximum number of items in a setting; larger objects are treated as data."""
@@ -30,8 +32,9 @@ def summarize_setting(value: Any, modules: Container[str] = ()) -> str:
     """Return a string that is equal for equal settings, in any process.
 
     Objects are represented by their type, unless they are dataclasses, namespaces or defined in one
-    of ``modules``. Large containers are represented by their length. The process ID and the host
-    name are expected to differ, so they map to an empty string.
+    of ``modules``. A function has its name and scalar defaults, and a partial or a bound method its
+    parts. Large containers are represented by their length. The process ID and the host name are
+    expected to differ, so they map to an empty string.
 
     Example:
         >>> summarize_setting({"lr": 0.1, "sizes": (1, 2), "log": object()})
@@ -56,19 +59,24 @@ def _summary(value: Any, modules: Container[str], budget: list[int], depth: int)
     name = f"{kind.__module__}.{kind.__name__}"
     if issubclass(kind, _SCALARS) or name in ("torch.dtype", "torch.device"):
         return repr(value)[:MAX_ITEMS]
-    if issubclass(kind, (type, FunctionType, BuiltinFunctionType)):
-        return str(value.__qualname__)
+    if issubclass(kind, (type, ModuleType)):
+        return str(value.__name__)
+    if kind is FunctionType:  # a default may come from a setting; a mutable one may be a cache
+        defaults = (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
+        return f"{value.__qualname__}{summarize([d for d in defaults if isinstance(d, _SCALARS)])}"
+    if kind in WRAPPED:
+        return summarize([getattr(value, attribute) for attribute in WRAPPED[kind]])
     if name in ("numpy.ndarray", "torch.Tensor"):
         is_small = math.prod(value.shape) <= MAX_ITEMS
         return summarize(value.tolist()) if is_small else f"<array {tuple(value.shape)}>"
-    if dataclasses.is_dataclass(kind):
-        return summarize({f.name: getattr(value, f.name, None) for f in dataclasses.fields(kind)})
+    if is_dataclass(kind):
+        return name + summarize({f.name: getattr(value, f.name, None) for f in fields(kind)})
     # Namespaces and instances of the user's classes (`modules`) show their public attributes.
     if kind in (SimpleNamespace, argparse.Namespace) or (
         kind.__module__ in modules and not issubclass(kind, (dict, list, tuple))
     ):
         state = getattr(value, "__dict__", {})
-        return summarize({key: item for key, item in state.items() if not key.startswith("_")})
+        return name + summarize({k: item for k, item in state.items() if not k.startswith("_")})
     if not issubclass(kind, (dict, list, tuple, deque, set, frozenset)):
         return f"<{kind.__name__}>"
     budget[0] -= len(value)

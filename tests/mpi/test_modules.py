@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import io
 import math
@@ -219,6 +220,38 @@ def test_a_warning_names_values_that_ranks_compute_differently(
     assert values[0][1] != settings.START
     named = re.findall(r"computed_made_here\.(\w+)", str(caught[0].message))
     assert named == ["SEED", "UNCHANGED", "START"]
+
+
+CALLABLES = """
+import functools, math, numpy as np
+class Square:
+    def __call__(self, x):
+        return x * x
+class Identity(Square): ...
+POWER = functools.partial(pow, exp=2)
+LOSS = Square()
+REDUCE = np.add.reduce
+XP = np
+RHO = 1
+def shrink(x, rho=RHO): ...
+def load(name, cache={}): ...
+"""
+
+
+def test_a_warning_names_callables_that_differ_on_ranks(
+    load: Load, cluster: dectool.Cluster
+) -> None:
+    settings: Any = load("callables_here", CALLABLES)
+    settings.POWER = functools.partial(pow, exp=3)
+    settings.LOSS = settings.Identity()
+    settings.REDUCE = np.multiply.reduce
+    settings.XP = math
+    settings.shrink.__defaults__ = (2,)  # as if RHO had changed before the definition
+    settings.load.__defaults__[0]["data"] = 1
+    with pytest.warns(RuntimeWarning, match="differ between") as caught:
+        cluster.run(lambda comm: settings.RHO, 1)
+    named = re.findall(r"callables_here\.(\w+) \(", str(caught[0].message))
+    assert named == ["POWER", "LOSS", "REDUCE", "XP", "shrink"]
 
 
 def test_a_change_that_cannot_be_sent_raises_if_the_program_uses_it(
