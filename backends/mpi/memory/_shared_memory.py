@@ -124,8 +124,8 @@ def _create_anonymous_file() -> int:
 
 
 def _map_file(descriptor: int, size: int) -> Any:
-    """Map a file, without keeping a descriptor open for the mapping."""
-    return mmap.mmap(descriptor, size, trackfd=False)
+    """Map a file as a ctypes array, which has an address; it keeps no descriptor open."""
+    return (ctypes.c_char * size).from_buffer(mmap.mmap(descriptor, size, trackfd=False))
 
 
 @cache
