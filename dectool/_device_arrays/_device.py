@@ -37,6 +37,12 @@ class ArrayDevice:
         warn: Called with a message, once for each line of code that needs the host.
         batch_size: That of the run, by which an evaluation knows how many samples fit.
         row_codec: Given if the device has the arrays of all ranks of "stacked"; it compresses them.
+
+    Attributes:
+        sizes: The sizes of chunks, by name. They decide the rounding, so a history stores them, and
+            a run that resumes it starts with them.
+        notes: Further entries of ``history.about``; :meth:`History._describe_state` lists their
+            names, so that no key depends on them.
     """
 
     def __init__(
@@ -49,6 +55,8 @@ class ArrayDevice:
         self.place = place
         self.batch_size = batch_size
         self.row_codec = row_codec
+        self.sizes: dict[str, int] = {}
+        self.notes: dict[str, str] = {}
         self._warn = warn
         self._noted: set[str] = set()
         self._cache: dict[Hashable, tuple[Any, Any]] = {}

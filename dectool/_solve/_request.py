@@ -348,6 +348,8 @@ class Request:
             offload=options.offload,
             has_channel=has_channel,
         )
+        if self.device is not None and self.resume is not None:
+            self.device.sizes |= self.resume.about.get("sizes", {})
         stacks_ranks = self.device is not None and self.device.stacks_ranks
         if stacks_ranks and self.judged.rank is not None:
             raise UnsupportedOperation("offload=False does not support measured_rank; omit offload")

@@ -39,6 +39,7 @@ _OF_STEPS = (
     "batch_size",
     "sampler",
     "version",
+    "passes",
 )
 """The entries of ``about`` that stay those of the history if no step remains."""
 

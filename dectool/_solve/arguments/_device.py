@@ -35,6 +35,7 @@ class SolveDevice:
         batch_size: That of the run.
         stacks_ranks: Whether it has the state of all ranks of "stacked", as with ``offload=False``.
         fallbacks: A warning for each line of code that has needed the host in this process.
+        sizes: Those of the opened device; before that, those of a resumed history.
     """
 
     def __init__(
@@ -45,10 +46,16 @@ class SolveDevice:
         self.batch_size = batch_size
         self.stacks_ranks = stacks_ranks
         self.fallbacks: list[str] = []
+        self.sizes: dict[str, int] = {}
         self._opened: ArrayDevice | None = None
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return SolveDevice, (self.name, self.runs_steps, self.batch_size, self.stacks_ranks)
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "fallbacks": [], "_opened": None}
+
+    def describe(self) -> dict[str, Any]:
+        """Return the entries of ``history.about`` that the device has found during the run."""
+        notes = {} if self._opened is None else self._opened.notes
+        return {**notes, "sizes": dict(self.sizes)} if self.sizes else dict(notes)
 
     def open(self) -> ArrayDevice:
         """Return the device of this process.
@@ -67,6 +74,7 @@ class SolveDevice:
 
                 codec = RowCodec()
             self._opened = ArrayDevice(place, self.fallbacks.append, self.batch_size, codec)
+            self._opened.sizes = self.sizes
         return self._opened
 
     @contextmanager

@@ -496,6 +496,8 @@ class HistoryRecorder:
             optional = {name: past.about.get(name, []) for name in kept}
         about = {**self.about, "gradients": draws}
         about |= {name: value for name, value in optional.items() if value}
+        if records.device is not None:
+            about |= records.device.describe()
         problem = records.problem
         x0 = records.starts.reshape(problem.size, *problem.shape)
         history = History(records.complete(), state, x0, status, about)
