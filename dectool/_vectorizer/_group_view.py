@@ -363,8 +363,10 @@ class GroupOracle:
         """See :meth:`Oracle.conjugate`."""
         return self._evaluate("conjugate", y, start)
 
-    def sample(self, size: int | None = None) -> Batch:
+    def sample(self, size: int | None = None, *, client: Any = None) -> Batch:
         """See :meth:`Oracle.sample`."""
+        if client is not None:
+            raise NotVectorized("samples from a client")
         size = self._oracle.batch_size if size is None else size.__index__()
         positions, number = self._group.meet((ORACLE, ("sample", size, False)), None)
         return Batch(positions, size, number)

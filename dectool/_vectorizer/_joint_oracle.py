@@ -63,7 +63,9 @@ class JointOracle(Oracle):
         is_small = len(self._owners) * (batch_size or 0) * problem.dim <= _GATHERED
         self._gathers = is_plain and is_small and len(self._owners) < 2 * n * len(self._by_seed)
 
-    def sample(self, size: int | None = None) -> Batch:
+    def sample(self, size: int | None = None, *, client: Any = None) -> Batch:
+        if client is not None:
+            raise NotVectorized("samples from a client", "")
         batches = {}
         for oracle, _ in self._by_seed:
             oracle.number = self.number

@@ -274,8 +274,10 @@ class RankOracle:
         method = getattr(self._own, name)
         return method(x) if given is None else method(x, given)
 
-    def sample(self, size: int | None = None) -> Any:
+    def sample(self, size: int | None = None, *, client: Any = None) -> Any:
         """See :meth:`Oracle.sample`."""
+        if client is not None:
+            return self._own.sample(size, client=client)
         answer = (
             self._join(None, "sample", size) if size is None or type(size) is int else BY_ITSELF
         )

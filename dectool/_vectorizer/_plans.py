@@ -209,7 +209,8 @@ class BatchedCalls:
         self._plan = plan
         self._algorithm_at = algorithm_at
         (self._rows,) = comm._operations.lead
-        self.comm = VectorizedCommunicator(comm, outer, shares=plan.shares)
+        has_clients = grad._clients is not None
+        self.comm = VectorizedCommunicator(comm, outer, shares=plan.shares, has_clients=has_clients)
         self._grad = grad
         self._data = None
         self._groups = None

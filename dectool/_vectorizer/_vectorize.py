@@ -29,6 +29,7 @@ from dectool._user_code._code import is_user_module
 from dectool._user_code._generators import USE_RNG
 from dectool._user_code._walk import find_reachable
 from dectool._utils._origin import is_dectool
+from dectool._vectorizer._cohorts import CohortGenerator
 from dectool._vectorizer._fallbacks import note_hidden
 from dectool._vectorizer._one_row import copy_row, is_own_object
 from dectool._vectorizer._per_rank import call_per_rank
@@ -151,14 +152,21 @@ class VectorizedCommunicator:
         comm: The communicator of all rows.
         outer: The ids of the objects that the step refers to outside of its calls.
         shares: Whether a result that is certain to be equal on all ranks is one plain value.
+        has_clients: Whether the problem has clients, so that a shared draw may be a cohort.
     """
 
     def __init__(
-        self, comm: Communicator, outer: Collection[int] = (), *, shares: bool = False
+        self,
+        comm: Communicator,
+        outer: Collection[int] = (),
+        *,
+        shares: bool = False,
+        has_clients: bool = False,
     ) -> None:
         (rows,) = comm._operations.lead  # a study has the ranks of several runs
         vars(self).update(_comm=comm, _runs=rows // comm.size, _edges={})
         vars(self).update(_shares=shares, _has_shared=False, _outer=outer)
+        vars(self).update(_has_clients=has_clients, _cohorts={})
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
@@ -207,7 +215,11 @@ class VectorizedCommunicator:
         """See :meth:`dectool.Communicator.rng`."""
         rng = self._comm.rng(purpose, None if number is None else int(number), shared=shared)
         if isinstance(rng, np.random.Generator):
-            return rng
+            if not self._has_clients:
+                return rng
+            cohorts = CohortGenerator(rng)
+            # The spot check recognizes a continuing stream by its generator's identity.
+            return self._cohorts.setdefault(rng, cohorts) if number is None else cohorts
         if (device := current_device.get()) is not None:
             return Batched([*map(device.wrap_generator, rng._generators)])
         return Batched(rng._generators)
@@ -417,9 +429,10 @@ class VectorizedOracle:
         """See :meth:`Oracle.hvp`."""
         return self._evaluate(self._oracle.hvp, x, v, check_vector(batch))
 
-    def sample(self, size: int | None = None) -> Batch:
+    def sample(self, size: int | None = None, *, client: Any = None) -> Batch:
         """See :meth:`Oracle.sample`."""
-        batch = self._oracle.sample(None if size is None else size.__index__())
+        clients = None if client is None else stacked(client)
+        batch = self._oracle.sample(None if size is None else size.__index__(), client=clients)
         return batch if batch.indices is None else replace(batch, indices=Batched(batch.indices))
 
     def per_sample(self, x: Any, batch: Any = None, *, pad: bool = False) -> Any:

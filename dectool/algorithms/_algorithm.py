@@ -54,7 +54,7 @@ class Gradient(Protocol):
     def __call__(self, x: Any, batch: Any = None, /) -> Any:
         """Return the stochastic gradient of f_i at x, in the shape of x."""
 
-    def sample(self, size: int | None = None) -> Any:
+    def sample(self, size: int | None = None, *, client: Any = None) -> Any:
         """Draw a minibatch that can be evaluated at several points."""
 
     def layers(self, x: Any) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from dectool._utils._checks import check_int
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import Rows
 from dectool.problems._calling import Rank, enter
+from dectool.problems._clients import refuse_clients
 from dectool.problems._overrides import overrides
 from dectool.problems._problem import Problem
 from dectool.problems._sampling import IntegerSource, batch_grads_of, draw_indices
@@ -62,6 +63,7 @@ class FiniteSum(Problem):
             >>> p.sample_grad([0.0], 0, np.random.default_rng(0), batch_size=1)
             array([-2.])
         """
+        refuse_clients(self)
         b = check_int("batch_size", batch_size, 1)
         call = enter(x, rank, self._ranks, self._shape)
         chosen = draw_indices(rng, self._require_samples(call.rows), b, single=call.single)

@@ -31,6 +31,7 @@ from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows
 from dectool.problems._calling import Rank, enter, enter_point, select
+from dectool.problems._clients import Clients
 from dectool.problems._inverse import newton_inverse, weights_of
 from dectool.problems._optimum import Smooth, Vector, minimize
 from dectool.problems._overrides import (
@@ -630,6 +631,11 @@ class Problem(CacheOwner, ABC):
     @property
     def _has_samples(self) -> bool:
         return self._shard_sizes is not None or overrides(self, "sample_grad")
+
+    @property
+    def _client_shards(self) -> Clients | None:
+        """The layout of the shards, if they belong to clients instead of ranks."""
+        return None
 
     @property
     def _source(self) -> Problem:

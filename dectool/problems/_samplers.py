@@ -74,6 +74,11 @@ class PhiloxSampler(Sampler):
         words = self._words(self._first, len(self._counts), number, size)
         return (words.reshape(-1, size) % self._counts).view(np.int64)
 
+    def integers(self, number: int, size: int) -> IndexArray:
+        """Return random 63-bit integers (k, size), for a draw from shards of any sizes."""
+        words = self._words(self._first, len(self._counts), number, size)
+        return (words.reshape(-1, size) >> 1).view(np.int64)
+
     def generator(self, rank: int, number: int, size: int) -> np.random.Generator:
         """See `Sampler.generator`."""
         rng = _MinibatchGenerator(generator(self._seed, rank, _PURPOSE, number).bit_generator)

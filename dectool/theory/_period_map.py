@@ -85,8 +85,8 @@ class _ProbingOracle(Oracle):
         """Return the product of the original problem, likewise."""
         return Oracle(self._comm, self._owner.problem).hvp(x, v, batch)
 
-    def sample(self, size: int | None = None) -> Batch:
-        if size is not None:
+    def sample(self, size: int | None = None, *, client: Any = None) -> Batch:
+        if size is not None or client is not None:
             self._refuse_samples()
         return super().sample()
 

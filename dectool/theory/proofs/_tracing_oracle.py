@@ -126,8 +126,10 @@ class TracingOracle:
             raise Refusal("not linear", "the step of grad.prox_regularizer is no positive number")
         return self._comm.recording.apply(Operator("prox", 0.5, 0.5, step=float(step)), v)
 
-    def sample(self, size: int | UnknownSize | None = None) -> _Batch | None:
+    def sample(self, size: int | UnknownSize | None = None, *, client: Any = None) -> _Batch | None:
         """Return the batch of all samples."""
+        if client is not None:
+            raise Refusal("random", "the step samples from a client")
         self._check_size(size)
         return _Batch() if self._features.noisy else None
 
