@@ -1,4 +1,4 @@
-"""ResNet-20 on one GPU with ``offload=False``, against a PyTorch loop over an (n, d) tensor.
+"""ResNet-20 with its state on one GPU, against a PyTorch loop over an (n, d) tensor.
 
 No GPU is used, so the counts are exact and the times are those of the host. It needs the
 environment of ``make test-cuda``, and about 7 minutes:

@@ -17,14 +17,15 @@ These are the differences from NumPy that a user's code can meet:
   for ``solve``, ``inv``, ``cholesky``, ``svd`` and ``eigvalsh`` of ``np.linalg``.
 - NumPy operands up to 128 KiB are cached on the device, and larger ones warn. So does a scalar such
   as ``np.sqrt(k)`` that turns float32 iterates into float64; write ``float(np.sqrt(k))``. ``solve``
-  gives its warnings at its end, or after a minute.
+  gives its warnings at its end, or after a minute. A simulation without ``offload`` instead starts
+  over with its state on the CPU.
 
 An algorithm's step gets a ``DeviceArray``, in ``solve`` and in training. The implementations on the
 device use the Array API of PyTorch. Objectives run on the same arrays, so each is written once.
 While a step runs, the communicator returns such arrays, and uploads the NumPy arrays that it is
 given.
 
-With ``offload=False``, a ``DeviceArray`` with a rank axis is both the rows of ``Batched`` and the
+In a simulation, a ``DeviceArray`` with a rank axis is both the rows of ``Batched`` and the
 buffer of "stacked". Only the product with W and the collectives differ from the host's
 (``sim/stacked/_on_device``).
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import warnings
+import weakref
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, partial
@@ -98,6 +99,19 @@ class ArrayDevice:
             self._cache[id(source), key] = source, create()
         value: T = self._cache[id(source), key][1]
         return value
+
+    def constant(self, array: Any, dtype: Any = None) -> Any:
+        """Return a NumPy array that nobody changes as a device array, which lasts while it does."""
+        key = id(array), ("constant", dtype)
+        if key not in self._cache:
+            source = weakref.ref(array, lambda _: self._cache.pop(key, None))
+            values = np.asarray(array, dtype)
+            is_small = values.nbytes <= _SMALL  # an equal one may be here already
+            self._cache[key] = (
+                source,
+                self.wrap(self.tensor(values)) if is_small else self.upload(values),
+            )
+        return self._cache[key][1]
 
     def clear_cache(self) -> None:
         """Free the cached data, which refers to this object and so would outlive the run."""

@@ -277,6 +277,8 @@ def _partition(function: Any, device: ArrayDevice, a: Any, kth: int, axis: int |
 
 def _take(device: ArrayDevice, a: Any, indices: Any, axis: int | None = None) -> Any:
     x, axis = _flatten_without_axis(device.tensor(a), axis)
+    if is_device_array(indices) and indices.ndim and indices.dtype == np.int64:
+        return x[(*[slice(None)] * axis, indices.read())]
     # Booleans count as 0 and 1 here, and the added axis keeps an integer from selecting a view.
     taken = device.wrap(x)[(slice(None),) * axis + (np.multiply(indices, 1)[None],)]
     return taken.read().squeeze(axis)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from functools import partial
 from typing import Any, final
 
@@ -17,6 +18,9 @@ class DeviceGenerator(np.random.Generator):
     def __getattribute__(self, name: str) -> Any:
         member = super().__getattribute__(name)
         return member if name.startswith("_") or not callable(member) else partial(_draw, member)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> DeviceGenerator:
+        return DeviceGenerator(copy.deepcopy(self.bit_generator, memo))
 
 
 def _draw(method: Any, *args: Any, **named: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
@@ -34,6 +34,16 @@ def to_host(x: Any) -> Any:
     return x.download() if is_device_array(x) else x
 
 
+def download_all(values: Sequence[Any]) -> list[Any]:
+    """Do :func:`to_host` for several real values in one copy, which gives them a common dtype."""
+    resident = [value.reshape(-1) for value in values if is_device_array(value)]
+    if not resident:
+        return list(values)
+    ends = np.cumsum([value.size for value in resident])
+    parts = iter(np.split(to_host(np.concatenate(resident)), ends))
+    return [next(parts).reshape(v.shape) if is_device_array(v) else v for v in values]
+
+
 def map_arrays(function: Callable[[Any], Any], value: Any) -> Any:
     """Apply a function to the NumPy arrays and the device arrays in nested containers."""
     if type(value) is np.ndarray or is_device_array(value):
@@ -51,6 +61,13 @@ def zeros_on(like: Any, shape: tuple[int, ...]) -> np.ndarray[Any, Any]:
     if is_device_array(like):
         return np.zeros_like(like, shape=shape)
     return np.zeros(shape, like.dtype)
+
+
+def constant_on(like: Any, array: Any) -> Any:
+    """Return an index or an operand that never changes, on the device of ``like`` if it has one."""
+    return (
+        like.owner.constant(array) if is_device_array(like) and type(array) is np.ndarray else array
+    )
 
 
 def rows_on(like: Any, data: Any, rows: Any) -> Any:

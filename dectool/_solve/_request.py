@@ -42,7 +42,7 @@ from dectool._solve.arguments._device import check_device
 from dectool._solve.arguments._duration import check_duration, check_pace
 from dectool._solve.arguments._links import check_links, check_same_links
 from dectool._solve.arguments._no_problem import stand_in
-from dectool._solve.arguments._offload import advise_offload
+from dectool._solve.arguments._offload import explain_offload
 from dectool._solve.arguments._optimum import find_optimum
 from dectool._solve.arguments._oracle import check_oracle
 from dectool._solve.arguments._record_interval import (
@@ -350,15 +350,23 @@ class Request:
         )
         if self.device is not None and self.resume is not None:
             self.device.sizes |= self.resume.about.get("sizes", {})
-        stacks_ranks = self.device is not None and self.device.stacks_ranks
-        if stacks_ranks and self.judged.rank is not None:
+        must_stay = (
+            self.device is not None and self.device.stacks_ranks and options.offload is False
+        )
+        if must_stay and self.judged.rank is not None:
             raise UnsupportedOperation("offload=False does not support measured_rank; omit offload")
         self.start = self.place.find_start(
-            problem, self._given.x0, self.resume, is_stacked_on_device=stacks_ranks
+            problem, self._given.x0, self.resume, is_stacked_on_device=must_stay
         )
-        could_stay = self.device is not None and self.backend == "stacked" and not has_channel
-        if could_stay and options.offload is None and self.first < self.steps:
-            advise_offload(problem, self.start.itemsize, options.batch_size)
+        if self.device is not None and self.device.is_tentative:
+            reason = explain_offload(
+                self.start.dtype,
+                self.resume,
+                has_channel=has_channel,
+                has_measured_rank=self.judged.rank is not None,
+            )
+            if reason is not None:
+                self.device.offload(reason)
         needed = [name for name in self.limits if name not in self.metrics]
         self.optimum = find_optimum(self.judged.problem, options.optimum, needed, on_ranks=on_ranks)
         self.is_spread = on_ranks and is_local(problem, optimum=self.optimum)

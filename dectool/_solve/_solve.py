@@ -101,7 +101,8 @@ def solve(
             otherwise "sim".
         device: "cpu" (default) or "cuda", which needs PyTorch; see :doc:`/gpus`.
         offload: Whether a simulation with a ``device`` keeps its state and runs its steps on the
-            CPU, which needs less GPU memory. By default, it does.
+            CPU, which needs less GPU memory. By default, "stacked" does so only if the run cannot
+            stay on the GPU, and ``history.about["offload"]`` then says why.
         network: Model of the interconnect; default: messages arrive instantly. Not supported by
             "mpi", which uses the real network.
         compute: Model of the time per call of ``grad`` and per block of ``comm.computing()``;

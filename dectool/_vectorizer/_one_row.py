@@ -20,12 +20,13 @@ from dectool._batched._values import ROW, Batched, is_singleton
 from dectool._user_code._code import is_user_module
 from dectool._user_code._inputs import is_tensor_type
 from dectool._user_code._walk import read_slots
+from dectool._utils._device_base import DeviceArrayBase, is_device_array
 from dectool.algorithms import State
 from dectool.algorithms._states import _SCALARS, is_flat
 from dectool.problems._oracle import Batch
 
 _STATELESS_BASES = ("abc", "builtins", "collections", "typing")
-_LEAVES = (np.ndarray, *_SCALARS)
+_LEAVES = (np.ndarray, DeviceArrayBase, *_SCALARS)
 _CONTAINERS = (list, tuple, deque, dict, State)
 
 
@@ -54,6 +55,11 @@ def is_own_object(value: Any) -> bool:
 def is_own_dataclass(value: Any) -> bool:
     """Return whether a value is an instance of one of the user's dataclasses."""
     return is_dataclass(type(value)) and is_own_object(value)
+
+
+def is_any_array(value: Any) -> bool:
+    """Return whether a value is a NumPy array, or an array or a scalar on a device."""
+    return type(value) is np.ndarray or is_device_array(value)
 
 
 def list_parts(value: Any, row: int, path: str, most: int) -> list[Part]:
@@ -121,15 +127,24 @@ def describe(value: Any) -> tuple[Any, Any]:
 def has_plain_layout(parts: Iterable[Part]) -> bool:
     """Return whether the arrays among some parts are dense and separate, as their copies are."""
     values = {id(part.given): part.own for part in parts}.values()
-    arrays = [value for value in values if type(value) is np.ndarray and value.size]
-    bounds = sorted(map(np.lib.array_utils.byte_bounds, arrays)) if len(arrays) > 1 else []
-    return all(a.flags.forc for a in arrays) and all(a[1] <= b[0] for a, b in pairwise(bounds))
+    arrays = [value for value in values if is_any_array(value) and value.size]
+    if not all(a.is_dense if is_device_array(a) else a.flags.forc for a in arrays):
+        return False
+    bounds = sorted(map(_find_bounds, arrays)) if len(arrays) > 1 else []
+    return all(a[1] <= b[0] for a, b in pairwise(bounds))
+
+
+def _find_bounds(dense: Any) -> tuple[int, int]:
+    if not is_device_array(dense):
+        return np.lib.array_utils.byte_bounds(dense)
+    first = dense.read().data_ptr()
+    return first, first + dense.nbytes
 
 
 def can_copy(value: Any) -> bool:
     """Return whether a deep copy of a part behaves as that does, and is independent of it."""
     kind = type(value)
-    if kind is np.ndarray:
+    if is_any_array(value):
         return not value.dtype.hasobject
     if kind is FunctionType:
         return value.__closure__ is None

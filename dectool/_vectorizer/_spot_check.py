@@ -4,7 +4,7 @@ The guards of :mod:`dectool._batched` decline what is known to go wrong. This ch
 miss, on the user's own run. It is no proof, since it sees only some ranks and steps.
 
 In the first calls, a rank keeps the state that it has computed alone, so that its aliases and
-objects are real. Later it starts from a copy of its row.
+objects are real. Later it starts from a copy of its row. On a GPU, the two agree up to rounding.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from dectool._utils._types import T
 from dectool._vectorizer._one_row import list_parts
 from dectool._vectorizer._repeatable import count_changeable, hide_effects, is_constant, may_repeat
 from dectool._vectorizer._roles import Roles
+from dectool._vectorizer._rounding import Rounding
 from dectool._vectorizer._tape import LONGEST, Recording, Tape
 from dectool._vectorizer._vectorize import draws_outside
 from dectool.algorithms import Algorithm
@@ -79,8 +80,9 @@ class SpotCheck:
         self._recorded: list[Tape] = []  # those of a running call for all rows
         self._spent = 0
         self._allowed = float(_FREE_COST)
-        # A GPU rounds differently for another number of rows.
-        self._is_on = not is_vectorized(algorithm) and current_device.get() is None
+        self._is_on = not is_vectorized(algorithm)
+        device = current_device.get()
+        self._rounding = None if device is None else Rounding(device)
         self._is_pure = False
         self._generators = global_states()
 
@@ -93,6 +95,11 @@ class SpotCheck:
         """Forget the states of the ranks."""
         while self._tapes:
             self._tapes.pop().clear()
+
+    def confirm(self) -> None:
+        """Raise the :class:`Mismatch` that a GPU has found, if any; call this before a record."""
+        if self._rounding is not None:
+            self._rounding.confirm()
 
     def forget(self, is_dropped: Any) -> None:
         """Let the ranks in a mask start from their rows again, and not from their own results."""
@@ -170,7 +177,7 @@ class SpotCheck:
         kept = {tape.row: tape for tape in self._tapes if tape.is_usable and tape.row in rows}
         self._tapes = [tape for tape in self._tapes if tape.row not in kept]
         self.close()
-        self._tapes = [kept.get(row) or Tape(row, row % self._size) for row in rows]
+        self._tapes = [kept.get(row) or Tape(row, row % self._size, self._rounding) for row in rows]
         for tape in self._tapes:  # a long call is not worth a second ordinary rank
             tape.longest = _FREE_COST // 2 if has_middle and tape.row == middle else LONGEST
 
@@ -200,7 +207,7 @@ class SpotCheck:
         tapes = self._recorded if group is None else []
         tapes += [tape for tape in self._tapes if tape.row in rows]
         if not tapes:  # each group of a branch gets one
-            tapes.append(Tape(rows[-1], rows[-1] % self._size))
+            tapes.append(Tape(rows[-1], rows[-1] % self._size, self._rounding))
             self._tapes += tapes
         for tape in tapes:
             tape.start(state, rows.index(tape.row))

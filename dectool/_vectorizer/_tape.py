@@ -17,6 +17,7 @@ import numpy as np
 
 from dectool._batched._stops import Mismatch
 from dectool._batched._values import RUNNING_RANK, Batched
+from dectool._utils._device_base import is_device_array
 from dectool._vectorizer._group_view import GroupGenerator
 from dectool._vectorizer._one_row import (
     Part,
@@ -24,8 +25,10 @@ from dectool._vectorizer._one_row import (
     copy_row,
     describe,
     has_plain_layout,
+    is_any_array,
     list_parts,
 )
+from dectool._vectorizer._rounding import Rounded, Rounding
 from dectool._vectorizer._vectorize import BatchedPayload
 from dectool.algorithms._states import _like, _parts
 from dectool.communicator import Communicator
@@ -59,6 +62,7 @@ class Tape:
     Args:
         row: The row among all.
         rank: Its rank.
+        rounding: Compares the numbers, if they need not have the same bits.
 
     Attributes:
         place: The row's position in the batched values of the call.
@@ -69,9 +73,10 @@ class Tape:
         nbytes: Size of their arrays.
     """
 
-    def __init__(self, row: int, rank: int) -> None:
+    def __init__(self, row: int, rank: int, rounding: Rounding | None) -> None:
         self.row = row
         self.rank = rank
+        self._rounding = rounding
         self.is_usable = True
         self.longest = LONGEST
         self.clear()
@@ -97,7 +102,7 @@ class Tape:
     def _list_parts(self, value: Any, path: str) -> list[Part]:
         """Return the parts of the row's value, and count them."""
         parts = list_parts(value, self.place, path, self.longest)
-        arrays = (own for _, _, own in parts if type(own) is np.ndarray)
+        arrays = (own for _, _, own in parts if is_any_array(own))
         self.nbytes += sum(array.nbytes for array in arrays)
         self.values += len(parts)
         self.is_usable &= self.values < self.longest and self.nbytes < _MOST_BYTES
@@ -106,10 +111,16 @@ class Tape:
     def describe(self, value: Any, path: str) -> _Facts:
         """Return the path and the description of each part of the row's value."""
         try:
-            return [(part.path, describe(part.own)) for part in self._list_parts(value, path)]
+            return [
+                (part.path, self._describe_part(part)) for part in self._list_parts(value, path)
+            ]
         except Exception:  # users' values include sparse tensors and endless chains
             self.is_usable = False
             return []
+
+    def _describe_part(self, part: Part) -> tuple[Any, Any]:
+        rounded = None if self._rounding is None else self._rounding.describe(part.own)
+        return rounded or describe(part.own)
 
     def _copy(self, value: Any, *, is_state: bool = False) -> Any:
         """Return a copy of the row's value, in which each random stream has only one copy."""
@@ -124,7 +135,8 @@ class Tape:
             return None
         for _, _, own in parts:
             if issubclass(type(own), np.random.Generator):
-                self._streams[id(own)] = own, memo.get(id(own))
+                # On a device, each call of comm.rng wraps the bit generator anew.
+                self._streams |= {id(s): (s, memo.get(id(s))) for s in (own, own.bit_generator)}
         return result
 
     def note_attribute(self, name: str, value: Any) -> None:
@@ -156,7 +168,7 @@ class Tape:
         try:
             self._state = method(comm, self._state, _Replay(self, "grad", Oracle))
         except Exception as error:
-            raise self._create_error(f"it raises {error!r} when it runs alone") from None
+            raise Mismatch(self._explain(f"it raises {error!r} when it runs alone")) from None
         self._has_own_state = True
         self.read_call("return", self.describe(self._state, "state"))
         self._attributes.clear()
@@ -172,19 +184,23 @@ class Tape:
         recorded, expected, answer = self._calls.popleft()  # the last one is "return"
         self.count += 1
         if recorded != name:
-            raise self._create_error(f"it reaches {name} instead of {recorded} when it runs alone")
+            finding = f"it reaches {name} instead of {recorded} when it runs alone"
+            raise Mismatch(self._explain(finding))
         for (path, own), (other_path, batched) in zip_longest(asked, expected, fillvalue=_ABSENT):
-            if (path, own) != (other_path, batched):
-                is_alike = (path, own[0]) == (other_path, batched[0])
-                difference = "other values" if is_alike else "another type or shape"
-                raise self._create_error(
-                    f"{path or other_path} has {difference} when it runs alone"
-                )
+            is_alike = (path, own[0]) == (other_path, batched[0])
+            is_rounded = is_alike and type(own[1]) is Rounded
+            if is_alike and not is_rounded and own[1] == batched[1]:
+                continue
+            difference = "other values" if is_alike else "another type or shape"
+            finding = self._explain(f"{path or other_path} has {difference} when it runs alone")
+            if self._rounding is None or not is_rounded:
+                raise Mismatch(finding)
+            self._rounding.compare(own[1], batched[1], finding)
         return answer
 
-    def _create_error(self, finding: str) -> Mismatch:
+    def _explain(self, finding: str) -> str:
         where = f"rank {self.rank}, {self._when}"
-        return Mismatch(f"has failed a spot check ({where}: {finding}), so it uses an operation")
+        return f"has failed a spot check ({where}: {finding}), so it uses an operation"
 
 
 @final
@@ -285,7 +301,7 @@ def _convert_like(sent: Any, answer: Any) -> Any:
     """
     if (parts := _parts(sent)) is not None and (own := _parts(answer)) is not None:
         return _like(sent, [*map(_convert_like, parts[1], own[1], strict=False)])
-    if not is_array(sent):
+    if is_device_array(sent) or is_device_array(answer) or not is_array(sent):
         return answer
     if type(sent) is type(answer) is np.ndarray:
         return np.asarray(answer, order="C")

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._device_arrays._placement import constant_on
 from dectool.communicator import Pending
 from dectool.communicator.arrays._arrays import Buffer, Phantom
 
@@ -28,7 +29,7 @@ def take(buffer: Buffer, rows: Any) -> Buffer:
     """Return the given rows of a buffer."""
     if isinstance(buffer, Phantom):
         return Phantom((len(rows), *buffer.shape[1:]), buffer.itemsize)
-    taken: Buffer = buffer[rows]
+    taken: Buffer = buffer[constant_on(buffer, rows)]
     return taken
 
 

@@ -48,11 +48,12 @@ def multiply(W: sp.csr_array, X: Any, dtype: str) -> Array:
     # This is the product of a CSR matrix. A dense one would spread a rank's NaN to all others, and
     # round to 10 bits if the user allows TF32.
     product = embedding_bag(
-        device.tensor(W.indices, np.int64),
+        device.constant(W.indices, np.int64).read(),
         device.tensor(X, wide).contiguous(),
-        device.tensor(W.indptr[:-1], np.int64),
+        device.constant(W.indptr, np.int64).read(),
         mode="sum",
-        per_sample_weights=device.tensor(W.data, wide),
+        per_sample_weights=device.constant(W.data, wide).read(),
+        include_last_offset=True,
     )
     result: Array = device.wrap(product).astype(X.dtype, copy=False)
     return result

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+import torch
 
 import dectool
-from dectool import problems
+from dectool import algorithms, problems
 from examples.solve_on_gpus import Tracking
 from tests.cuda import step_costs
 from tests.cuda.checks import checked
-from tests.devices import offloading, solves
+from tests.devices import offloading, placement, solves
 
 pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
 
@@ -45,3 +46,26 @@ def test_a_step_neither_copies_nor_waits_and_its_launches_do_not_grow(gpus, meth
     few, many = run_on_one_gpu(gpus, lambda: [measure(4), measure(32)])
     assert many["launches"] == few["launches"] > 0
     assert many["waits"] == many["host bytes"] == 0
+
+
+def test_a_run_with_little_memory_ends_alike(gpus):
+    run_on_one_gpu(gpus, placement.check_little_memory)
+
+
+def test_a_record_waits_once_and_its_launches_do_not_grow(gpus):
+    def measure(n, features):
+        A = np.random.default_rng(0).normal(size=(2 * n, features))
+        problem = problems.LogisticRegression(A, A[:, 0] > 0, n=n, l2=0.1)
+        costs = []
+        for every in (4, 4, 2):
+            before = step_costs.read_costs()
+            frees = torch.cuda.memory_stats().get("num_device_free", 0)
+            options = {"steps": 4, "record_every": every, "optimum": False, "device": "cuda"}
+            dectool.solve(algorithms.ATC(0.1), problem, **options)
+            launches, waits, *_ = step_costs.read_costs() - before
+            costs.append([launches, waits + frees - torch.cuda.memory_stats()["num_device_free"]])
+        return np.subtract(costs[2], costs[1]).tolist()
+
+    small, large = run_on_one_gpu(gpus, lambda: [measure(4, 20), measure(1024, 1100)])
+    assert small == large
+    assert small[1] == 1

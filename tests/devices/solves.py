@@ -85,3 +85,4 @@ def check_case(name, backend, **placement):
     expected = dectool.solve(backend="sim", **options)
     assert (found.about["device"], expected.about["device"]) == ("cuda", "cpu")
     check_histories(found, expected)
+    return found

@@ -26,8 +26,8 @@ def test_the_example(step):
 
 
 @pytest.mark.parametrize("name", solves.CASES)
-def test_every_kind_of_problem(name):
-    solves.check_case(name, "stacked")
+def test_every_kind_of_problem_with_offload(name):
+    solves.check_case(name, "stacked", offload=True)
 
 
 @pytest.mark.parametrize("layer", ["batch norm", "convolution", "gru", "control flow"])

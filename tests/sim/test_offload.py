@@ -1,7 +1,6 @@
 """``offload=False`` keeps the states of "stacked" on the device, for which CPU tensors stand."""
 
 import inspect
-import warnings
 from dataclasses import dataclass
 from typing import Any
 
@@ -138,7 +137,7 @@ def test_further_steps_copy_no_iterate(monkeypatch, method, length):
     monkeypatch.setattr(_mirrors, "copy_to_host", lambda x: copied.append(x.nbytes) or download(x))
     problem = problems.Averaging(np.random.default_rng(0).normal(size=(4, 200)))
     totals = []
-    for count in (4, 8):
+    for count in (5, 10):  # both have the same spot checks
         interval = "record_every" if length == "steps" else "record_interval"
         options = {length: count, interval: count, "compute": sim.Constant(0.95)}
         dectool.solve(method, problem, **options, **ON_GPU)
@@ -157,7 +156,9 @@ def test_a_checkpoint_resumes_bitwise_and_with_another_offload(tmp_path):
     resumed = solve(6, "parts.npz", **ON_GPU)
     np.testing.assert_array_equal(resumed.x, whole.x)
     np.testing.assert_array_equal(resumed["change"], whole["change"])
-    solves.check_histories(solve(9, "parts.npz", device="cuda"), solve(9, "whole.npz", **ON_GPU))
+    solves.check_histories(
+        solve(9, "parts.npz", device="cuda", offload=True), solve(9, "whole.npz", **ON_GPU)
+    )
 
 
 def test_an_interrupt_keeps_the_last_iterates_on_the_host():
@@ -225,19 +226,3 @@ def test_a_study_stores_its_runs_and_checkpoints_under_the_same_keys(tmp_path):
         list_files(Applies(keep_positive), offload=False)
     with pytest.warns(AdviceWarning, match="runs on 'sim' instead"):
         list_files(Applies(keep_positive))
-
-
-@pytest.mark.slow
-def test_costly_copies_name_offload_once():
-    model = torch.nn.Linear(512, 512)
-    problem = problems.Network(model, (torch.ones(16, 512), torch.arange(16)), n=4)
-
-    def list_warnings(**options):
-        with warnings.catch_warnings(record=True, action="always") as caught:
-            dectool.solve(LocalSGD(0.1), problem, steps=2, device="cuda", **options)
-        return [str(warning.message) for warning in caught]
-
-    (message,) = list_warnings()
-    assert "copies 8.4 MB" in message
-    assert "Pass offload=False" in message
-    assert list_warnings(offload=True) == list_warnings(offload=False) == []

@@ -97,14 +97,14 @@ def test_the_launches_of_a_record_do_not_grow_with_the_model(monkeypatch):
 
 
 @pytest.mark.parametrize("case", ["plain", "stop", "among", "metric", "checkpoint"])
-def test_the_host_holds_the_state_and_the_start(monkeypatch, tmp_path, case):
+def test_the_host_holds_only_the_state(monkeypatch, tmp_path, case):
     options, more = {
         "plain": ({}, 0),
         "stop": ({"stop": lambda record: False}, 0),
         "among": ({"among": range(1, 32)}, 0),
         "metric": ({"metrics": {"first": lambda X: X[0, 0]}}, 2),
-        # A save has buffers, which are small next to a larger model.
-        "checkpoint": ({"checkpoint": tmp_path / "run.npz", "checkpoint_every": 1}, 3),
+        # A save repeats x0 for each rank, and has buffers, which are small next to a larger model.
+        "checkpoint": ({"checkpoint": tmp_path / "run.npz", "checkpoint_every": 1}, 4),
     }[case]
     # tracemalloc sees only the memory of NumPy, which must therefore be exactly that of the host.
     monkeypatch.setattr(_mirrors, "copy_to_host", lambda tensor: tensor.numpy().copy())
@@ -118,7 +118,7 @@ def test_the_host_holds_the_state_and_the_start(monkeypatch, tmp_path, case):
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert 4 <= peak / history.x.nbytes < 4.6 + more
+    assert 3 <= peak / history.x.nbytes < 3.6 + more
 
 
 @pytest.mark.parametrize(

@@ -132,4 +132,4 @@ class Own(problems.Problem):
 )
 def test_what_cannot_use_a_device_names_the_fix(mock_gpu, problem, device, fix):
     with pytest.raises(ArgumentError, match=f"device='{device}'.*{fix}"):
-        dectool.solve(DGD, problem, x0=np.zeros((3, 4)), steps=1, device=device)
+        dectool.solve(DGD, problem, x0=np.zeros((3, 4)), steps=1, device=device, offload=True)

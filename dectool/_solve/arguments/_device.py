@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any, final
 
+from dectool._batched._stops import NotVectorized
 from dectool._solve.arguments._offload import check_offload
 from dectool._utils._optional import require
 from dectool.communicator.arrays._devices import install, shares_device
@@ -33,18 +34,26 @@ class SolveDevice:
         name: Such as "cuda".
         runs_steps: Whether the steps of a real process run there too, and not only the problem.
         batch_size: That of the run.
-        stacks_ranks: Whether it has the state of all ranks of "stacked", as with ``offload=False``.
+        stacks_ranks: Whether it has the state of all ranks of "stacked".
+        is_tentative: Whether that state moves to the host at any doubt, as it does by default.
         fallbacks: A warning for each line of code that has needed the host in this process.
         sizes: Those of the opened device; before that, those of a resumed history.
     """
 
     def __init__(
-        self, name: str, runs_steps: bool, batch_size: int | None, stacks_ranks: bool = False
+        self,
+        name: str,
+        runs_steps: bool,
+        batch_size: int | None,
+        stacks_ranks: bool,
+        is_tentative: bool,
     ) -> None:
         self.name = name
         self.runs_steps = runs_steps
         self.batch_size = batch_size
         self.stacks_ranks = stacks_ranks
+        self.is_tentative = is_tentative
+        self._notes: dict[str, str] = {}
         self.fallbacks: list[str] = []
         self.sizes: dict[str, int] = {}
         self._opened: ArrayDevice | None = None
@@ -54,8 +63,20 @@ class SolveDevice:
 
     def describe(self) -> dict[str, Any]:
         """Return the entries of ``history.about`` that the device has found during the run."""
-        notes = {} if self._opened is None else self._opened.notes
-        return {**notes, "sizes": dict(self.sizes)} if self.sizes else dict(notes)
+        return {**self._notes, "sizes": dict(self.sizes)} if self.sizes else dict(self._notes)
+
+    def offload(self, reason: str) -> None:
+        """Keep the state on the host from now on, and start with an empty device."""
+        self.close()
+        self._opened = None
+        self.stacks_ranks = False
+        self._notes = {"offload": reason}
+
+    def _note_fallback(self, message: str) -> None:
+        if self.is_tentative:
+            line, _, what = message.partition(": ")
+            raise NotVectorized(f"needs the CPU ({os.path.basename(line)}: {what.split(';')[0]})")
+        self.fallbacks.append(message)
 
     def open(self) -> ArrayDevice:
         """Return the device of this process.
@@ -73,8 +94,9 @@ class SolveDevice:
                 from dectool.backends.devices._row_codec import RowCodec
 
                 codec = RowCodec()
-            self._opened = ArrayDevice(place, self.fallbacks.append, self.batch_size, codec)
+            self._opened = ArrayDevice(place, self._note_fallback, self.batch_size, codec)
             self._opened.sizes = self.sizes
+            self._opened.notes = self._notes
         return self._opened
 
     @contextmanager
@@ -93,6 +115,7 @@ class SolveDevice:
 
     def close(self) -> None:
         """Free the problem's data on the device."""
+        self.is_tentative = False
         if self._opened is not None:
             self._opened.release()
 
@@ -122,12 +145,13 @@ def check_device(
     if not has_device:
         return None
     check_problem(name, problem)
-    if isinstance(problem, NoProblem) and backend != "mpi" and not stacks_ranks:
+    if isinstance(problem, NoProblem) and backend != "mpi" and (has_channel or not stacks_ranks):
         raise ArgumentError(
             f"device={name!r}, but there is no problem, which is all that backend={backend!r} "
             "evaluates on a device; use backend='mpi' to run the steps there, or omit device"
         )
-    return SolveDevice(name, backend == "mpi", batch_size, stacks_ranks)
+    is_tentative = stacks_ranks and offload is None
+    return SolveDevice(name, backend == "mpi", batch_size, stacks_ranks, is_tentative)
 
 
 def is_out_of_memory(error: BaseException | None) -> bool:

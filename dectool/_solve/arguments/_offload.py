@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
 
 from dectool._utils._text import format_size
-from dectool._utils._warnings import advise
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems import Problem
 
-# The cost of a gradient on a GPU, in elements that the host copies and updates in the same time.
-_PER_TENSOR = 10_000
-"""For the launches that one parameter tensor takes in a forward and a backward pass."""
-_SAMPLES_PER_ELEMENT = 4096
-"""For the arithmetic of a parameter, this many samples cost one element."""
-_MUCH_MORE = 4
-_LEAST_ELEMENTS = 1 << 20
-"""Elements of all iterates from which their copies take milliseconds."""
+if TYPE_CHECKING:
+    from dectool.history import History
 
 
 def check_offload(offload: Any, backend: str, *, has_device: bool, has_channel: bool) -> bool:
-    """Return whether "stacked" keeps the states of all ranks on the device.
+    """Return whether "stacked" keeps the states of all ranks on the device, or first tries to.
 
     Raises:
         ArgumentError: The run cannot keep its state where ``offload`` asks for it.
@@ -29,7 +24,7 @@ def check_offload(offload: Any, backend: str, *, has_device: bool, has_channel: 
     if not isinstance(offload, bool | None):
         raise ArgumentTypeError(f"offload is {offload!r}; expected True, False or None")
     if offload is None or not has_device:
-        return False
+        return has_device and backend == "stacked"
     if backend == "mpi":
         if offload:
             raise ArgumentError(
@@ -47,21 +42,18 @@ def check_offload(offload: Any, backend: str, *, has_device: bool, has_channel: 
     return not offload
 
 
-def advise_offload(problem: Problem, itemsize: int, batch_size: int | None) -> None:
-    """Warn if moving the iterates and gradients costs much more than computing the gradients."""
-    shards = problem.smooth._shard_sizes
-    samples = batch_size or (1 if shards is None else int(shards.max()))
-    tensors = len(problem._source._get_layer_shapes())
-    gradient = _PER_TENSOR * tensors + problem.dim * samples / _SAMPLES_PER_ELEMENT
-    elements = problem.size * problem.dim
-    if elements >= _LEAST_ELEMENTS and problem.dim > _MUCH_MORE * gradient:
-        advise(
-            f"each gradient of the {problem.size} ranks copies "
-            f"{format_size(2 * elements * itemsize)} to and from the GPU, and the CPU computes "
-            "the steps, which takes much longer than the gradients. Pass offload=False to keep "
-            f"the state on the GPU, where each of its arrays takes "
-            f"{format_size(elements * itemsize)}, or offload=True to hide this note"
-        )
+def explain_offload(
+    dtype: np.dtype[Any], resume: History | None, *, has_channel: bool, has_measured_rank: bool
+) -> str | None:
+    """Return why a run without ``offload`` starts with its state on the CPU, if it does."""
+    if has_channel:
+        return "a channel alters messages on the CPU"
+    if has_measured_rank:
+        return "measured_rank needs the iterates on the CPU"
+    if dtype.char == "g":
+        return "a GPU has no longdouble"
+    # The same path gives the bits of an uninterrupted run.
+    return None if resume is None else resume.about.get("offload")
 
 
 def describe_full_gpu(problem: Problem, itemsize: int) -> str:

@@ -2,8 +2,9 @@
 
 The docstring of ``_vectorizer`` describes the paths. On "stacked", ``_execute`` calls its
 ``try_plans``, and then ``fall_back`` tries lockstep and "per rank". During an attempt, the step's
-arrays are read-only, and ``_rewind`` restores its other data if the run starts over. With
-``offload=False``, a step that cannot be batched raises.
+arrays are read-only, and ``_rewind`` restores its other data if the run starts over. With a
+device, the first attempts keep the state there, unless ``_doubts`` declines the code. If they stop,
+the same paths follow with the state on the host, or with ``offload=False`` an error.
 
 Other backends run "per rank", with one exception. The paths "vectorized", "batched" and "indexed"
 also serve a ``channel`` (``sim/stacked/_altered``) and randomly lost messages

@@ -3,13 +3,17 @@
 On "stacked", ``run_at_once`` and then ``fall_back`` try the :data:`PATHS` that apply. One that
 cannot go on raises :class:`NotVectorized`, and the run starts over on the next. Other backends run
 "per rank"; "sim" first tries all ranks at once if its only faults are lost messages.
+
+With a device, ``run_on_device`` comes first, and keeps the state there. Unless the user has asked
+for that, the run starts over with its state on the host at any doubt, or if the GPU is full.
 """
 
 from __future__ import annotations
 
+import gc
 import sys
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, final
@@ -22,6 +26,7 @@ from dectool._solve._streams import name_saved
 from dectool._solve.arguments._device import DeviceError, is_out_of_memory
 from dectool._solve.arguments._offload import describe_full_gpu
 from dectool._solve.execution._attributes import SharedVariables, watch_attributes
+from dectool._solve.execution._doubts import check_for_device
 from dectool._solve.execution._rewind import CallbackCheck, rewind_on_stop
 from dectool._solve.records._recorder import Conclusion, HistoryRecorder
 from dectool._user_code._effects import is_stateless, protect_arrays
@@ -70,6 +75,7 @@ PATHS = {
 _SLOWER = "it runs on 'sim' instead, rank by rank, which is slower"
 _NOT_ON_DEVICE = "offload=False needs that, so omit it, or use backend='mpi'"
 _IN_DOUBT = "offload=False runs it so anyway, so compare its results with those of offload=True"
+_OFFLOADED = "its state stays on the CPU in spite of offload=False, which is slower"
 _LET_RANKS_WAIT = (
     ". Few ranks send in each step: if the others are idle, let them wait in comm.recv_any(), as "
     "in 'A token that walks' in docs/asynchronous.md"
@@ -146,12 +152,24 @@ class _Attempts:
         self._backend = backend
         self._start = start
         self._new_recorder = new_recorder
-        self.on_device = program.device is not None and program.device.stacks_ranks
         self._check_callbacks: CallbackCheck | None = None
         self._messages = 0  # of the finished attempt; a metric may replace the history's column
         # A recorder skips the steps that it has, so metrics and stop rules see each record once.
         self._recorder = new_recorder()
         self._variables = SharedVariables(program, self._recorder)
+
+    @property
+    def on_device(self) -> bool:
+        """Whether the state of all ranks is on a GPU."""
+        return self._program.device is not None and self._program.device.stacks_ranks
+
+    @property
+    def _is_tentative(self) -> bool:
+        return self._program.device is not None and self._program.device.is_tentative
+
+    @property
+    def _must_stay(self) -> bool:
+        return self.on_device and not self._is_tentative
 
     def _reset_records(self) -> None:
         dropped = self._recorder
@@ -176,11 +194,16 @@ class _Attempts:
 
     def _try_plans(self, protects: bool) -> Conclusion:
         algorithm = self._program.algorithm
-        if is_vectorized(algorithm):
+        if is_vectorized(algorithm) and not self._is_tentative:
             return self.attempt("vectorized")
         reached = find_reachable(algorithm)
-        of_problem = find_reachable(self._code[1])
-        advise = self._advise_of_doubt if self.on_device else None
+        advise = self._advise_of_doubt if self._must_stay else None
+        check = partial(check_batchable, of_problem=find_reachable(self._code[1]), advise=advise)
+        if self._is_tentative:
+            check_for_device(reached)
+        if is_vectorized(algorithm):
+            check(reached)
+            return self._try_plan(reached, False, Plan())
         problem = self._program.problem
         may_divide = self._program.device is None and not problem.smooth._is_costly
         may_divide &= self._program.links is None  # a group's call would not show its line
@@ -190,7 +213,7 @@ class _Attempts:
             reached,
             problem.size,
             self._find_held,
-            check=partial(check_batchable, of_problem=of_problem, advise=advise),
+            check=check,
             may_divide=may_divide,
             retries=retries,
         )
@@ -243,7 +266,8 @@ class _Attempts:
         if plan.held is None:
             code = reached, self._in_steps, self._callbacks
             with rewind_on_stop(*code, self._recorder, protects=protects) as check:
-                return self.attempt(plan.path, plan._replace(before_call=check))
+                path = "vectorized" if is_vectorized(self._program.algorithm) else plan.path
+                return self.attempt(path, plan._replace(before_call=check))
         problem = self._code[1]
         undo = prepare_undo(() if is_stateless(problem) else find_reachable(problem))
         try:
@@ -253,7 +277,30 @@ class _Attempts:
             raise
 
     def run_on_device(self) -> Conclusion:
-        """Run all ranks at once with their state on a GPU, for which there is no slower path."""
+        """Run all ranks at once with their state on a GPU, or else on the host."""
+        program, device = self._program, self._program.device
+        assert device is not None
+        sizes = dict(device.sizes)
+        try:
+            return self.run_at_once() if self._is_tentative else self._insist_on_device()
+        except NotVectorized as stop:
+            if self._must_stay:  # a spot check has failed
+                _warn_once(program.algorithm, Advice(explain(self.who, stop, _OFFLOADED)))
+            is_full = is_out_of_memory(stop)
+            reason = f"{program.algorithm.name} {describe_stop(stop)[0]}"
+            if is_full:
+                reason = "the state does not fit into the GPU's memory"
+        goes_on = self._recorder.move_to_host()
+        device.offload(reason)
+        device.sizes = sizes
+        if not goes_on:
+            self._reset_records()
+        if is_full:
+            gc.collect()  # the frames of the attempt refer to each other
+        return self.run_at_once()
+
+    def _insist_on_device(self) -> Conclusion:
+        """Run with ``offload=False``, for which each stop but a :class:`Mismatch` is an error."""
         program = self._program
         try:
             try:
@@ -265,7 +312,7 @@ class _Attempts:
         except (NotVectorized, Exception) as error:
             if is_out_of_memory(error):
                 message = describe_full_gpu(program.problem, program.start.itemsize)
-            elif isinstance(error, NotVectorized):
+            elif isinstance(error, NotVectorized) and type(error) is not Mismatch:
                 self._raise_cuda_error(error)
                 raise DeviceError(explain(self.who, error, _NOT_ON_DEVICE)) from error.__cause__
             else:
@@ -358,8 +405,9 @@ class _Attempts:
         losses = program.losses if backend == "stacked" else None
         start = self._start if losses is None else partial(self._start, faults=())
         about = self._recorder.about
-        if plan is not None:
+        if plan is not None and path != "vectorized":
             about["checked"] = False
+        if plan is not None:
             program = replace(
                 program, plan=plan._replace(on_check=lambda: about.update(checked=True))
             )
@@ -371,7 +419,7 @@ class _Attempts:
         algorithm, before = program.algorithm, global_states()
         is_own = not is_builtin(type(algorithm))
         is_watched = is_own and backend in ("stacked", "sim")
-        watch = self._variables.watch(path, may_fall_back=not self.on_device)
+        watch = self._variables.watch(path, may_fall_back=not self._must_stay)
         has_tensors = backend == "sim" and isinstance(algorithm, TorchAlgorithm)
         gpu = program.device if has_tensors else None
         try:
@@ -380,6 +428,7 @@ class _Attempts:
                 watch_attributes(algorithm) if is_own else nullcontext(),
                 watch if is_watched else nullcontext(),
                 nullcontext() if backend in ("stacked", "sim") else other_threads(),
+                _stop_at_cuda_error() if self._is_tentative else nullcontext(),
             ):
                 outcome = start(ranks, backend=backend, observer=self._recorder)
         except NotVectorized as stop:
@@ -405,6 +454,19 @@ class _Attempts:
             conclusion.history.faults = outcome.faults if losses is None else losses.report(outcome)
             conclusion.history.trace = outcome.trace
         return conclusion
+
+
+@contextmanager
+def _stop_at_cuda_error() -> Iterator[None]:
+    """Let a run start over if the GPU fails outside of a step, as when a record fills it."""
+    from dectool._device_arrays._errors import find_cuda_error  # it imports PyTorch
+
+    try:
+        yield
+    except Exception as error:
+        if (cause := find_cuda_error(error)) is None:
+            raise
+        raise NotVectorized(f"raises {cause!r}") from error
 
 
 def _warn_once(algorithm: Algorithm, message: str) -> None:

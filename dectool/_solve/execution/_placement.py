@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._solve.arguments._memory import check_fits
-from dectool._solve.arguments._start import find_compact_start, starting_points
+from dectool._solve.arguments._start import find_compact_start
 from dectool._utils._types import Array
 from dectool.history import History
 
@@ -84,9 +84,8 @@ class Placement:
     def find_start(
         self, problem: Problem, x0: Any, resume: History | None, *, is_stacked_on_device: bool
     ) -> Array:
-        """Return the starting points, (n, dim); on the host (1, dim) if they are equal."""
-        find = starting_points if is_stacked_on_device else find_compact_start
-        start = find(problem, x0) if resume is None else resume._starts
+        """Return the starting points, (n, dim), or (1, dim) if they are equal."""
+        start = find_compact_start(problem, x0) if resume is None else resume._starts
         if not (is_stacked_on_device or self.backend in ("mpi", "elastic")):
             what = f"The iterates from x0 of {problem.size:,} ranks, and their record,"
             check_fits(2 * problem.size * start[0].nbytes, what)

@@ -62,6 +62,7 @@ from dectool._vectorizer._vectorize import (
     VectorizedOracle,
     batch_state,
     draws_outside,
+    run_vectorized,
 )
 from dectool.algorithms import Algorithm, State, TorchAlgorithm
 from dectool.algorithms._rank_states import apply_layout
@@ -212,7 +213,11 @@ class Program:
         if is_process:
             start = self._prepare_process(comm)
         else:
-            start = select_start(self.start, self.resume, comm.rank)
+            # A device repeats a common point itself.
+            is_new = device is not None and self.resume is None
+            points = device.upload(self.start) if device is not None and is_new else self.start
+            start = select_start(points, self.resume, comm.rank)
+            del points
         if not stacked:
             self._give_generators(comm)
         elif is_guarded:
@@ -236,6 +241,8 @@ class Program:
         is_late = algorithm._draws_by_step and not stacked and comm.rejoining
 
         def call_plainly(k: int, name: str, value: Any) -> Any:
+            if self.plan.before_call is not None:
+                self.plan.before_call()
             return getattr(algorithm_at(k), name)(comm, value, grad)
 
         call: Callable[[int, str, Any], Any] = call_plainly
@@ -244,6 +251,8 @@ class Program:
             calls = BatchedCalls(self.plan, algorithm_at, algorithm, comm, seen, self.count_steps())
             stack.callback(calls.close)
             call = calls.call
+        elif self.device is not None and self.device.is_tentative:
+            call = partial(run_vectorized, call, 0)  # the host decides whether an error is real
         imperfect = None
         if self.links is not None:
             imperfect = ImperfectSteps(comm, self.links, algorithm, grad, last=self.steps)
@@ -271,6 +280,7 @@ class Program:
         counts = grad if subset is None else subset.counts
         on_host = Reporter(self, comm, counts, batched, save, draws=guarded, windows=windows)
         on_host.save_inboxes = None if imperfect is None else imperfect.operations.save
+        on_host.confirm_steps = calls.spot.confirm if batched and device is not None else None
         on_host.runner = runner if runner is not None and runner.defers else None
         if self.reports_inputs:
             stack.enter_context(on_host.files.watch())
@@ -429,7 +439,9 @@ class Program:
         if (own := self.resume._rank_states) is None:
             return start
         state = own.correct(start.state)
-        if not (own.is_uniform(state) or (self.device is not None and self.device.stacks_ranks)):
+        device = self.device
+        must_stay = device is not None and device.stacks_ranks and not device.is_tentative
+        if not (own.is_uniform(state) or must_stay):
             raise NotVectorized("resumes states that differ in their fields", cure="groups")
         return start._replace(state=state, layout=own.get_layout(0))
 

@@ -79,6 +79,7 @@ class Reporter:
         runner: Has the fields of a ``TorchAlgorithm``, if its states lack them.
         rank_clocks: The clocks of ranks in lockstep, which have their random streams.
         save_inboxes: Returns the messages in transit on an imperfect network, before a step.
+        confirm_steps: Raises if a spot check on a device has failed since the last record.
     """
 
     program: Program
@@ -92,6 +93,7 @@ class Reporter:
     runner: Any = None
     rank_clocks: Sequence[Any] = ()
     save_inboxes: Callable[[int], dict[str, Any]] | None = None
+    confirm_steps: Callable[[], None] | None = None
 
     def __post_init__(self) -> None:
         self._stacked = bool(np.ndim(self.comm.rank))
@@ -129,6 +131,8 @@ class Reporter:
         it after the next step.
         """
         program = self.program
+        if self.confirm_steps is not None:
+            self.confirm_steps()
         x = self.copy_iterate(state)
         keep = step % program.keep_every == 0 or step == program.steps or is_saved
         recorder = self._recorder
@@ -147,17 +151,30 @@ class Reporter:
                 return
         keep |= program.may_stop
         self._check_draws()
-        values = {}
-        if not (keep or program.reports_state or (self._stacked and np.isfinite(x).all())):
-            # The run may end here as diverged, and its history then has these.
-            values = self._gathered(state)
-            if self._stacked and program.device is not None:
-                values = map_arrays(to_host, values)
-            values = _select_small(values | {"x": x}, _SMALL * x.size)
-            if not is_builtin(type(program.algorithm)):  # its next step may change them in place
-                values = self._copy_fields(values)
+        values = {"x": x}
         marks = {"is_saved": is_saved, "is_extra": is_extra, "extras": self.copy_extras(state)}
-        self.send(step, state, x, values | {"x": x}, keep, **marks)
+        if keep or program.reports_state:
+            self.send(step, state, x, values, keep, **marks)
+        elif recorder and is_device_array(x):  # its record tells, without a further wait
+            try:
+                self.send(step, state, x, values, keep, **marks)
+            finally:
+                if recorder.records.status == "diverged":
+                    values |= self._copy_small_fields(state, x)
+        else:
+            if not (self._stacked and np.isfinite(x).all()):
+                values = self._copy_small_fields(state, x)
+            self.send(step, state, x, values, keep, **marks)
+
+    def _copy_small_fields(self, state: State, x: Any) -> dict[str, Any]:
+        """Return the fields that the history has if the run ends here as diverged."""
+        values = self._gathered(state)
+        if self._stacked and self.program.device is not None:
+            values = map_arrays(to_host, values)
+        values = _select_small(values | {"x": x}, _SMALL * x.size)
+        if not is_builtin(type(self.program.algorithm)):  # its next step may change them in place
+            values = self._copy_fields(values)
+        return values | {"x": x}
 
     def copy_iterate(self, state: State) -> Any:
         """Return x as an array that no step changes."""

@@ -18,7 +18,7 @@ An exception in the monitor ends the run as a stop rule does, and ``solve`` rais
 
 - ``_meter``: in one process, as usual. It measures blocks of records.
 - ``_rows``: those of a large ``Network``, in the arrays that the ranks have reported.
-- ``_device_meter``: on one GPU, with ``offload=False``.
+- ``_device_meter``: on one GPU that has the state of all ranks.
 - ``_shard_meter``: in processes with GPUs, their own shards or ``gather=False``. Each rank measures
   itself, and collectives combine the numbers.
 

@@ -161,6 +161,17 @@ class HistoryRecorder:
         if self.checkpoint is not None:
             self._writer = dropped._writer
 
+    def move_to_host(self) -> bool:
+        """Free the device for a run that starts over; return whether the records can go on."""
+        timer = self._timer
+        if self._last is None or self.records.has_ended or (timer and timer.is_behind):
+            return False
+        self.records.move_to_host()
+        for observation in filter(None, (self._last.observation, timer and timer.latest)):
+            state = observation.values.state
+            state.update(map_arrays(to_host, state))
+        return True
+
     def __getstate__(self) -> dict[str, Any]:
         """Return the state without the bar and the monitor, which stay with the caller."""
         return {**self.__dict__, "advance": _unseen, "monitor": self.monitor and _unseen}

@@ -100,7 +100,6 @@ class Records:
         rows: The records since the start or the resume.
         latest: The number of the latest, or -1.
         x: Its iterates, if this process has them.
-        is_large: Whether the iterates are large models, which it keeps as `Rows`.
         previous: Those of the resumed history's last record.
         effects: Has the warning of ``checks_effects``.
     """
@@ -137,20 +136,10 @@ class Records:
         rank = int(self.among.rows(self.problem.ranks)[0])
         self.effects = SideEffectCheck(self.problem, rank, is_active=self.checks_effects)
         evaluate = partial(self.effects.watch, self.call)
-        self._device_meter = None
-        is_on_device = self.device is not None and self.device.stacks_ranks
-        has_large_models = self.is_model and self.problem.size * self.problem.dim > LARGE
-        self.is_large = has_large_models and not (is_on_device or self.optimum)
+        self._device_meter: DeviceMeter | None = None
         wide: Any = None
-        if self.device is not None and is_on_device:
-            self._device_meter = DeviceMeter(
-                self.device.open(),
-                self.among,
-                self.optimum,
-                evaluate,
-                self.previous,
-                is_model=self.is_model,
-            )
+        if self.device is not None and self.device.stacks_ranks:
+            self._device_meter = DeviceMeter(self.device.open(), self.among, self.optimum, evaluate)
         elif self.previous is not None and self.is_large:
             wide = Rows(self.previous)
         elif self.previous is not None and not self.is_measured:
@@ -166,6 +155,18 @@ class Records:
         }
         self._blanks: dict[str, Array] = {}  # NaN in the shape of each that is an array
         self._survivors: dict[tuple[int, ...], Judged] = {}
+
+    @property
+    def is_large(self) -> bool:
+        """Whether the iterates are large models on the host, which it keeps as `Rows`."""
+        has_large_models = self.is_model and self.problem.size * self.problem.dim > LARGE
+        return has_large_models and not (self._device_meter or self.optimum)
+
+    def move_to_host(self) -> None:
+        """Measure further records on the host; there must be one already."""
+        self._device_meter = None
+        self._before = None
+        self.truncate(len(self.rows), to_host(self.x))
 
     @property
     def needs_state(self) -> bool:
@@ -200,7 +201,7 @@ class Records:
         if self.is_large and x is not None:
             x = Rows(x)
         if self._device_meter is not None:
-            summary = self._device_meter.measure(x)
+            summary = self._device_meter.measure(x, self.x if self.rows else self.previous)
         norm = 0.0
         nonfinite = None
         if summary is not None:
@@ -233,7 +234,9 @@ class Records:
             mean = None if summary is None else summary.mean
             judged = judged if nonfinite is None else None
             mask = None if reports is None else reports.alive
-            own = self.measure_own(to_host(x), judged, state, mean, alive=mask)
+            is_needed = mean is None or len(self._of_mean) < len(self.metrics)
+            points = to_host(x) if is_needed else None
+            own = self.measure_own(points, judged, state, mean, alive=mask)
         # No call comes between these, at which Python would raise an interrupt.
         self.rows += [Row(number, norm, costs, own)]
         self.latest = number

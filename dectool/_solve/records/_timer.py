@@ -22,13 +22,16 @@ class RecordTimer:
     Args:
         duration: The times of the records.
         is_measured: Whether the reports have the time and the summaries of a :class:`TimedMeter`.
+
+    Attributes:
+        latest: The observation of the last step.
     """
 
     def __init__(self, duration: Duration, *, is_measured: bool) -> None:
         self._duration = duration
         self._is_measured = is_measured
         self._standstill = Standstill("the ranks", duration.most_at_one_time)
-        self._latest: Observation | None = None
+        self.latest: Observation | None = None
         self._due = 1
         self._wall_times: dict[int, float] = {}
 
@@ -37,17 +40,22 @@ class RecordTimer:
         """Whether the last record has been selected."""
         return self._due > self._duration.records
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether a selected record has not been taken, as after an error."""
+        return self.latest is not None and self._duration.is_past(self._due, self.latest.time)
+
     def select(self, observation: Observation) -> Iterator[tuple[int, Observation]]:
         """Yield the records that a new step settles: their steps, and observations by record index.
 
         Raises:
             LivelockError: Steps take no time.
         """
-        latest = self._latest
+        latest = self.latest
         if latest is not None and observation.step <= latest.step:
             return  # a run that "stacked" could not finish repeats its first steps
         observation = self._include_waits(observation)
-        self._latest = observation
+        self.latest = observation
         self._standstill.check(observation.time)
         if latest is None:
             yield observation.step, replace(observation, step=0)
@@ -74,7 +82,7 @@ class RecordTimer:
             return replace(observation, time=max(times.values()))
         longest = max(time - self._wall_times.get(rank, 0.0) for rank, time in times.items())
         self._wall_times |= times
-        before = 0.0 if self._latest is None else self._latest.time
+        before = 0.0 if self.latest is None else self.latest.time
         return replace(observation, time=before + longest)
 
 

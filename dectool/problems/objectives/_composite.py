@@ -12,6 +12,7 @@ from typing import Any, final
 import numpy as np
 from numpy.typing import NDArray
 
+from dectool._device_arrays._placement import as_array, is_device_array
 from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, Rows
@@ -137,12 +138,14 @@ class Composite(Derived):
 
     def _objective(self, X: FloatArray) -> FloatArray:
         X, penalty = self._restore_feasibility(X)
-        return np.asarray(objective_of(self._smooth, X) + penalty)
+        return as_array(objective_of(self._smooth, X) + penalty)
 
     def _restore_feasibility(self, X: FloatArray) -> tuple[Any, Any]:
         """Return the points and r there, after projecting those that rounding made infeasible."""
         penalty = self._regularizer.value(X)
-        if not np.any(is_outside := np.isinf(penalty)):
+        is_outside = np.isinf(penalty)
+        avoids_wait = is_device_array(X) and is_builtin(type(self._regularizer))
+        if not (avoids_wait or np.any(is_outside)):
             return X, penalty
         inside = self._regularizer.prox(X, 1e-30)  # the projection onto the domain
         is_near = np.linalg.norm(inside - X, axis=-1) <= _ROUNDING * np.linalg.norm(X, axis=-1)
@@ -155,7 +158,7 @@ class Composite(Derived):
         return {**terms, "objective": terms["objective"] + np.sum(penalty)}
 
     def _gradient(self, X: FloatArray) -> FloatArray:
-        return np.asarray(self._map_gradient(X, gradient_of(self._smooth, X)))
+        return as_array(self._map_gradient(X, gradient_of(self._smooth, X)))
 
     def _map_gradient(self, X: FloatArray, gradient: FloatArray) -> Any:
         """Return the gradient mapping at X, given the gradient of the smooth part."""
