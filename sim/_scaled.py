@@ -12,8 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, cast, final
 
 from dectool.communicator import Channel, Message, Pending
-from dectool.communicator.arrays._packing import Buffer, Layout, own, row_bytes, segment
-from dectool.communicator.operations import _collectives
+from dectool.communicator.arrays._packing import Buffer, Layout, row_bytes, segment
 from dectool.communicator.operations._full_size import Collective, FullSize
 from dectool.communicator.operations._rounds import Round, Rounds
 from dectool.sim._calibrated import Calibrated, CollectiveClock, narrow_bytes
@@ -161,33 +160,6 @@ def _cut(data: Sequence[Buffer], spans: Sequence[tuple[Any, Any]]) -> list[Buffe
 
 
 @final
-class Reduction:
-    """The buffers of the ranks in one all-reduce, whose rounds run outside the network."""
-
-    def __init__(self) -> None:
-        self.data: dict[int, Sequence[Buffer]] = {}
-        self.is_done = False
-
-    def complete(self, rounds: Rounds, dtypes: Sequence[str], op: str | None, cuts: Any) -> None:
-        """Replace the buffers of all ranks by their results, unless that has been done."""
-        if self.is_done:
-            return
-        self.is_done = True
-        data, size = self.data, len(self.data)
-        by_rank = [_collectives.steps(rounds, rank, size, data[rank], cuts) for rank in range(size)]
-        for of_round in zip(*by_rank, strict=True):
-            sent = {
-                rank: own(_cut(data[rank], [step.send for step in steps]))
-                for rank, steps in enumerate(of_round)
-                if steps[0].dest >= 0
-            }
-            for rank, steps in enumerate(of_round):
-                if (source := int(steps[0].source)) >= 0:
-                    for parts in zip(data[rank], steps, sent[source], dtypes, strict=True):
-                        _collectives.place(*parts, op, source < rank)
-
-
-@final
 class UnscaledValues:
     """Gives an all-reduce the bits of the algorithm that the value's own size selects.
 
@@ -217,15 +189,7 @@ class UnscaledValues:
         layout: Layout | None = None,
         cuts: Sequence[Any] | None = None,
     ) -> Sequence[Buffer]:
-        """Return the result of the rounds; no rank ends an all-reduce before all have begun it."""
+        """Return the result of the rounds, which run outside the network."""
         ops = self._ops
-        reductions = ops.engine.reductions
-        key = (*ops._next_channel(f"values of {operation}"), ops.world(0))
-        reduction = reductions.setdefault(key, Reduction())
-        reduction.data[ops.rank] = own(buffers)
-        try:
-            self._take_time()
-        finally:
-            reductions.pop(key, None)
-        reduction.complete(rounds, dtypes, op, cuts)
-        return reduction.data[ops.rank]
+        channel = ops._next_channel(f"values of {operation}")
+        return ops.meet(channel, buffers, self._take_time).read(rounds, buffers, dtypes, op, cuts)

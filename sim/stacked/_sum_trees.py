@@ -62,7 +62,7 @@ def compute_rounds(
         op: The reduction, if a round has one.
         dtype: Logical dtype of ``data``.
     """
-    trees = _find_trees(rounds, size, data.shape[1], cuts)
+    trees = find_trees(rounds, size, data.shape[1], cuts)
     runs, rows = len(data) // size, len(trees[0].results)
     result = data[: runs * rows].copy()  # a device has no np.empty_like
     for whole, starts, ranks, columns, levels, results in trees:
@@ -92,7 +92,7 @@ def _locate(data: Any, runs: int, ranks: Any, columns: Any, first: int, width: i
     return as_strided(data[:, first:], shape, (down, right, size * down, right)), (ranks, columns)
 
 
-def _find_trees(rounds: Rounds, size: int, length: int, cuts: Ints | None) -> list[_Tree]:
+def find_trees(rounds: Rounds, size: int, length: int, cuts: Ints | None) -> list[_Tree]:
     """Return :func:`_trace`, cached."""
     key = rounds, size, length, None if cuts is None else cuts.tobytes()
     if known := _cache.get(key):
