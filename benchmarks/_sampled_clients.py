@@ -1,8 +1,9 @@
-"""FedAvg with 10 of many clients, as shards of a ``Network``, against a plain loop.
+"""FedAvg with some of many clients, as shards of a ``Network``, against a plain loop.
 
 Both train an MLP of 0.8 MB on the same batches, and must end with the same weights. The dataset
 has 200,000 samples at every size, and a client passes over its shard until it has taken 10 steps.
 Each run has its own process; its time includes the setup, and an evaluation before and after.
+The last row is that of ``benchmarks._cohorts``.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import dectool
+from benchmarks import _cohorts
 from benchmarks._table import Row, compare, main
 from dectool import algorithms, problems
 from dectool.communicator import generator
@@ -137,7 +139,7 @@ def measure(report: Callable[[str], None]) -> list[Row]:
         ):
             best = np.min([[factor * run[key] for run in pair] for pair in pairs], axis=0)
             rows.append(compare(f"{case}, {title}", *best.tolist(), ratio_at_most=most))
-    return rows
+    return [*rows, *_cohorts.measure(report)]
 
 
 if __name__ == "__main__" and "--child" in sys.argv:

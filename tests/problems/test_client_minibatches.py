@@ -266,3 +266,13 @@ def test_a_dense_problem_has_no_clients():
 def test_a_rank_has_no_samples_of_its_own(action):
     with pytest.raises(ArgumentError, match="belong to clients"):
         action(create_problem())
+
+
+def test_large_rows_reuse_memory_with_the_same_bits(monkeypatch):
+    def solve():
+        return dectool.solve(FedAvg(), create_problem(), steps=3, batch_size=4).x
+
+    expected = solve()
+    monkeypatch.setattr("dectool._batched._operators._UNMAPPED", 0)
+    monkeypatch.setattr("dectool._kernels._room.SMALLEST", 0)
+    np.testing.assert_array_equal(solve(), expected)
