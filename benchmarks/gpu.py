@@ -4,10 +4,12 @@ A rate counts the bytes that have to be read and written, each once, however man
 takes. The file that is written has the GPU's model and all versions, and the manual shows it.
 
     python -m benchmarks.gpu --json benchmarks/results/gpu.json
+    python -m benchmarks.gpu --kernels
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import platform
 import time
@@ -31,6 +33,9 @@ NUMBERS, AVERAGED, BATCH = 1 << 27, 1 << 24, 8192
 KERNELS, AVERAGE, STEP = 0.7, 0.6, 1.05
 """Least share of the rate of a copy, for kernels and for an average; longest training step."""
 
+TOPK, TORCH_TOPK = 0.25, 0.5
+"""Least share of the rate of a copy for top-k, and its longest time in that of ``torch.topk``."""
+
 COMPRESSORS = ("minmax8:2048", "minmax8", "sign", "topk:0.01", "cast:bfloat16", "cast:float16")
 
 
@@ -49,8 +54,14 @@ def seconds(comm: Any, works: dict[str, Callable[[], Any]], times: int) -> dict[
     return {name: median(spent[1:]) for name, spent in found.items()}
 
 
+def select_with_torch(x: torch.Tensor, k: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return the positions and values of the k largest magnitudes, in any order."""
+    places = torch.topk(x.abs(), k, sorted=False).indices
+    return places, x.gather(0, places)
+
+
 def kernels(comm: Any, device: str, size: int, times: int) -> list[Row]:
-    """Return the rate of each kernel."""
+    """Return the rate of each kernel, and the time of top-k against PyTorch's."""
     arrays = comm._operations.engine.devices.arrays
     x, y, z, out = (arrays.opened(torch.randn(size, device=device), 0) for _ in range(4))
     works = {
@@ -65,13 +76,18 @@ def kernels(comm: Any, device: str, size: int, times: int) -> list[Row]:
         works[f"{name}, decompress"] = moved, decode
         if isinstance(C, compression.MinMax8):
             works[f"{name}, decompress and add"] = moved + x.nbytes, partial(decode, 0.5)
-    spent = seconds(comm, {name: work for name, (_, work) in works.items()}, times)
+    timed = {name: work for name, (_, work) in works.items()}
+    timed["torch.topk"] = partial(select_with_torch, x.flat, compression.TopK(0.01).kept(size))
+    spent = seconds(comm, timed, times)
     rates = {name: moved / spent[name] / 1e9 for name, (moved, _) in works.items()}
     copy = rates.pop("copy")
-    return [
-        compare(f"{name}; a copy, GB/s", rate, copy, ratio_at_least=KERNELS)
-        for name, rate in rates.items()
-    ]
+    rows = []
+    for name, rate in rates.items():
+        least = TOPK if name.startswith("topk") else KERNELS
+        rows.append(compare(f"{name}; a copy, GB/s", rate, copy, ratio_at_least=least))
+    ours, theirs = 1e3 * spent["topk:0.01, compress"], 1e3 * spent["torch.topk"]
+    case = "topk:0.01, compress; torch.topk and a gather, ms"
+    return [*rows, compare(case, ours, theirs, ratio_at_most=TORCH_TOPK)]
 
 
 def average(comm: Any, device: str, size: int, times: int) -> list[Row]:
@@ -136,7 +152,7 @@ def solves() -> list[Row]:
     return rows
 
 
-def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
+def measure(only_kernels: bool, tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
     """Measure on the first GPU, and then on all."""
     if not (torch.cuda.is_available() and installed("cupy")):
         raise SystemExit("not measured: this needs a GPU, PyTorch with CUDA, and CuPy")
@@ -144,7 +160,8 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
     import mpi4py
 
     rows = []
-    for program, n, size in ((kernels, 1, NUMBERS), (average, 2, AVERAGED), (steps, 1, BATCH)):
+    others = [] if only_kernels else [(average, 2, AVERAGED), (steps, 1, BATCH)]
+    for program, n, size in ((kernels, 1, NUMBERS), *others):
         tell(program.__name__)
         rows += dectool.run(
             program,
@@ -153,15 +170,25 @@ def measure(tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
             args=("cuda", size, 10),
             env={"CUDA_VISIBLE_DEVICES": (_visibility.visible(os.environ) or ["0"])[0]},
         ).values[0]
+    versions = ", ".join(f"{m.__name__} {m.__version__}" for m in (dectool, torch, cupy, mpi4py))
+    machine = f"{_choice.own_device().identity()}; {versions}, Python {platform.python_version()}"
+    if only_kernels:
+        return rows, [machine]
     if (n := len(_visibility.visible(os.environ))) > 1:
         tell("against DDP")
         graph, args = topology.one_peer_exponential(n), ("cuda", BATCH, 10)
         rows += dectool.run(against_ddp, backend="mpi", topology=graph, args=args).values[0]
-    versions = ", ".join(f"{m.__name__} {m.__version__}" for m in (dectool, torch, cupy, mpi4py))
-    machine = f"{_choice.own_device().identity()}; {versions}, Python {platform.python_version()}"
     tell("solve")
     return rows + solves(), [machine]
 
 
 if __name__ == "__main__":
-    main("On a GPU", measure, unit="the units of each line", with_notes=True)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--kernels", action="store_true", help="measure only the kernels")
+    main(
+        "On a GPU",
+        lambda tell: measure(parser.parse_args().kernels, tell),
+        unit="the units of each line",
+        with_notes=True,
+        parser=parser,
+    )

@@ -68,4 +68,5 @@ def test_every_line_reaches_the_manual(devices, tmp_path, monkeypatch):
     _table.main("On a GPU", lambda tell: (rows, ["Stand-in, NCCL 2"]), unit="", with_notes=True)
     text = tables(tmp_path)
     assert "Stand-in, NCCL 2" in text
-    assert [text.count(budget) for budget in (">= 0.7", ">= 0.6", "<= 1.05")] == [15, 1, 2]
+    budgets = {">= 0.7": 13, ">= 0.25": 2, "<= 0.5": 1, ">= 0.6": 1, "<= 1.05": 2}
+    assert {budget: text.count(budget) for budget in budgets} == budgets
