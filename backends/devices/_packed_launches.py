@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple, final
 from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from dectool.backends.devices._device import Kernel, KernelSequence, MemoryRegion
+from dectool.backends.devices._device import Decode, Encode, Kernel, KernelSequence, MemoryRegion
 from dectool.backends.devices._launches import NULL, Launch, launches
 
 _TABLE = -1
 """Index of the operand that holds the table of a sequence."""
+
+_CODECS = 4096
+"""Compressions and decompressions whose launches are kept; a step may have some for each layer."""
 
 
 class PackedLaunch(NamedTuple):
@@ -63,7 +67,7 @@ class PackedLaunches:
         self.table = np.array(self._table, np.int64).view(np.uint8)
 
     def relocate(self, operands: Sequence[MemoryRegion]) -> None:
-        """Point the arguments of a sequence at these operands."""
+        """Point the arguments that are offsets into operands at these operands."""
         for word, operand, offset in self._relative:
             self.words[word] = operands[operand].address + offset
 
@@ -107,12 +111,24 @@ def _list_integers(launch: Launch) -> np.ndarray[Any, Any]:
 def pack_kernel(
     kernel: Kernel, out: MemoryRegion, inputs: Sequence[MemoryRegion]
 ) -> PackedLaunches:
-    """Return the launches of a kernel; those of a sequence are valid until its next call."""
-    if not isinstance(kernel, KernelSequence):
-        return PackedLaunches([step] for step in launches(kernel, out, inputs))
-    packed = pack_sequence(kernel)
+    """Return the launches of a kernel, which are valid until its next call."""
+    match kernel:
+        case KernelSequence():
+            packed = pack_sequence(kernel)
+        # As keys, the weights 0.0 and -0.0 are equal.
+        case Encode(random=None) | Decode() if getattr(kernel, "weight", None) != 0:
+            packed = _pack_codec(kernel, out.nbytes, *(x.nbytes for x in inputs))
+        case _:
+            return PackedLaunches([step] for step in launches(kernel, out, inputs))
     packed.relocate((out, *inputs))
     return packed
+
+
+@lru_cache(_CODECS, typed=True)  # as tuples, an `Encode` and a `Decode` may be equal
+def _pack_codec(kernel: Encode | Decode, *sizes: int) -> PackedLaunches:
+    """Return the launches for any operands of these sizes [byte]."""
+    out, *inputs = (MemoryRegion(0, nbytes, k) for k, nbytes in enumerate(sizes))
+    return PackedLaunches([step] for step in launches(kernel, out, inputs))
 
 
 _sequences: WeakKeyDictionary[KernelSequence, PackedLaunches] = WeakKeyDictionary()
