@@ -36,11 +36,15 @@ MOST_BLOCKS = 4096
 _PACK = 4
 _WARP = 32
 _CODED = 16384
-_SELECTED = 4096
+_RUN = 8 * 8
+_SIGNERS = 256
 _STATE = 8 * 4
 _COUNTS = 8 * 2048
 _DIGITS = {"float32": (20, 10, 0), "float64": (52, 42, 32, 21, 10, 0)}
 
+# Elements of a block of `minmax8` for each thread, over which it spreads its fixed costs.
+_PER_CODER = 16
+_PER_DECODER = 32
 
 NULL = MemoryRegion(0, 0)
 
@@ -148,10 +152,15 @@ def _decode(kernel: Decode, out: MemoryRegion, codes: MemoryRegion) -> Steps:
 
 def room_to_encode(compressor: Compressor, size: int, dtype: str) -> int:
     """Return a workspace size that suffices to compress ``size`` elements [byte]."""
-    selection = _STATE + _COUNTS if isinstance(compressor, TopK) else 0
+    selection = _STATE + _COUNTS + _peak_bytes(size) if isinstance(compressor, TopK) else 0
     widened = _wide_bytes(size) if is_half(dtype) else 0
     # Worst case: blocks slightly larger than a tile take two tiles each, including the last one.
     return widened + selection + 32 * LANES * _ceil_div(size, TILE)
+
+
+def _peak_bytes(size: int) -> int:
+    """Return the room for the 16-bit peak of each group of ``topk``, in whole runs [byte]."""
+    return 16 * _ceil_div(size, _RUN)
 
 
 def _wide_bytes(size: int) -> int:
@@ -217,9 +226,10 @@ def _convert(source: str, target: str, out: MemoryRegion, x: MemoryRegion) -> St
     yield _launch(name, _grid(size), x, out, size)
 
 
-def _tiles(size: int, block: int) -> tuple[int, int]:
-    threads = THREADS if block > _PACK * THREADS else _WARP
-    return _ceil_div(size, block) * _ceil_div(block, _CODED), threads
+def _tiles(size: int, block: int, each: int) -> tuple[int, int]:
+    """Return the grid of ``minmax8``, with at least ``each`` elements per thread if possible."""
+    warps = max(block // (each * _WARP), 1)
+    return _ceil_div(size, block) * _ceil_div(block, _CODED), min(warps * _WARP, THREADS)
 
 
 def _encode_minmax(
@@ -236,7 +246,7 @@ def _encode_minmax(
     ``block`` is the number of elements that share a minimum and maximum. A tile is what one CUDA
     thread block encodes, at most ``_CODED`` elements. Yielding the workspace zeroes it.
     """
-    grid = _tiles(size, block)
+    grid = _tiles(size, block, _PER_CODER)
     real = _real(dtype)
     if longest > _CODED:
         yield workspace
@@ -248,7 +258,7 @@ def _decode_minmax(
     size: int, block: int, dtype: str, weight: float | None, out: MemoryRegion, codes: MemoryRegion
 ) -> Steps:
     """Yield the launch that decodes ``minmax8``, and with a weight adds the scaled result."""
-    grid = _tiles(size, block)
+    grid = _tiles(size, block, _PER_DECODER)
     real = _real(dtype)
     # The last two arguments: whether to add to `out`, and the weight as the kernel's C type.
     accumulation = weight is not None, np.dtype(real).type(1 if weight is None else weight)
@@ -259,7 +269,7 @@ def _decode_minmax(
 
 def _encode_signs(size: int, out: MemoryRegion, x: MemoryRegion, workspace: MemoryRegion) -> Steps:
     tiles = _ceil_div(size, TILE)
-    yield _launch("cuda_pack_signs", (tiles, LANES), x, out, workspace, size, TILE)
+    yield _launch("cuda_pack_signs", (tiles, _SIGNERS), x, out, workspace, size, TILE)
     yield _launch("cuda_scale_signs", (1, LANES), x, out, workspace, size, tiles)
 
 
@@ -270,34 +280,31 @@ def _encode_largest(
 
     The select finds that magnitude digit by digit, from a histogram of each. Then each tile of the
     input counts its kept elements, a prefix sum gives the tiles their offsets, and they write their
-    indices and values to ``out``. Yielding the workspace zeroes it.
+    indices and values to ``out``. Only the first histogram reads all of ``x``.
     """
-    tile_count = _ceil_div(size, _SELECTED)
-    index_bytes = place_size(size)
-    dtype_code = KINDS[dtype]
-    dtype = _real(dtype)
-    # The workspace holds the state of the select, the histogram, and two uint64 for each tile.
-    state = workspace.part(0, _STATE)
+    real = _real(dtype)
+    tile_count = _ceil_div(size, _RUN * THREADS)
+    # The workspace holds the state of the select, the histogram, the peak of each group, and two
+    # uint64 for each tile.
+    search = workspace.part(0, _STATE)
     counts = workspace.part(_STATE, _COUNTS)
-    tiles = workspace.part(_STATE + _COUNTS, 16 * tile_count)
-    yield workspace
-    for shift in _DIGITS[dtype]:
-        yield _launch(f"cuda_histogram_{dtype}", _grid(size), x, size, shift, state, counts)
-        yield _launch(f"cuda_pick_{dtype}", (1, THREADS), k, shift, state, counts)
-    yield _launch(f"cuda_count_{dtype}", (tile_count, THREADS), x, size, state, tiles)
-    yield _launch(f"cuda_offsets_{dtype}", (1, THREADS), tile_count, state, tiles)
-    yield _launch(
-        f"cuda_places_{dtype}",
-        (tile_count, _WARP),
-        x,
-        size,
-        state,
-        tiles,
-        out,
-        k,
-        index_bytes,
-        dtype_code,
-    )
+    peaks = workspace.part(_STATE + _COUNTS, _peak_bytes(size))
+    tiles = workspace.part(_STATE + _COUNTS + peaks.nbytes, 16 * tile_count)
+    candidates = x, size, peaks, search
+    by_tiles, alone = (tile_count, THREADS), (1, THREADS)
+    first, *others = _DIGITS[real]
+    yield workspace.part(0, _STATE + _COUNTS)
+    # Few blocks, since each adds a whole histogram to `counts`.
+    yield _launch(f"cuda_survey_{real}", _grid(_ceil_div(size, 4)), x, size, peaks, first, counts)
+    yield _launch("cuda_pick", alone, k, first, search, counts)
+    for shift in others:
+        grid = min(tile_count, MOST_BLOCKS), THREADS
+        yield _launch(f"cuda_histogram_{real}", grid, *candidates, shift, counts)
+        yield _launch("cuda_pick", alone, k, shift, search, counts)
+    yield _launch(f"cuda_count_{real}", by_tiles, *candidates, tiles)
+    yield _launch("cuda_offsets", alone, tile_count, tiles)
+    wire = out, k, place_size(size), KINDS[dtype]
+    yield _launch(f"cuda_places_{real}", by_tiles, *candidates, tiles, *wire)
 
 
 def _encode_levels(

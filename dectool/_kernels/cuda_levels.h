@@ -6,9 +6,6 @@
 #ifndef DECTOOL_CUDA_LEVELS_H
 #define DECTOOL_CUDA_LEVELS_H
 
-/* Numbers whose codes fill whole bytes, and that one thread packs. */
-#define DECTOOL_GROUP 8
-
 /* Combine two sums of squares, or two maxima of magnitudes; NaN wins. */
 DECTOOL_INLINE double dectool_norm_join(double a, double b, uint64_t squares)
 {

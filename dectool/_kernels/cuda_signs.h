@@ -1,51 +1,56 @@
 /* Scaled signs of floats for CUDA, summed in the order of signs_of.h; compiled by NVRTC only.
 
-   A thread is a lane, so blocks have 64 threads: `pack_signs` one block for each tile, then
-   `scale_signs` one block. See dectool.compression.ScaledSign for the format. */
+   `pack_signs` takes a block of DECTOOL_SIGNERS threads for each tile, and then `scale_signs` one
+   block with a thread for each lane. See dectool.compression.ScaledSign for the format. */
 
 #ifndef DECTOOL_CUDA_SIGNS_H
 #define DECTOOL_CUDA_SIGNS_H
 
 #define DECTOOL_LANES 64
+#define DECTOOL_SIGNERS 256
 
-/* Numbers that a lane asks for at once: there are too few lanes to keep memory busy otherwise. */
-#define DECTOOL_AHEAD 16
+/* Tiles whose sums a lane loads before it adds the first. */
+#define DECTOOL_TILES_AHEAD 64
 
 DECTOOL_INLINE double dectool_cuda_size(float x)
 {
     return dectool_of_bits_float32(dectool_bits_float32(x) & 0x7fffffffu);
 }
 
-/* Write the signs of each tile, and the sums of its lanes. */
+/* Write the signs of each tile, and the sums of its lanes. The lanes are too few to keep memory busy,
+   so all threads load a group each, and pass it to the lanes in shared memory. */
 extern "C" __global__ void dectool_cuda_pack_signs(
     const float *x, uint8_t *out, double *lanes, uint64_t count, uint64_t tile,
     const uint64_t *batch)
 {
     DECTOOL_BATCHED(x, out, lanes, count, tile);
-    uint64_t first = blockIdx.x * tile, whole = count / DECTOOL_LANES * DECTOOL_LANES;
+    const uint32_t step = DECTOOL_GROUP * DECTOOL_SIGNERS, own = DECTOOL_GROUP * threadIdx.x;
+    __shared__ dectool_group<float> groups[DECTOOL_SIGNERS];
+    uint32_t size = min(tile, count - blockIdx.x * tile);
+    x += blockIdx.x * tile;
+    out += sizeof(float) + blockIdx.x * tile / 8;
+    dectool_group<float> group = dectool_load_group(x, own, size);
     double sum = 0.0;
-    for (uint64_t at = first; at < first + tile && at < count; at += DECTOOL_AHEAD * DECTOOL_LANES) {
-        float numbers[DECTOOL_AHEAD];
-#pragma unroll
-        for (int j = 0; j < DECTOOL_AHEAD; j++) {
-            uint64_t i = at + j * DECTOOL_LANES + threadIdx.x;
-            numbers[j] = i < count ? x[i] : 0;
-        }
-#pragma unroll
-        for (int j = 0; j < DECTOOL_AHEAD; j++) {
-            uint64_t i = at + j * DECTOOL_LANES + threadIdx.x;
-            uint32_t word = __ballot_sync(0xffffffffu, numbers[j] < 0);
-            if (i % 8 == 0 && i < count)
-                out[sizeof(float) + i / 8] = (uint8_t)(word >> i % 32);
-            if (i < whole)
-                sum += dectool_cuda_size(numbers[j]);
-        }
+    for (uint32_t at = 0; at < size; at += step) {
+        uint32_t signs = 0;
+        DECTOOL_IN_GROUP(j) signs |= (group.at[j] < 0) << j;
+        if (at + own < size)
+            out[(at + own) / 8] = (uint8_t)signs;
+        groups[threadIdx.x] = group;
+        __syncthreads();
+        group = dectool_load_group(x, at + step + own, size);
+        uint32_t rows = threadIdx.x < DECTOOL_LANES ? min(step, size - at) / DECTOOL_LANES : 0;
+#pragma unroll 8
+        for (uint32_t row = 0; row < rows; row++)
+            sum += dectool_cuda_size(((const float *)groups)[row * DECTOOL_LANES + threadIdx.x]);
+        __syncthreads();
     }
-    lanes[blockIdx.x * DECTOOL_LANES + threadIdx.x] = sum;
+    if (threadIdx.x < DECTOOL_LANES)
+        lanes[blockIdx.x * DECTOOL_LANES + threadIdx.x] = sum;
 }
 
 /* Write the mean magnitude in front of the signs. */
-extern "C" __global__ void dectool_cuda_scale_signs(
+extern "C" __global__ void __launch_bounds__(DECTOOL_LANES, 1) dectool_cuda_scale_signs(
     const float *x, uint8_t *out, const double *lanes, uint64_t count, uint64_t tiles,
     const uint64_t *batch)
 {
@@ -53,8 +58,13 @@ extern "C" __global__ void dectool_cuda_scale_signs(
     __shared__ double sums[DECTOOL_LANES];
     uint64_t lane = threadIdx.x, last = count / DECTOOL_LANES * DECTOOL_LANES + lane;
     double sum = 0.0;
-#pragma unroll 16
-    for (uint64_t tile = 0; tile < tiles; tile++)
+    uint64_t tile = 0;
+    for (; tile + DECTOOL_TILES_AHEAD <= tiles; tile += DECTOOL_TILES_AHEAD) {
+        double terms[DECTOOL_TILES_AHEAD];
+        DECTOOL_UNROLLED(a, DECTOOL_TILES_AHEAD) terms[a] = lanes[(tile + a) * DECTOOL_LANES + lane];
+        DECTOOL_UNROLLED(a, DECTOOL_TILES_AHEAD) sum += terms[a];
+    }
+    for (; tile < tiles; tile++)
         sum += lanes[tile * DECTOOL_LANES + lane];
     sums[lane] = last < count ? sum + dectool_cuda_size(x[last]) : sum;
     for (uint64_t width = DECTOOL_LANES / 2; width; width /= 2) {

@@ -6,6 +6,7 @@
 #include <setjmp.h>
 #include <ucontext.h>
 
+#include <algorithm>
 #include <cmath>
 #include <cstdlib>
 #include <cstring>
@@ -17,7 +18,6 @@ struct dim {
 static dim threadIdx, blockIdx, blockDim, gridDim;
 
 static jmp_buf block_context, thread_contexts[1024];
-static unsigned votes[1024];
 
 static void switch_context(jmp_buf from, jmp_buf to)
 {
@@ -30,15 +30,17 @@ static void __syncthreads(void)
     switch_context(thread_contexts[threadIdx.x], block_context);
 }
 
-static unsigned __ballot_sync(unsigned, bool vote)
+/* All threads of the block must take part. Two sets of slots alternate, since a thread may reach the
+   next shuffle before its partner has read this one. */
+template <typename Type>
+static Type __shfl_xor_sync(unsigned, Type value, int distance)
 {
-    unsigned word = 0, first = threadIdx.x / 32 * 32;
-    votes[threadIdx.x] = vote;
+    static Type slots[2][1024];
+    static bool turns[1024];
+    bool turn = turns[threadIdx.x] ^= 1;
+    slots[turn][threadIdx.x] = value;
     __syncthreads();
-    for (unsigned lane = 0; lane < 32; lane++)
-        word |= votes[first + lane] << lane;
-    __syncthreads();
-    return word;
+    return slots[turn][threadIdx.x ^ distance];
 }
 
 template <typename Type>
@@ -60,10 +62,7 @@ static unsigned long long __umul64hi(unsigned long long a, unsigned long long b)
     return (unsigned __int128)a * b >> 64;
 }
 
-static int __popc(unsigned word)
-{
-    return __builtin_popcount(word);
-}
+using std::max, std::min;
 
 /* What NVRTC has built in. The types of numbers.h go into a namespace of their own, where they do
    not meet those of the system. */
@@ -72,6 +71,10 @@ static int __popc(unsigned word)
 #define __forceinline__ inline
 #define __global__
 #define __shared__ static
+#define __launch_bounds__(...)
+#define __ffs __builtin_ffs
+#define __ffsll __builtin_ffsll
+#define __popcll __builtin_popcountll
 #define memcpy __builtin_memcpy
 #define rint __builtin_rint
 #define rintf __builtin_rintf
@@ -163,8 +166,9 @@ static const struct {
 } kernels[] = {
     OF_KINDS(dectool_cuda_minmax_encode), OF_KINDS(dectool_cuda_minmax_decode),
     OF_KINDS(dectool_cuda_minmax_range),  OF_KINDS(dectool_cuda_sum),
-    OF_KINDS(dectool_cuda_histogram),     OF_KINDS(dectool_cuda_pick),
-    OF_KINDS(dectool_cuda_count),         OF_KINDS(dectool_cuda_offsets),
+    OF_KINDS(dectool_cuda_survey),        OF_KINDS(dectool_cuda_histogram),
+    ONE(dectool_cuda_pick),               OF_KINDS(dectool_cuda_count),
+    ONE(dectool_cuda_offsets),
     OF_KINDS(dectool_cuda_places),        OF_KINDS(dectool_cuda_spread),
     ONE(dectool_cuda_pack_signs),         ONE(dectool_cuda_scale_signs),
     ONE(dectool_cuda_unpack_signs),       OF_KINDS(dectool_cuda_row_sum),

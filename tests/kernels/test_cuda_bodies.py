@@ -13,9 +13,18 @@ import pytest
 
 from dectool import _kernels as kernels
 from dectool._kernels._casts import narrow, widen
-from dectool.backends.devices._device import Convert, Decode, Encode, WeightedSum
+from dectool.backends.devices._device import (
+    Convert,
+    Decode,
+    Encode,
+    KernelCall,
+    KernelSequence,
+    MemoryRegion,
+    WeightedSum,
+)
 from dectool.backends.devices._generators import reserve_floats
 from dectool.backends.devices._launches import room_to_encode
+from dectool.backends.devices._packed_launches import pack_sequence
 from dectool.communicator.arrays._arrays import Leaf
 from dectool.compression import QSGD, Cast, MinMax8, ScaledSign, TopK
 
@@ -96,7 +105,8 @@ def test_products_quotients_and_plain_sums(cuda, dtype):
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize(
-    ("size", "block"), [(1, 1), (1000, 256), (777, 777), (100, 7), (40_001, None), (70_000, 33_001)]
+    ("size", "block"),
+    [(1, 1), (1000, 256), (777, 777), (100, 7), (5000, 2048), (40_001, None), (70_000, 33_001)],
 )
 def test_minmax_codes(cuda, dtype, size, block):
     x = numbers(size, dtype)
@@ -105,6 +115,14 @@ def test_minmax_codes(cuda, dtype, size, block):
     codes, values = check_codes(cuda, MinMax8(block), x)
     total = x + x.dtype.type(0.3) * values
     check(cuda, Decode(MinMax8(block), size, dtype, 0.3), [codes], total, dtype, before=x)
+
+
+@pytest.mark.slow
+def test_kept_launches_tell_the_weights_zero_and_minus_zero_apart(cuda):
+    codes, values = check_codes(cuda, MinMax8(), np.array([1, 2], np.float32))
+    x = np.full(2, -0.0, np.float32)
+    for weight in (0.0, -0.0):
+        check(cuda, Decode(MinMax8(), 2, "float32", weight), [codes], x + weight * values, before=x)
 
 
 @pytest.mark.slow
@@ -118,6 +136,13 @@ def test_extreme_numbers(cuda, compressor, x):
 @pytest.mark.parametrize("size", [1, 32, 33, 1000, 65_536 + 70])
 def test_scaled_signs(cuda, size):
     check_codes(cuda, ScaledSign(), numbers(size, "float32"))
+
+
+@pytest.mark.slow
+def test_the_scale_of_signs_sums_more_tiles_than_it_loads_at_once(cuda, monkeypatch):
+    monkeypatch.setattr("dectool.backends.devices._launches.TILE", 64)
+    x = np.random.default_rng(0).integers(-99, 99, 64 * 70 + 5)  # whose sum is exact in any order
+    check_codes(cuda, ScaledSign(), x.astype(np.float32))
 
 
 @pytest.mark.parametrize("half", ["float16", "bfloat16"])
@@ -138,9 +163,45 @@ def test_largest_magnitudes(cuda, dtype, size, k):
 
 @pytest.mark.slow
 def test_ties_across_more_tiles_than_threads(cuda, monkeypatch):
-    monkeypatch.setattr("dectool.backends.devices._launches.THREADS", 4)
+    monkeypatch.setattr("dectool.backends.devices._launches.THREADS", 32)
     x = np.random.default_rng(0).integers(-3, 4, 66_000).astype(np.float32)
     check_codes(cuda, TopK(0.4), x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_largest_magnitudes_that_differ_only_in_their_last_digit(cuda, dtype):
+    steps = np.random.default_rng(0).integers(-40, 40, 3001)
+    check_codes(cuda, TopK(700), (1 + steps * np.finfo(dtype).eps).astype(dtype))
+
+
+@pytest.mark.slow
+def test_kept_zeros_are_never_those_that_fill_the_last_group(cuda):
+    x = np.zeros(67, np.float32)
+    x[[3, 66]] = 1e-42, -2.0
+    for k in (3, 66, 67):
+        check_codes(cuda, TopK(k), x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compressor", [MinMax8(), MinMax8(2048), ScaledSign(), TopK(0.1)], ids=str)
+def test_a_batch_of_vectors_of_different_sizes(cuda, compressor):
+    """One launch serves all vectors, with the grid of the longest; most are not aligned."""
+    vectors = [numbers(size, "float32", size) for size in (3, 17_001, 700, 4096)]
+    leaves = [Leaf("numpy", "float32", x.shape) for x in vectors]
+    codes = [
+        compressor.compress_buffer(x[None], leaf, (), None).data[0]
+        for x, leaf in zip(vectors, leaves, strict=True)
+    ]
+    calls, starts = [], np.zeros(3, int)
+    for x, payload in zip(vectors, codes, strict=True):
+        sizes = payload.nbytes, x.nbytes, room_to_encode(compressor, x.size, "float32")
+        regions = tuple(map(MemoryRegion, starts.tolist(), sizes, range(3), strict=True))
+        calls.append(KernelCall(Encode(compressor, x.size, "float32"), regions))
+        starts += sizes
+    batch = KernelSequence([calls])
+    room, table = np.full(starts[2] // 8, -1), pack_sequence(batch).table.view(np.int64)
+    check(cuda, batch, [np.concatenate(vectors), room, table], np.concatenate(codes))
 
 
 @pytest.mark.slow
