@@ -7,8 +7,8 @@ This module imports PyTorch: import it lazily from modules that work without.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 import torch
@@ -159,6 +159,23 @@ def adopt_nodes(roots: Any, gradients: Any) -> None:
 def version(tensor: torch.Tensor) -> int:
     """Return the counter of in-place operations on a tensor."""
     return tensor._version
+
+
+def copy_tensors(targets: Iterable[torch.Tensor], sources: Iterable[torch.Tensor]) -> None:
+    """Copy tensors in pairs; a GPU takes one launch for all pairs that have equal strides."""
+    pairs: dict[bool, list[tuple[torch.Tensor, torch.Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        pairs.setdefault(target.stride() == source.stride(), []).append((target, source))
+    for group in pairs.values():
+        torch._foreach_copy_(*zip(*group, strict=True))
+
+
+def abandon_capture(graph: Any, device: torch.device, pool: Any) -> None:
+    """Free a CUDA graph whose capture has failed, and stop allocating from its pool."""
+    graph.reset()
+    with suppress(RuntimeError):  # newer versions have done that
+        torch._C._cuda_endAllocateToPool(device.index, pool)
+        torch._C._cuda_releasePool(device.index, pool)
 
 
 def clone_on_write(tensor: torch.Tensor) -> torch.Tensor:

@@ -11,7 +11,7 @@ from dectool import algorithms, problems
 from dectool.errors import ArgumentError
 from dectool.problems.torch import _copies, _record
 from dectool.problems.torch._record import trace
-from tests.problems import models
+from tests.problems import graphs, models
 from tests.problems.models import INPUTS, LABELS
 
 
@@ -105,6 +105,17 @@ def test_a_trace_of_large_layers_has_the_bits_of_eager_calls(monkeypatch):
     np.testing.assert_array_equal(problem.grad(X, problem.ranks), eager)
 
 
+@pytest.mark.filterwarnings("ignore:Annealing changes")
+@pytest.mark.parametrize("layer", [graphs.HasTemperature, graphs.CountsCalls, graphs.Iterates])
+def test_a_trace_does_not_freeze_a_value_that_changes(layer, monkeypatch):
+    monkeypatch.setitem(graphs.SETTINGS, "temperature", 1.0)
+    options = {"algorithm": graphs.Annealing(), "steps": 14, "device": None}
+    expected = graphs.solve(graphs.create_problem(extra=layer), **options)
+    monkeypatch.setattr(_copies, "_CALLS", 2)
+    found = graphs.solve(graphs.create_problem(extra=layer), **options)
+    np.testing.assert_array_equal(found.x, expected.x)
+
+
 def test_a_trace_with_other_bits_is_not_used(monkeypatch):
     def trace_wrongly(function, given):
         return trace(lambda *own: [part * (1.0 + 1e-15) for part in function(*own)], given)
@@ -123,7 +134,7 @@ def test_an_lstm_takes_one_ordinary_pass_for_each_rank():
     model = nn.Sequential(models.Recurrent(nn.LSTM), nn.Flatten())
     inputs, labels = torch.randn(7, 3, models.WIDTH), torch.arange(7)
     problem = problems.Network(model, (inputs, labels), partition=[range(4), range(4, 7)])
-    assert not problem._copies._is_vectorized
+    assert not problem._copies.is_vectorized
     found = problem.grad(np.tile(problem._copies.start, (2, 1)), problem.ranks)
     for slope, own in zip(found, (slice(4), slice(4, 7)), strict=True):
         loss = nn.functional.cross_entropy(model(inputs[own]), labels[own])

@@ -19,6 +19,8 @@ IGNORED = -100
 """The label that PyTorch's losses ignore."""
 LABEL_KEYS = ("labels", "label", "targets", "target", "y")
 
+_MOST_PINNED = 1 << 28
+"""Size of a tensor above which its upload blocks, since PyTorch keeps pinned memory [byte]."""
 _ATOMS = frozenset({int, float, bool, str, bytes, type(None)})
 
 
@@ -27,7 +29,8 @@ def copy_batch(batch: Any, device: torch.device | None = None) -> Any:
     if type(batch) in _ATOMS:
         return batch
     if isinstance(batch, torch.Tensor):
-        return batch.detach().to(device or batch.device, copy=True)
+        is_there = device in (None, batch.device)
+        return batch.detach().clone() if is_there else upload(batch.detach(), device)
     if isinstance(batch, dict | UserDict):
         mapping = copy.copy(batch)
         for key, item in batch.items():
@@ -46,6 +49,16 @@ def copy_batch(batch: Any, device: torch.device | None = None) -> Any:
         vars(made).update(copy_batch(vars(batch), device))
         return made
     return copy.deepcopy(batch)
+
+
+def upload(tensor: torch.Tensor, device: Any) -> torch.Tensor:
+    """Return a tensor on a device, without waiting for the work that a GPU has queued."""
+    is_upload = tensor.is_cpu and device.type == "cuda" and tensor.layout is torch.strided
+    if not is_upload or tensor.is_nested or tensor.nbytes > _MOST_PINNED:
+        return tensor.to(device)
+    with torch.cuda.device(device):  # pinning creates a context on the current GPU
+        pinned = torch.empty_like(tensor, pin_memory=True)
+    return pinned.copy_(tensor).to(device, non_blocking=True)
 
 
 def is_pair(batch: Any) -> bool:
@@ -70,6 +83,12 @@ def list_labels(batch: Any) -> list[torch.Tensor]:
 
 def _is_integers(item: Any) -> bool:
     return isinstance(item, torch.Tensor) and item.dim() > 0 and not item.is_floating_point()
+
+
+def count_samples(batch: Any) -> int:
+    """Return the likely number of samples in a batch: the least length of its tensors."""
+    tensors = (leaf for leaf in _list_leaves(batch) if isinstance(leaf, torch.Tensor))
+    return max(1, min((tensor.size(0) for tensor in tensors if tensor.dim()), default=1))
 
 
 def count_bytes(samples: Any) -> int:

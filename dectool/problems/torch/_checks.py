@@ -14,9 +14,10 @@ from dectool._utils._warnings import advise, warn
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray
 from dectool.problems.torch._accuracy import find_threshold
-from dectool.problems.torch._batches import are_equal, is_pair
+from dectool.problems.torch._batches import are_equal, count_bytes, count_samples, is_pair
 from dectool.problems.torch._copies import Copies
 from dectool.problems.torch._forward import USE_COMPUTE_LOSS, find_logits
+from dectool.problems.torch._gpu_memory import Footprint, list_output_sizes
 from dectool.problems.torch._model import borrow_model, check_classes, list_trained
 from dectool.problems.torch._padding import find_padding
 from dectool.problems.torch._reader import Samples
@@ -174,10 +175,17 @@ def _differentiate(copies: Copies, x: FloatArray, batch: Any) -> FloatArray:
 
 
 def _check_stateless(copies: Copies, x: FloatArray, batch: Any) -> FloatArray:
-    """Return the gradient of an ordinary pass, unless a second pass differs."""
+    """Return the gradient of an ordinary pass, unless a second pass differs.
+
+    It also notes the sizes of the activations.
+    """
+    count = count_samples(batch)
     initial = copies.replica.list_other_buffers()
-    with copies.open_replica(copies.start, repeat_batch(copies, batch)) as model:
+    evaluation = copies.open_replica(copies.start, repeat_batch(copies, batch))
+    with evaluation as model, list_output_sizes(model, count) as sizes:
         copies.forward.evaluate(batch, model)  # a first pass may fill a cache
+    sizes.append(count_bytes(batch) // count)
+    copies.findings.activations = Footprint(sum(sizes), max(sizes))
     before = copies.replica.list_other_buffers()
     before |= {
         name: old for name, old in initial.items() if old.shape == before.get(name, old).shape

@@ -2,8 +2,9 @@
 
 Gradients come from ``vmap(grad(functional_call))``, which has milliseconds of Python overhead per
 call. Once the calls with given argument shapes have lost as much time to it as a trace costs, the
-tensor operations are traced, and later calls replay them, bitwise identically. A model that
-``vmap`` cannot evaluate, or evaluates slowly, gets an ordinary pass for each copy.
+tensor operations are traced, and later calls replay them, bitwise identically, until a value that
+the model reads changes. On a GPU, a CUDA graph does that. A model that ``vmap`` cannot evaluate, or
+evaluates slowly, gets an ordinary pass for each copy.
 
 The last bits of a small matrix product depend on the memory alignment (modulo 16 bytes) of the
 result and the left factor. The alignment is the same for one copy as for many if the numbers of
@@ -16,7 +17,7 @@ import copy
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cached_property, partial
 from typing import Any, cast, final
 
@@ -26,15 +27,18 @@ from numpy.typing import NDArray
 from torch.func import functional_call, grad, vmap
 
 from dectool._device_arrays._placement import is_device_array
-from dectool._utils._torch_compat import quiet_vmap
+from dectool._utils._torch_compat import copy_tensors, quiet_vmap
 from dectool.problems._arrays import FloatArray, IndexArray
-from dectool.problems.torch._accuracy import count_correct, count_labeled, mask_ignored
+from dectool.problems.torch._batches import upload
 from dectool.problems.torch._forward import Findings, Forward, Loss
+from dectool.problems.torch._gpu_memory import Footprint, run_with_size
+from dectool.problems.torch._graphs import GraphedPasses, Job, Passes
 from dectool.problems.torch._judging import judged_model
 from dectool.problems.torch._model import copy_trained
-from dectool.problems.torch._reader import Samples
+from dectool.problems.torch._pass_inputs import PassInputs
 from dectool.problems.torch._record import trace_verified
 from dectool.problems.torch._replica import Replica, Typical, keep_statistics, uses_batch_statistics
+from dectool.problems.torch._resident import Columns, gather_samples
 from dectool.problems.torch._seeding import Seeder
 
 _REUSED = (32 << 20) - (8 << 10)
@@ -43,17 +47,21 @@ block takes as long as computing the gradients that fill it."""
 _SMALL = 1 << 26
 """Work (parameters times samples) below which one thread is used. More threads would spend longer
 synchronizing than computing, and for a single copy they would change the last bits."""
-_SAMPLES = 4096
-"""Maximum number of samples in one forward pass of a single model."""
-_PLAIN_SAMPLES = 128
-"""The same for a model that needs ordinary passes, and on a device in a run without minibatches."""
-_LARGE_OUTPUT = 1 << 27
-"""Size of a layer's output from which a forward pass is split, into a quarter of that [byte]."""
+PLAIN_SAMPLES = 128
+"""Maximum number of samples in one evaluation pass on the CPU, of a model without ``vmap``."""
 _CALLS = 200
 """Calls with the same shapes that pay for a trace. Its cost and what a replay saves both grow with
 the number of operations, so their ratio depends little on the model."""
 
-_OF_A_PROCESS = ("replica", "forward", "_width", "_is_vectorized", "_calls", "_widest")
+_OF_A_PROCESS = (
+    "replica",
+    "forward",
+    "_width",
+    "is_vectorized",
+    "_calls",
+    "widest_outputs",
+    "_traced_inputs",
+)
 
 
 @final
@@ -62,7 +70,7 @@ class Copies:
 
     Args:
         model: The model; its parameters are floating-point numbers of one dtype, on the CPU.
-        loss: Function of outputs and targets; ``vmap`` and :meth:`evaluate` need one.
+        loss: Function of outputs and targets; ``vmap`` and evaluations need one.
         compute_loss: Function of the model and a batch.
 
     Attributes:
@@ -118,14 +126,19 @@ class Copies:
         return Counter()
 
     @cached_property
-    def _is_vectorized(self) -> bool:
+    def _traced_inputs(self) -> PassInputs:
+        """The values that the traces have frozen."""
+        return PassInputs(self._model, self.losses)
+
+    @cached_property
+    def is_vectorized(self) -> bool:
         """Whether to use ``vmap``; it is given up where it fails, on the device of this object."""
         # An ordinary pass has a fused kernel for a float32 LSTM, which vmap unrolls step by step.
         has_lstm = any(isinstance(layer, torch.nn.LSTM) for layer in self._model.modules())
         return not (has_lstm and self.dtype == np.float32)
 
     @cached_property
-    def _widest(self) -> dict[torch.Size, int]:
+    def widest_outputs(self) -> dict[torch.Size, int]:
         """The size of a sample's largest activation [byte], by the sample's shape."""
         return {}
 
@@ -173,7 +186,7 @@ class Copies:
             self._model(inputs.clone())
 
     def _try_vectorized(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
-        self._is_vectorized = True
+        self.is_vectorized = True
         self.vectorize(self.start, inputs, targets)
         with torch.no_grad():
             self.compute_each_loss(self._model(inputs.clone()), targets)
@@ -185,7 +198,7 @@ class Copies:
         """
         point = [*self.split_point(x[None].copy())]
         given = [*point, *(part[None].clone() for part in samples)]
-        if self._is_vectorized:
+        if self.is_vectorized:
             parts = self._compute_gradients(len(point), *given)
         else:
             parts = tuple(map(torch.empty_like, point))
@@ -210,8 +223,7 @@ class Copies:
     def gradients(
         self,
         X: FloatArray,
-        inputs: torch.Tensor,
-        targets: torch.Tensor,
+        columns: Columns,
         chosen: IndexArray,
         weights: FloatArray | None = None,
         V: Any = None,
@@ -220,8 +232,7 @@ class Copies:
 
         Args:
             X: Parameters of k copies, (k, dim).
-            inputs: Inputs of all samples.
-            targets: Their targets.
+            columns: The inputs and the targets of all samples.
             chosen: Samples of each copy, (k, b).
             weights: Weight of each sample's loss, (k, b); default: 1 / b.
             V: Vectors (k, dim), to return the Hessians times them instead.
@@ -231,28 +242,70 @@ class Copies:
         """
         k, dim = X.shape
         result = np.empty((k, dim), self.dtype, like=X)
-        together = -(-k // -(-result.nbytes // _REUSED))
-        for first in range(0, k, together):
-            rows = slice(first, first + together)
-            samples = gather_samples((inputs, targets), chosen[rows], X)
-            if weights is not None:
-                samples.append(_to_tensor(weights[rows].astype(self.dtype), X))
-            into = self._unflatten(_to_tensor(result[rows], X)).values()
-            points = [part for Y in (X, V) if Y is not None for part in self.split_point(Y[rows])]
-            with _limit_threads(chosen[rows].size * dim):
-                self._write(tuple(into), len(points), *points, *samples)
+
+        def write_chunks(most: int) -> None:
+            together = -(-k // -(-k // most))
+            for first in range(0, k, together):
+                rows = slice(first, first + together)
+                samples = gather_samples(columns, chosen[rows])
+                if weights is not None:
+                    samples.append(to_tensor(weights[rows].astype(self.dtype), X))
+                direction = None if V is None else V[rows]
+                with limit_threads(chosen[rows].size * dim):
+                    self._write_chunk(X[rows], direction, samples, to_tensor(result[rows], X))
+
+        reused = -(-k // -(-result.nbytes // _REUSED))
+        if is_device_array(X):
+            name, rank = self._describe_chunk(chosen.shape[1], is_product=V is not None)
+            run_with_size(X.owner, name, write_chunks, k, rank, reused)
+        else:
+            write_chunks(reused)
         return result
+
+    def _write_chunk(self, X: Any, V: Any, samples: list[torch.Tensor], into: torch.Tensor) -> None:
+        """Write the gradients (k, dim) of one call of ``vmap``, or the Hessians times V."""
+        samples = [upload(part, into.device) for part in samples]
+        if V is None and is_device_array(X) and self.is_vectorized:
+            passes = X.owner.cached(self, "vmap passes", partial(self._create_passes, X.owner))
+            passes.run([Job(self._tensor(X), samples, 0, into)], 1)
+        else:
+            points = [part for Y in (X, V) if Y is not None for part in self.split_point(Y)]
+            self._write(tuple(self.unflatten(into).values()), len(points), *points, *samples)
+
+    def _describe_chunk(self, samples: int, *, is_product: bool) -> tuple[str, Footprint]:
+        """Return the name of the size of a ``vmap`` call, and the memory of one rank in it."""
+        samples = 1 << (samples - 1).bit_length()
+        total, widest = self.findings.activations
+        passes = 4 if is_product else 2  # a backward pass takes about as much as a forward one
+        name = f"ranks per {'product' if is_product else 'gradient'} of {samples} samples"
+        return name, Footprint(passes * (self.start.nbytes + samples * total), samples * widest)
 
     def write_gradient(
         self, x: FloatArray, batch: Any, count: int, seed: int, into: FloatArray, v: Any = None
     ) -> None:
         """Write the gradient at x (dim,) on ``count`` samples, or the Hessian times v."""
-        places = self._unflatten(_to_tensor(into, x)).values()
+        places = self.unflatten(to_tensor(into, x)).values()
         loss = partial(self.forward.train, batch)
-        with _limit_threads(count * self._width):
+        with limit_threads(count * self._width), self.replica.seed(seed):
             self.replica.write_gradient(
-                self.split_point(x), seed, loss, places, () if v is None else self.split_point(v)
+                self.split_point(x), loss, places, () if v is None else self.split_point(v)
             )
+
+    def _create_passes(self, device: Any) -> GraphedPasses:
+        """Return the ``vmap`` passes of a run on a device."""
+
+        def write(X: torch.Tensor, samples: Any, into: torch.Tensor) -> None:
+            points = self.unflatten(X).values()
+            self._write(tuple(self.unflatten(into).values()), len(points), *points, *samples)
+
+        def write_or_raise(X: torch.Tensor, samples: Any, into: torch.Tensor) -> None:
+            points = self.unflatten(X).values()
+            parts = self._compute_gradients(len(points), *points, *samples)
+            copy_tensors(self.unflatten(into).values(), parts)
+
+        seeder = Seeder((self._model, self.losses))
+        passes = Passes(write, lambda: write_or_raise, self._model, self.losses, seeder)
+        return GraphedPasses("vmap", passes, device)
 
     def compute_loss(self, x: FloatArray, batch: Any, count: int, seed: int) -> float:
         """Return the loss of the pass that :meth:`write_gradient` differentiates."""
@@ -261,7 +314,7 @@ class Copies:
         with (
             training as model,
             torch.set_grad_enabled(may_differentiate),
-            _limit_threads(count * self._width),
+            limit_threads(count * self._width),
         ):
             return float(self.forward.train(batch, model).detach())
 
@@ -269,77 +322,13 @@ class Copies:
     def open_replica(self, x: FloatArray, typical: Typical) -> Iterator[torch.nn.Module]:
         """Yield the working copy with the parameters x (dim,), in the mode of evaluations."""
         if self.is_plain:
-            opened = self._open_evaluation(x, typical)
+            opened = self.open_evaluation(x, typical)
         else:
             opened = self.replica.train(self.split_point(x), 0)
-        with _limit_threads(_PLAIN_SAMPLES * self._width), torch.no_grad(), opened as model:
+        with limit_threads(PLAIN_SAMPLES * self._width), torch.no_grad(), opened as model:
             yield model
 
-    def evaluate(
-        self,
-        x: Any,
-        chunks: Iterable[Samples],
-        count: int,
-        typical: Typical,
-        weights: FloatArray | None = None,
-    ) -> tuple[float, float]:
-        """Return the loss of one model, and its accuracy (NaN if it is not a classifier).
-
-        Args:
-            x: Parameters, (dim,).
-            chunks: The samples, in one or more parts.
-            count: Their number m.
-            typical: Returns the passes for running statistics.
-            weights: Weight of each sample's loss, (m,); default: 1 / m.
-        """
-        factors = _to_tensor(np.full(count, 1.0 / count) if weights is None else weights, x)
-        most = _PLAIN_SAMPLES if self.is_plain else _SAMPLES
-        if is_device_array(x):  # without gradients, twice the samples of a step fit where it does
-            most = min(_SAMPLES, 2 * (x.owner.batch_size or _PLAIN_SAMPLES))
-        total: Any = 0.0
-        right: Any = 0.0
-        labeled: Any = 0
-        first = 0
-        threads = _limit_threads(min(count, most) * x.size)
-        with torch.no_grad(), threads, self._open_evaluation(x, typical) as forward:
-            for chunk in chunks:
-                if most > _PLAIN_SAMPLES and not is_device_array(x):
-                    most = self._limit_samples(chunk[0], most)
-                for some, aims in zip(*(torch.split(a, most) for a in chunk), strict=True):
-                    aims = aims.to(factors.device)
-                    outputs = forward(some.to(factors.device, copy=True))
-                    shares = factors[first : first + len(some)]
-                    total = total + self.compute_each_loss(outputs, aims).double() @ shares
-                    labels = mask_ignored(aims, self.findings.padding)
-                    right = right + count_correct(
-                        outputs, labels, self.compute_each_loss, self.findings.threshold
-                    )
-                    labeled = labeled + count_labeled(labels)
-                    first += len(some)
-        return float(total), float(right) / max(1, int(labeled))
-
-    def _limit_samples(self, inputs: torch.Tensor, most: int) -> int:
-        """Return the samples of a pass: fewer than ``most`` if that would take hundreds of MB."""
-        if len(inputs) <= _PLAIN_SAMPLES:
-            return most
-        if (shape := inputs.shape[1:]) not in self._widest:
-            sizes = [inputs[:2].nbytes]
-
-            def note(layer: object, arguments: object, output: Any) -> None:
-                if isinstance(output, torch.Tensor) and 2 in output.shape[:2]:  # and no weight
-                    sizes.append(output.nbytes)
-
-            with ExitStack() as hooks:
-                for layer in self._model.modules():
-                    if not isinstance(layer, torch.jit.ScriptModule):
-                        hooks.enter_context(layer.register_forward_hook(note))
-                self._model(inputs[:2].clone())
-            self._widest[shape] = max(sizes) // 2
-        widest = self._widest[shape]
-        is_large = min(most, len(inputs)) * widest >= _LARGE_OUTPUT
-        return max(8, _LARGE_OUTPUT // (4 * widest)) if is_large else most
-
-    def _open_evaluation(self, x: FloatArray, typical: Typical) -> AbstractContextManager[Any]:
+    def open_evaluation(self, x: FloatArray, typical: Typical) -> AbstractContextManager[Any]:
         """Return a context that has the function from inputs to the outputs of the model x."""
         if isinstance(typical, torch.nn.Module):
             return nullcontext(typical)
@@ -350,7 +339,7 @@ class Copies:
             return replica.evaluate(self.split_point(x), typical)
         if self.is_plain:
             return self.replica.evaluate(self.split_point(x), typical)
-        parameters = self._unflatten(self._tensor(x))
+        parameters = self.unflatten(self._tensor(x))
         return nullcontext(lambda inputs: functional_call(self._model, parameters, (inputs,)))
 
     def compute_each_loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -358,16 +347,16 @@ class Copies:
         return self._per_sample_losses(outputs.clone(), targets.clone())
 
     def model(self, x: FloatArray, typical: Typical) -> torch.nn.Module:
-        """Return a new model with the parameters x, as :meth:`evaluate` uses it."""
+        """Return a new model with the parameters x, as an evaluation uses it."""
         made = copy.deepcopy(self._model)
-        values = self._unflatten(self._tensor(x))
+        values = self.unflatten(self._tensor(x))
         with torch.no_grad():
             for name, parameter in made.named_parameters():
                 if name in values:
                     parameter.copy_(values[name])
         if not self.is_plain:
             return made
-        with self._open_evaluation(x, typical) as evaluated:
+        with self.open_evaluation(x, typical) as evaluated:
             made.load_state_dict(evaluated.state_dict())
         return made.eval()
 
@@ -383,27 +372,36 @@ class Copies:
             own = [part[j] for part in given[:count]]
             loss = partial(self._apply_loss, *(part[j].clone() for part in given[count:]))
             places = [place[j] for place in into]
-            self.replica.write_gradient(own[: len(into)], 0, loss, places, own[len(into) :])
+            with self.replica.seed(0):
+                self.replica.write_gradient(own[: len(into)], loss, places, own[len(into) :])
 
         if count > len(into) and not self._calls[key]:
             write_plainly(0)  # raises for a once_differentiable function, which vmap gets wrong
+        if any(self._recorded.values()) and self._traced_inputs.has_changed():
+            self._recorded.clear()
+            self._calls.clear()
         self._calls[key] += 1
         repeated = self._recorded.get(key)
         if repeated is not None:
             with torch.no_grad():
                 repeated(*into, *given)
             return
-        if self._is_vectorized:
+        if self.is_vectorized:
+            is_due = self._calls[key] >= _CALLS and key not in self._recorded and into[0].is_cpu
+            inputs = PassInputs(self._model, self.losses) if is_due else None
             try:
                 parts = compute(*copy_samples())
-            except Exception:  # such as a recurrent layer on cuDNN; a mistake raises again below
-                self._is_vectorized = count > len(into)  # gradients may work where products fail
+            except Exception as error:  # such as an RNN on cuDNN; a mistake raises again below
+                if isinstance(error, torch.OutOfMemoryError) and len(into[0]) > 1:
+                    raise
+                self.is_vectorized = count > len(into)  # gradients may work where products fail
             else:
-                for place, part in zip(into, parts, strict=True):
-                    place.copy_(part)
-                is_due = self._calls[key] >= _CALLS and key not in self._recorded
-                if is_due and into[0].isfinite().all():  # a diverged run cannot verify a trace
+                copy_tensors(into, parts)
+                if inputs and (inputs.has_changed() or inputs.name_hidden_state()):
+                    self._recorded[key] = None
+                elif inputs and into[0].isfinite().all():  # a diverged run cannot verify a trace
                     self._recorded[key] = trace_verified(compute, copy_samples, into)
+                    self._traced_inputs = inputs
                 return
         for j in range(len(into[0])):
             write_plainly(j)
@@ -448,7 +446,7 @@ class Copies:
                 raise
         return torch.stack([*map(one, outputs, targets, strict=False)])
 
-    def _unflatten(self, X: torch.Tensor) -> dict[str, torch.Tensor]:
+    def unflatten(self, X: torch.Tensor) -> dict[str, torch.Tensor]:
         """Return the parameters of one or more copies by name, as views."""
         lead = X.shape[:-1]
         return {
@@ -458,22 +456,23 @@ class Copies:
 
     def split_point(self, X: FloatArray) -> Iterable[torch.Tensor]:
         """Return the parameters of all copies, one tensor per model parameter."""
-        return self._unflatten(self._tensor(X)).values()
+        return self.unflatten(self._tensor(X)).values()
 
     def _tensor(self, X: FloatArray) -> torch.Tensor:
         if is_device_array(X):
-            return _to_tensor(X.astype(self.dtype, copy=False), X).contiguous()
+            return to_tensor(X.astype(self.dtype, copy=False), X).contiguous()
         # torch.from_numpy warns about read-only arrays.
         return torch.from_numpy(np.require(X, self.dtype, ["C", "W"]))
 
 
 def _move_loss(loss: Any, device: torch.device) -> Any:
     """Return a loss with its tensors, such as class weights, on a device."""
-    return copy.deepcopy(loss).to(device) if isinstance(loss, torch.nn.Module) else loss
+    has_tensors = isinstance(loss, torch.nn.Module) and [*loss.parameters(), *loss.buffers()]
+    return copy.deepcopy(loss).to(device) if has_tensors else loss
 
 
 @contextmanager
-def _limit_threads(work: int) -> Iterator[None]:
+def limit_threads(work: int) -> Iterator[None]:
     """Use a single thread if the work (parameters times samples) is small."""
     usual = torch.get_num_threads()
     if work >= _SMALL or usual == 1:
@@ -486,12 +485,6 @@ def _limit_threads(work: int) -> Iterator[None]:
         torch.set_num_threads(usual)
 
 
-def gather_samples(parts: Iterable[torch.Tensor], chosen: IndexArray, like: Any) -> list[Any]:
-    """Return the chosen rows of tensors that are on the device of ``like``."""
-    index = _to_tensor(chosen.reshape(-1), like)
-    return [part.index_select(0, index).view(*chosen.shape, *part.shape[1:]) for part in parts]
-
-
-def _to_tensor(array: Any, like: Any) -> torch.Tensor:
+def to_tensor(array: Any, like: Any) -> torch.Tensor:
     """Return an array as a tensor on the device of ``like``, without a copy if it is there."""
     return like.owner.upload(array).read() if is_device_array(like) else torch.from_numpy(array)

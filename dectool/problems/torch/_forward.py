@@ -12,8 +12,10 @@ import torch
 from dectool._user_code._global_generators import changed_since, global_states
 from dectool.errors import ArgumentError
 from dectool.problems.torch._batches import LABEL_KEYS, are_equal, copy_batch, is_pair
+from dectool.problems.torch._gpu_memory import Footprint
 
 Loss = Callable[[Any, Any], Any]
+_UNKNOWN = Footprint(0, 0)
 USE_COMPUTE_LOSS = "pass compute_loss=lambda model, batch: ..."
 
 
@@ -27,11 +29,13 @@ class Findings:
         changes_parameters: Whether a pass changes the model's parameters in place.
         threshold: The value above which a single output stands for class 1, if the targets are two
             classes as a column or as floats.
+        activations: The outputs of all layers for one sample.
     """
 
     padding: set[int] = field(default_factory=set)
     changes_parameters: bool = False
     threshold: float | None = None
+    activations: Footprint = _UNKNOWN
 
 
 class Forward(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any, final
 from weakref import WeakKeyDictionary
@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from dectool._device_arrays._placement import is_device_array
+from dectool._utils._types import T
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems.data._names import align, find_names
@@ -27,9 +28,11 @@ from dectool.problems.torch._checks import (
     translate_errors,
 )
 from dectool.problems.torch._copies import Copies
+from dectool.problems.torch._evaluation import run_evaluation
 from dectool.problems.torch._model import find_original
 from dectool.problems.torch._reader import KEPT_SAMPLES, Reader
 from dectool.problems.torch._replica import FEWEST_TYPICAL, TYPICAL, Pass, choose_statistics
+from dectool.problems.torch._resident import gather_batches, place_samples
 from dectool.problems.torch._shard import Score, Shard, compute_accuracy
 from dectool.problems.torch._source import Collate, Source, split_evenly
 
@@ -197,9 +200,34 @@ class Loop:
     def read_batch(
         self, like: Any, ranks: IndexArray, rank: int, places: IndexArray, seed: int
     ) -> Any:
-        """Return the batch at some positions in a shard; the pass moves it to its device."""
+        """Return the batch at some positions in a shard; a device keeps the shards of ``ranks``."""
+        self._place_shards(like, len(ranks))
         shard = self.open_shard(rank)
-        return shard.source.read(shard.indices[places], seed)
+        return shard.read_batch(like, shard.indices[places], seed)
+
+    def read_batches(
+        self,
+        like: Any,
+        kept: IndexArray,
+        ranks: IndexArray,
+        places: Sequence[IndexArray],
+        seeds: Sequence[int],
+    ) -> Iterator[Any]:
+        """Yield the result of :meth:`read_batch` for the shards ``ranks``, given those that are kept."""
+        shards = [*map(self.open_shard, ranks.tolist())]
+        if not (is_device_array(like) and all(shard.source.columns for shard in shards)):
+            read = partial(self.read_batch, like, kept)
+            return map(read, ranks.tolist(), places, seeds, strict=True)
+        self._place_shards(like, len(kept))
+        pairs = zip(shards, places, strict=True)
+        batches = gather_batches([shard.locate(like, shard.indices[own]) for shard, own in pairs])
+        return map(Shard.pack, shards, batches, strict=True)
+
+    def _place_shards(self, like: Any, count: int) -> None:
+        """Give a device that serves several shards their whole dataset."""
+        columns = self._shards[0].source.columns if self._shards else None
+        if columns and count > 1 and is_device_array(like):
+            place_samples(columns, like)
 
     def is_read_anew(self, rank: int) -> bool:
         """Return whether the samples of a shard come from the dataset for each batch."""
@@ -261,15 +289,33 @@ class Loop:
 
     def _score(self, x: Any, ranks: Any, tested: slice | None) -> tuple[list[float], list[Score]]:
         """Return the values of some ranks, and the scores of test batches or else of the shards."""
+        shards = [*map(self.open_shard, ranks)]
+        test = None if tested is None else self._open_test()
+        self._place_shards(x, len(shards))
+        read = [*shards, *filter(None, [test])]
+        return self._run_passes(x, read, partial(self._score_passes, x, shards, tested))
+
+    def _run_passes(self, x: Any, shards: list[Shard], work: Callable[[int | None], T]) -> T:
+        """Return ``work(size)``, with large passes if a device gathers their batches."""
+        if not (shards and is_device_array(x) and all(shard.source.columns for shard in shards)):
+            return work(None)
+        count = max(len(shard.evaluated) for shard in shards)
+        return run_evaluation(self._copies, x, lambda size: work(max(4, size)), count)
+
+    def _score_passes(
+        self, x: Any, shards: list[Shard], tested: slice | None, size: int | None
+    ) -> tuple[list[float], list[Score]]:
         forward = self._copies.on_device_of(x).forward
         jobs: list[Callable[..., Score]] = []
-        for shard in map(self.open_shard, ranks):
-            parts = shard.split(x)
+        for shard in shards:
+            parts = shard.split(x, size)
             weight = {"weigh": self._find_weight(shard, x)} if len(parts) > 1 else {}
-            jobs.append(partial(shard.evaluate, forward, parts=parts, **weight))
+            jobs.append(partial(shard.evaluate, forward, parts=parts, like=x, **weight))
         count = len(jobs)
         if tested is not None and (test := self._open_test()) is not None:
-            jobs.append(partial(test.evaluate, forward, parts=test.split(x)[tested]))
+            # Real processes share the test batches, and may not agree on a size.
+            parts = test.split(x, size if tested == slice(None) else None)[tested]
+            jobs.append(partial(test.evaluate, forward, parts=parts, like=x))
         if tested is not None and (own := choose_statistics()):
             values = self._run_jobs(x, jobs[:count], None)
             return [score.loss for score in values], self._run_jobs(x, jobs[count:] or jobs, own)
@@ -321,5 +367,11 @@ class Loop:
             shards = [self._open_local_shard(owner, *reason) for owner in range(self._size)]
             shards = [shard for shard in shards if len(shard.indices)]
         forward = self._copies.on_device_of(x).forward
-        with self._open_model(x, choose_statistics() or rank) as model:
-            return compute_accuracy([one.evaluate(forward, model, one.split(x)) for one in shards])
+
+        def classify(size: int | None) -> float:
+            with self._open_model(x, choose_statistics() or rank) as model:
+                scores = [one.evaluate(forward, model, one.split(x, size), x) for one in shards]
+            return compute_accuracy(scores)
+
+        self._place_shards(x, len(shards))
+        return self._run_passes(x, shards, classify)

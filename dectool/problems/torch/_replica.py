@@ -13,7 +13,7 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils._torch_compat import NormBase
+from dectool._utils._torch_compat import NormBase, copy_tensors
 from dectool.problems._products import backward_twice
 from dectool.problems.torch._judging import judged_model
 from dectool.problems.torch._model import copy_trained, list_trained
@@ -74,6 +74,7 @@ class Replica:
 
     Attributes:
         model: The copy, which shares the frozen weights.
+        seeder: Seeds all that the copy and the loss draw from.
         norms: Its layers whose running statistics have to be computed.
     """
 
@@ -81,7 +82,7 @@ class Replica:
         self._device = next(model.parameters()).device
         self.model = copy_trained(model, self._device, shares_buffers=shares_buffers)
         self._trained = list_trained(self.model)
-        self._seeder = Seeder((self.model, loss))
+        self.seeder = Seeder((self.model, loss))
         layers: list[Any] = [*self.model.modules()]
         self.norms = [
             layer for layer in layers if uses_batch_statistics(layer) and layer.track_running_stats
@@ -94,40 +95,44 @@ class Replica:
 
     def seed(self, seed: int) -> AbstractContextManager[None]:
         """Return a context in which all that the model and the loss draw from is seeded."""
-        return self._seeder.seed(seed, self._device)
+        return self.seeder.seed(seed, self._device)
 
     @contextmanager
     def train(self, parameters: Iterable[torch.Tensor], seed: int) -> Iterator[torch.nn.Module]:
         """Yield the model with some parameters, and with seeded generators."""
-        with torch.no_grad():
-            for own, value in zip(self._trained, parameters, strict=True):
-                own.copy_(value)
+        self._load(parameters)
         with self.seed(seed):
             yield self.model
+
+    def _load(self, parameters: Iterable[torch.Tensor]) -> None:
+        with torch.no_grad():
+            copy_tensors(self._trained, parameters)
 
     def write_gradient(
         self,
         parameters: Iterable[torch.Tensor],
-        seed: int,
         compute_loss: Callable[[torch.nn.Module], torch.Tensor],
         into: Iterable[torch.Tensor],
         direction: Iterable[torch.Tensor] = (),
     ) -> None:
         """Write the gradient of a function of the model, one tensor for each parameter.
 
-        With a ``direction``, write the Hessian times that.
+        With a ``direction``, write the Hessian times that. The caller seeds the generators.
         """
-        with self.train(parameters, seed) as model, torch.enable_grad():
-            model.zero_grad()
+        model = self.model
+        self._load(parameters)
+        for own in self._trained:
+            own.grad = None
+        with torch.enable_grad():
             if direction:
                 backward_twice(lambda: compute_loss(model), self._trained, direction)
             else:  # unlike autograd.grad, backward also supports reentrant activation checkpointing
                 torch.autograd.backward(compute_loss(model))
-        for place, own in zip(into, self._trained, strict=True):
-            if own.grad is None:
-                place.zero_()
-            else:
-                place.copy_(own.grad.to_dense())
+        gradients = [
+            torch.zeros_like(own) if own.grad is None else own.grad.to_dense()
+            for own in self._trained
+        ]
+        copy_tensors(into, gradients)
 
     @contextmanager
     def evaluate(

@@ -43,6 +43,15 @@ class Seeder:
     def watch(self, function: Callable[[], T]) -> tuple[T, bool]:
         """Return the result of a function, and whether it has drawn random numbers."""
         with self.seed(0):
-            shared, own = global_states(), self._own.read()
-            result = function()
-            return result, bool(changed_since(shared)) or self._own.read() != own
+            return self.observe(function)
+
+    def observe(self, function: Callable[[], T]) -> tuple[T, bool]:
+        """Do :meth:`watch` without seeding; draws from a GPU's default generator do not count."""
+        shared, own = global_states(), self._own.read()
+        result = function()
+        return result, bool(changed_since(shared)) or self._own.read() != own
+
+    @property
+    def creates_generators(self) -> bool:
+        """Whether the code may create generators, whose draws cannot be observed."""
+        return bool(self._own.unseeded)

@@ -16,6 +16,7 @@ from dectool.problems.torch._accuracy import score_outputs
 from dectool.problems.torch._batches import are_equal, find_labels, is_pair
 from dectool.problems.torch._checks import ROUNDING
 from dectool.problems.torch._forward import Forward
+from dectool.problems.torch._resident import Located, gather_samples, locate_samples
 from dectool.problems.torch._source import Source, split_evenly
 
 _Weigh = Callable[[int, Any], Any]
@@ -61,13 +62,28 @@ class Shard:
         """Return up to ``count`` samples, the same at every call."""
         return np.random.default_rng(0).permutation(self.indices)[:count]
 
-    def split(self, like: Any) -> list[IndexArray]:
-        """Return the batches of an evaluation at a point like this."""
+    def read_batch(self, like: Any, indices: IndexArray, seed: int) -> Any:
+        """Return the batch of some of its samples; on the device of ``like`` if they are there."""
+        if self.source.columns is None or not is_device_array(like):
+            return self.source.read(indices, seed)
+        return self.pack(gather_samples(*self.locate(like, indices)))
+
+    def locate(self, like: Any, indices: IndexArray) -> Located:
+        """Return the columns that a point like this reads, and the rows of some samples there."""
+        assert self.source.columns is not None
+        return locate_samples(self.source.columns, like, indices, (self, self.indices))
+
+    def pack(self, columns: list[torch.Tensor]) -> Any:
+        """Return rows of the columns in the container that the source would."""
+        return tuple(columns) if self.source.given_dtypes else columns
+
+    def split(self, like: Any, size: int | None = None) -> list[IndexArray]:
+        """Return the batches of an evaluation at a point like this, by default small ones."""
         most = 128 if self.source.given_dtypes else 32
         if is_device_array(like) and like.owner.batch_size:
             # Without gradients, twice the samples of a step fit where it does.
             most = min(most, max(4, 2 * like.owner.batch_size))
-        return split_evenly(self.evaluated, most)
+        return split_evenly(self.evaluated, size or most)
 
     def _list_trials(self, like: Any) -> Iterator[tuple[IndexArray, list[int]]]:
         """Yield the samples of each trial of :meth:`find_weight`, and where to cut them."""
@@ -120,24 +136,25 @@ class Shard:
         forward: Forward,
         model: torch.nn.Module,
         parts: list[IndexArray],
+        like: Any = None,
         weigh: _Weigh | None = _WEIGHTS[0],
     ) -> Score:
         """Return the score of some batches; without a weight, the loss gets them all at once."""
         if weigh is None:
-            return self._evaluate_whole(forward, model, parts)
+            return self._evaluate_whole(forward, model, parts, like)
         scores = []
         weights = []
         for part in parts:
-            batch = self.source.read(part, int(part[0]))
+            batch = self.read_batch(like, part, int(part[0]))
             scores.append(_score(forward, *forward.evaluate(batch, model), batch))
             weights.append(weigh(len(part), find_labels(batch)))
         loss = _average([score.loss for score in scores], weights)
         return Score(loss, sum(s.correct for s in scores), sum(s.labeled for s in scores))
 
     def _evaluate_whole(
-        self, forward: Forward, model: torch.nn.Module, parts: list[IndexArray]
+        self, forward: Forward, model: torch.nn.Module, parts: list[IndexArray], like: Any
     ) -> Score:
-        batch = self.source.read(self.evaluated, 0)
+        batch = self.read_batch(like, self.evaluated, 0)
         is_stacked = self.source.collate_fn in (None, default_collate) and is_pair(batch)
         if is_stacked and forward.compute_loss is None:
             outputs = _predict_in_parts(forward, model, batch[0], len(parts))

@@ -10,7 +10,7 @@ from typing import Any, final
 import numpy as np
 import torch
 from numpy.typing import DTypeLike, NDArray
-from torch.utils.data import default_collate
+from torch.utils.data import TensorDataset, default_collate
 
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import IndexArray
@@ -18,6 +18,7 @@ from dectool.problems.data._labels import flatten_column
 from dectool.problems.torch._batches import copy_batch, find_labels, is_pair
 from dectool.problems.torch._datasets import by_label, opened, stack_samples
 from dectool.problems.torch._reader import Probe, Reader, open_samples
+from dectool.problems.torch._resident import Columns
 from dectool.problems.torch._seeding import Seeder
 
 Collate = Callable[[list[Any]], Any]
@@ -89,6 +90,15 @@ class Source:
     def reader(self) -> Reader | None:
         """The reader, if the dataset is read for each batch."""
         return self.samples if isinstance(self.samples, Reader) else None
+
+    @property
+    def columns(self) -> Columns | None:
+        """The tensors whose rows make up a batch, if no reader or collator is needed for that."""
+        if isinstance(self.samples, tuple):
+            return self.samples
+        if type(self.samples) is TensorDataset and self.collate_fn is None:
+            return self.samples.tensors
+        return None
 
     def read(self, indices: IndexArray, seed: int) -> Any:
         """Return a batch."""

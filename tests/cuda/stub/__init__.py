@@ -10,6 +10,7 @@ driver.cpp       runs the kernels that dectool launches
 nccl.cpp         collectives, sends and receives, through files
 launches.py      checks that all ranks launch them in one order
 kernels.py       runs CUDA operators with CPU kernels, and reads the counters
+graphs.py        a stand-in for CUDA graphs, which a test can switch on
 dry_run.py       instead, runs PyTorch's own operators up to their launch
 cupy_runtime.py  redirects CuPy's calls of CUDA
 ===============  ==========================================================

@@ -1,0 +1,67 @@
+"""The calls of CUDA that capture a function as a graph."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+
+import torch
+
+from dectool._utils._torch_compat import abandon_capture
+
+
+@cache  # cuBLAS keeps a workspace for each stream that it has seen
+def get_stream(place: torch.device, index: int) -> torch.cuda.Stream:
+    """Return one of the process's streams for graphs."""
+    return torch.cuda.Stream(place)  # type: ignore[no-untyped-call]
+
+
+@cache
+def can_capture(place: torch.device) -> bool:
+    """Return whether a device captures graphs."""
+    if place.type != "cuda":
+        return False
+    with suppress(RuntimeError), torch.cuda.stream(get_stream(place, 0)):
+        capture(lambda: torch.zeros(1, device=place), torch.Generator(place))
+        return True
+    return False
+
+
+def capture(work: Callable[[], object], generator: torch.Generator) -> Callable[[], None]:
+    """Capture the GPU work of a function on the current stream, and return what replays it.
+
+    Replays draw from ``generator`` in place of the GPU's default one, so that concurrent graphs
+    each have their own seed. Unlike ``torch.cuda.graph``, it does not wait for the GPU.
+    """
+    place = generator.device
+    graph = torch.cuda.CUDAGraph()
+    pool = torch.cuda.graph_pool_handle()
+    default = torch.cuda.default_generators[place.index]
+    usual = default.graphsafe_get_state()
+    default.graphsafe_set_state(generator)
+    try:
+        graph.capture_begin(pool, capture_error_mode="thread_local")
+        try:
+            work()
+        finally:
+            graph.capture_end()
+    except BaseException:
+        abandon_capture(graph, place, pool)
+        raise
+    finally:
+        default.graphsafe_set_state(usual)
+    return graph.replay
+
+
+@contextmanager
+def forbid_waits() -> Iterator[None]:
+    """Make an operation raise ``RuntimeError`` instead of waiting for the GPU."""
+    usual = torch.cuda.get_sync_debug_mode()
+    with warnings.catch_warnings(action="ignore"):  # PyTorch calls the mode a prototype
+        torch.cuda.set_sync_debug_mode("error")
+    try:
+        yield
+    finally:
+        torch.cuda.set_sync_debug_mode(usual)

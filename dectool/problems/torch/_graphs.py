@@ -1,0 +1,309 @@
+"""Passes on a GPU as replays of CUDA graphs, where those are certain to repeat the user's code.
+
+A graph freezes Python's control flow, attributes and random draws. So a pass is captured only after
+an ordinary one has changed no Python value and drawn nothing on the host. From then on, further
+passes have no effect, and the graph is compared with some. Every call checks that the values are
+still the same. After any doubt, the run takes ordinary passes.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from contextlib import redirect_stdout
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, final
+
+import torch
+
+from dectool._device_arrays._placement import current_device
+from dectool.problems.torch import _capture
+from dectool.problems.torch._batches import copy_batch, upload
+from dectool.problems.torch._gpu_memory import read_memory
+from dectool.problems.torch._pass_inputs import PassInputs
+from dectool.problems.torch._seeding import Seeder
+
+if TYPE_CHECKING:
+    from dectool._device_arrays._device import ArrayDevice
+
+_STREAMS = 8
+_MOST_SHAPES = 3
+"""Number of shapes of batches that get graphs."""
+_CHECK_FACTOR = 8
+"""Calls with graphs are compared with an ordinary pass at the powers of this number."""
+_TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-9}
+"""Relative error of a gradient that the order of a GPU's atomic sums may cause."""
+_DIFFERENT = "a graph gave another gradient than an ordinary pass"
+_NO_MEMORY = "the GPU has too little memory"
+
+Write = Callable[[torch.Tensor, Any, torch.Tensor], None]
+"""Writes the gradient at a point on a batch to a tensor; the caller seeds the generators."""
+
+
+class Job(NamedTuple):
+    """One pass; x and ``into`` are (dim,) for one rank, and (k, dim) under ``vmap``."""
+
+    x: torch.Tensor
+    batch: Any
+    seed: int
+    into: torch.Tensor
+
+
+class Passes(NamedTuple):
+    """A way to compute gradients.
+
+    Attributes:
+        write: The ordinary pass.
+        copy: Returns a pass that shares no writable memory with the others.
+        model: The model that it calls.
+        losses: The user's code besides the model.
+        seeder: Seeds the generators of both.
+    """
+
+    write: Write
+    copy: Callable[[], Write]
+    model: torch.nn.Module
+    losses: Any
+    seeder: Seeder
+
+
+class _DeclinedError(Exception):
+    """The passes cannot be graphs; the message gives the reason."""
+
+
+@final
+class _Graph:
+    """A captured pass, with its own stream, generator, inputs and result."""
+
+    def __init__(self, write: Write, job: Job, seeder: Seeder, stream: torch.cuda.Stream) -> None:
+        place = job.x.device
+        x = torch.empty_like(job.into).copy_(job.x)
+        batch = copy_batch(job.batch, place)
+        self.stream = stream
+        self._inputs = [x, *_list_items(batch)]
+        self._result = torch.empty_like(job.into)
+        self._generator = torch.Generator(place)
+        self._work = partial(write, x, batch, self._result)  # it keeps the memory of the graph
+        stream.wait_stream(torch.cuda.current_stream())
+        try:
+            with torch.cuda.stream(stream), _capture.forbid_waits():
+                # Libraries set up their handles and choose their kernels in a first pass.
+                with seeder.seed(job.seed, place), redirect_stdout(io.StringIO()) as printed:
+                    self._work()
+                if printed.getvalue():
+                    raise _DeclinedError("a pass prints")
+                self._replay = _capture.capture(self._work, self._generator)
+        finally:
+            torch.cuda.current_stream().wait_stream(stream)
+
+    def start(self, job: Job, main: torch.cuda.Stream) -> None:
+        """Enqueue a job; ``main`` has to wait for `stream` before it reads the result."""
+        main.wait_stream(self.stream)  # the previous replay may still read the inputs
+        given = [job.x, *(upload(item, job.x.device) for item in _list_items(job.batch))]
+        for target, source in zip(self._inputs, given, strict=True):
+            target.copy_(source)
+        self.stream.wait_stream(main)
+        with self.stream:
+            self._generator.manual_seed(job.seed)
+            self._replay()
+            job.into.copy_(self._result)
+
+
+@final
+class GraphedPasses:
+    """Runs the passes of one run, and captures those whose shapes recur in a second call.
+
+    Args:
+        name: What a history calls them.
+        passes: The passes.
+        device: The device of the run, whose notes say which passes ran.
+    """
+
+    def __init__(self, name: str, passes: Passes, device: ArrayDevice) -> None:
+        self._name = name
+        self._passes = passes
+        self._place = device.place
+        self._notes = device.notes
+        self._is_active = may_capture(device)
+        self._inputs: PassInputs | None = None
+        self._graphs: dict[Hashable, list[_Graph]] = {}
+        self._seen: set[Hashable] = set()
+        self._calls: Counter[Hashable] = Counter()
+        self._notes["passes"] = name
+
+    def run(self, jobs: Iterable[Job], count: int) -> None:
+        """Write the gradients of a number of jobs."""
+        if self._inputs is not None and self._inputs.has_changed():
+            self._decline("a value that the model or the loss reads has changed")
+        if not self._is_active:
+            for job in jobs:
+                self._run_ordinary(job)
+            return
+        main = torch.cuda.current_stream()
+        settings = _read_settings()
+        turns: Counter[Hashable] = Counter()
+        try:
+            for job in jobs:
+                key = self._is_active and _describe(job, settings)
+                if key and key in self._seen:
+                    self._run_recurring(job, key, turns[key], count, main)
+                else:
+                    self._run_ordinary(job)
+                turns[key] += 1
+        finally:
+            self._join(main)
+        self._seen.update(turns)
+        self._calls.update(turns.keys() & self._graphs.keys())
+
+    def _run_ordinary(self, job: Job) -> None:
+        try:
+            with self._passes.seeder.seed(job.seed, self._place):
+                return self._passes.write(job.x, job.batch, job.into)
+        except torch.OutOfMemoryError:
+            if not self._graphs:
+                raise
+        self._decline(_NO_MEMORY)
+        return self._run_ordinary(job)
+
+    def _run_recurring(self, job: Job, key: Hashable, turn: int, count: int, main: Any) -> None:
+        """Run the job that has a turn among those of a call with the same shapes."""
+        graphs = self._graphs.get(key)
+        if graphs is None and len(self._graphs) >= _MOST_SHAPES:
+            self._run_ordinary(job)
+        elif graphs is None:
+            if reason := self._run_observed(job):
+                self._decline(reason)
+            else:
+                self._capture_graphs(job, key, min(count, _STREAMS), main)
+        else:
+            graph = graphs[turn % len(graphs)]
+            calls = self._calls[key]
+            if calls and turn == calls % count and _is_power(calls, _CHECK_FACTOR):
+                self._run_checked(job, graph, main)
+            else:
+                graph.start(job, main)
+
+    def _run_observed(self, job: Job) -> str:
+        """Run an ordinary pass, and return the reason why it may not repeat, if there is one."""
+        passes = self._passes
+        inputs = PassInputs(passes.model, passes.losses)
+        with passes.seeder.seed(job.seed, self._place):
+            _, has_drawn = passes.seeder.observe(partial(passes.write, job.x, job.batch, job.into))
+        if has_drawn or passes.seeder.creates_generators:
+            return "a pass draws random numbers on the host"
+        if inputs.has_changed() or (self._inputs is not None and self._inputs.has_changed()):
+            return "a pass changes an attribute or a variable"
+        if hidden := inputs.name_hidden_state():
+            return f"the model or the loss can read {hidden}"
+        self._inputs = inputs
+        return ""
+
+    def _capture_graphs(self, job: Job, key: Hashable, most: int, main: Any) -> None:
+        """Capture as many graphs as fit, and compare each with the job's ordinary result."""
+        graphs = self._graphs[key] = []
+        trial = job._replace(into=torch.empty_like(job.into))
+        # The memory that PyTorch has cached stays for the rest of the step.
+        spare = read_memory(self._place).unreserved // 2
+        start = torch.cuda.memory_reserved(self._place)
+        try:
+            for index in range(most):
+                stream = _capture.get_stream(self._place, index)
+                graphs.append(_Graph(self._passes.copy(), job, self._passes.seeder, stream))
+                graphs[-1].start(trial, main)
+                main.wait_stream(stream)
+                if not _is_close(trial.into, job.into):
+                    raise _DeclinedError(_DIFFERENT)
+                taken = torch.cuda.memory_reserved(self._place) - start
+                if taken > spare:
+                    raise _DeclinedError(_NO_MEMORY)
+                if taken + taken // len(graphs) > spare:
+                    break
+        except _DeclinedError as error:
+            reason = str(error)
+        except Exception as error:  # the ordinary pass has worked
+            reason = "the capture has failed: " + str(error).strip().partition("\n")[0]
+        else:
+            streams = f" on {len(graphs)} streams" if len(graphs) > 1 else ""
+            self._notes["passes"] = f"{self._name}, as CUDA graphs{streams}"
+            return
+        del graphs
+        self._decline(reason)
+
+    def _run_checked(self, job: Job, graph: _Graph, main: Any) -> None:
+        """Run an ordinary pass, and compare a replay with it."""
+        trial = job._replace(into=torch.empty_like(job.into))
+        graph.start(trial, main)
+        self._run_ordinary(job)
+        main.wait_stream(graph.stream)
+        if not _is_close(trial.into, job.into):
+            self._decline(_DIFFERENT)
+
+    def _join(self, main: Any) -> None:
+        for stream in {graph.stream for graph in itertools.chain(*self._graphs.values())}:
+            main.wait_stream(stream)
+
+    def _decline(self, reason: str) -> None:
+        """Take ordinary passes for the rest of the run, and free the graphs."""
+        later = " any more" if self._calls else ""
+        self._notes["passes"] = f"{self._name}, not as CUDA graphs{later}, since {reason}"
+        self._is_active = False
+        self._inputs = None
+        if self._graphs:
+            self._join(torch.cuda.current_stream())
+            torch.cuda.current_stream().synchronize()
+            self._graphs.clear()
+            torch.cuda.empty_cache()
+
+
+def may_capture(device: ArrayDevice) -> bool:
+    """Return whether a run uses graphs. A real rank does not: a wait could block its messages."""
+    is_simulated = device.stacks_ranks or current_device.get() is None
+    return is_simulated and _capture.can_capture(device.place)
+
+
+def _list_items(batch: Any) -> list[Any]:
+    if isinstance(batch, Mapping):
+        return [*batch.values()]
+    return [*batch] if isinstance(batch, list | tuple) else [batch]
+
+
+def _describe(job: Job, settings: Hashable) -> Hashable:
+    """Return what a graph fixes of a job; ``None`` unless the batch has only dense tensors."""
+    items = _list_items(job.batch)
+    if settings is None or not all(map(_is_dense, items)):
+        return None
+    attributes = getattr(job.batch, "__dict__", {})  # a tokenizer's batch may know its words
+    if any(value is not None for name, value in attributes.items() if name != "data"):
+        return None
+    names = (*job.batch,) if isinstance(job.batch, Mapping) else ()
+    layouts = [(item.shape, item.dtype, item.stride()) for item in items]
+    return settings, job.x.shape, type(job.batch), names, *layouts
+
+
+def _is_dense(item: Any) -> bool:
+    return type(item) is torch.Tensor and item.layout is torch.strided and not item.is_nested
+
+
+def _read_settings() -> Hashable:
+    """Return the settings by which PyTorch chooses kernels; ``None`` within autocast."""
+    if torch.is_autocast_enabled("cuda"):  # its cache of weights outlives a pass
+        return None
+    cudnn = torch.backends.cudnn
+    precisions = [
+        part.fp32_precision for part in (torch.backends.cuda.matmul, cudnn.conv, cudnn.rnn)
+    ]
+    is_deterministic = torch.are_deterministic_algorithms_enabled()
+    return *precisions, cudnn.enabled, cudnn.deterministic, is_deterministic
+
+
+def _is_power(number: int, base: int) -> bool:
+    return number == base or (number % base == 0 and _is_power(number // base, base))
+
+
+def _is_close(found: torch.Tensor, expected: torch.Tensor) -> bool:
+    """Return whether gradients agree up to rounding; those of a diverged run show nothing."""
+    error = torch.linalg.vector_norm(found - expected, dim=-1)
+    length = torch.linalg.vector_norm(expected, dim=-1)
+    return bool(((error <= _TOLERANCES[found.dtype] * length) | ~length.isfinite()).all())

@@ -1,0 +1,88 @@
+"""The Python values that a model's pass can read, which a trace or a CUDA graph freezes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import ModuleType
+from typing import Any, final
+
+import torch
+
+from dectool._user_code._inputs import (
+    CHECKSUM,
+    Contents,
+    Inputs,
+    is_users_module,
+    read_structure,
+)
+from dectool._utils._torch_compat import get_own_buffers, version
+from dectool.problems.torch._model import list_trained
+from dectool.problems.torch._replica import uses_batch_statistics
+
+_MOST_OBJECTS = 50_000
+_STATELESS = frozenset({
+    "abc", "builtins", "collections", "contextlib", "copy", "dataclasses", "dectool", "einops",
+    "enum", "functools", "inspect", "itertools", "math", "numbers", "numpy", "operator", "random",
+    "re", "scipy", "timm", "torch", "torchvision", "transformers", "types", "typing", "warnings",
+})  # fmt: skip
+"""Libraries that give a pass no changing value, other than draws from generators."""
+
+
+@final
+class PassInputs:
+    """A snapshot of the attributes, variables and tensors that a model and its loss can reach.
+
+    It leaves out the values of trained parameters and of running statistics.
+
+    Args:
+        model: The model whose passes run.
+        losses: The user's code besides the model.
+    """
+
+    def __init__(self, model: torch.nn.Module, losses: Any) -> None:
+        norms = filter(uses_batch_statistics, model.modules())
+        statistics = [buffer for norm in norms for buffer in get_own_buffers(norm).values()]
+        skipped = {*map(id, list_trained(model)), *map(id, statistics)}
+
+        def read(value: Any) -> Contents | None:
+            return {} if id(value) in skipped else _read_value(value)
+
+        self._roots = {"model": model, "loss": losses}
+        self._inputs = Inputs(self, self._roots, read, most=_MOST_OBJECTS)
+
+    def has_changed(self) -> bool:
+        """Return whether any of them has another value now."""
+        return not self._inputs.is_current(self._roots, is_recent=True)
+
+    def name_hidden_state(self) -> str:
+        """Name something that can change unnoticed, such as a clock or an iterator; or nothing."""
+        if not self._inputs.is_complete:
+            return f"more than {_MOST_OBJECTS:,} objects"
+        for value, contents in self._inputs.objects.values():
+            kind = type(value)
+            if issubclass(kind, ModuleType):
+                if not (is_users_module(value.__name__) or _is_stateless(value.__name__)):
+                    return f"the module {value.__name__}"
+            elif issubclass(kind, Iterator) or not (contents or _is_transparent(kind, contents)):
+                return f"an object of type {kind.__name__}"
+        return ""
+
+
+def _is_stateless(module: str) -> bool:
+    return module.partition(".")[0].lstrip("_") in _STATELESS
+
+
+def _is_transparent(kind: type, contents: Contents | None) -> bool:
+    return contents is not None or issubclass(kind, type) or _is_stateless(kind.__module__)
+
+
+def _read_value(value: Any) -> Contents | None:
+    """Return the contents of an object, or ``None`` to read it as `Inputs` does."""
+    kind = type(value)
+    if issubclass(kind, torch.nn.Module):  # most attributes are empty tables of hooks
+        items = vars(value).items()
+        found = {name: one for name, one in items if not isinstance(one, dict | set) or one}
+        return found | {"__class__": kind}
+    if issubclass(kind, torch.Tensor):
+        return None if value.is_cpu else {CHECKSUM: hash((value.data_ptr(), version(value)))}
+    return read_structure(value) or None

@@ -1,0 +1,93 @@
+"""Passes as real CUDA graphs have the results of ordinary passes."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from dectool import problems
+from tests.problems import graphs, models
+
+
+@pytest.fixture(autouse=True)
+def deterministic_convolutions(monkeypatch):
+    monkeypatch.setattr(torch.backends.cudnn, "deterministic", True)
+
+
+@pytest.mark.parametrize("offload", [None, True])
+@pytest.mark.parametrize("name", graphs.CAPTURED)
+def test_graphs_have_the_bits_of_ordinary_passes(name, offload):
+    graphs.check_captured(name, steps=12, tolerance=0, offload=offload)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("layer", models.LAYERS)
+def test_each_layer_trains_as_under_ordinary_passes(layer, dtype):
+    problem = graphs.create_problem(layer, "dropout", n=11, dtype=dtype)
+    passes = graphs.compare_with_ordinary(problem, steps=12, tolerance=0)
+    assert passes.endswith("on 8 streams") or layer in ("control flow", "lstm"), passes
+
+
+@pytest.mark.parametrize("layer", graphs.DECLINED)
+def test_a_pass_that_may_not_repeat_stays_ordinary(layer):
+    graphs.check_declined(layer)
+
+
+def test_a_changed_temperature_ends_the_graph_of_vmap():
+    graphs.check_temperature_under_vmap()
+
+
+def test_the_event_simulator_replays_one_graph():
+    problem = graphs.create_problem("batch norm", "dropout")
+    passes = graphs.compare_with_ordinary(problem, backend="sim", tolerance=0)
+    assert "as CUDA graphs" in passes
+    assert "not" not in passes
+
+
+def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one():
+    problem = graphs.create_problem("batch norm", "dropout", "convolution")
+    resumed = graphs.solve(problem, steps=9, resume=graphs.solve(problem, steps=4))
+    np.testing.assert_array_equal(resumed.x, graphs.solve(problem, steps=9).x)
+
+
+def test_graphs_leave_the_generator_and_the_memory_as_they_were():
+    problem = graphs.create_problem("batch norm", "dropout")
+    graphs.solve(problem)  # libraries keep their workspaces
+    before = torch.cuda.get_rng_state(), torch.cuda.memory_allocated()
+    graphs.solve(problem)
+    assert torch.equal(torch.cuda.get_rng_state(), before[0])
+    assert torch.cuda.memory_allocated() == before[1]
+
+
+class QueriesStream(nn.Module):
+    """PyTorch does not count a query as a wait, so CUDA invalidates the capture."""
+
+    def forward(self, x):
+        if x.is_cuda:
+            torch.cuda.current_stream().query()
+        return x
+
+
+def test_the_process_works_after_cuda_has_invalidated_a_capture():
+    problem = graphs.create_problem("batch norm", "dropout", extra=QueriesStream)
+    assert "the capture has failed" in graphs.compare_with_ordinary(problem)
+    reserved = torch.cuda.memory_reserved()
+    torch.rand(1 << 28, device="cuda")
+    torch.cuda.empty_cache()
+    assert torch.cuda.memory_reserved() <= reserved
+    graphs.check_captured("batch norm")
+
+
+class MixedPrecision(nn.Sequential):
+    def forward(self, x):
+        with torch.autocast(x.device.type, torch.bfloat16):
+            return super().forward(x).float()
+
+
+def test_channels_last_under_autocast():
+    torch.manual_seed(0)
+    model = MixedPrecision(nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8), nn.Flatten(), nn.Linear(288, 3))
+    images = torch.randn(36, 3, 8, 8).to(memory_format=torch.channels_last)
+    model = model.to(memory_format=torch.channels_last)
+    problem = problems.Network(model, (images, models.LABELS), n=3)
+    assert graphs.compare_with_ordinary(problem, tolerance=0).endswith("on 3 streams")
