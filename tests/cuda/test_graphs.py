@@ -32,3 +32,7 @@ def test_a_pass_that_may_not_repeat_stays_ordinary(gpus, layer):
 
 def test_a_changed_temperature_ends_the_graph_of_vmap(gpus):
     run_with_graphs(gpus, graphs.check_temperature_under_vmap)
+
+
+def test_a_graph_that_has_missed_a_change_raises(gpus):
+    run_with_graphs(gpus, graphs.check_hidden_change)

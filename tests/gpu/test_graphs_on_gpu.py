@@ -91,3 +91,7 @@ def test_channels_last_under_autocast():
     model = model.to(memory_format=torch.channels_last)
     problem = problems.Network(model, (images, models.LABELS), n=3)
     assert graphs.compare_with_ordinary(problem, tolerance=0).endswith("on 3 streams")
+
+
+def test_a_graph_that_has_missed_a_change_raises():
+    graphs.check_hidden_change()

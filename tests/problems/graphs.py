@@ -1,11 +1,13 @@
 """Checks that passes as CUDA graphs train as ordinary ones; on a GPU, or with a stand-in."""
 
+import math
 import time
 from contextlib import contextmanager
 from dataclasses import dataclass
 from unittest.mock import patch
 
 import numpy as np
+import pytest
 import torch
 from torch import nn
 
@@ -138,6 +140,26 @@ def check_declined(layer):
 def check_temperature_under_vmap():
     passes = compare_with_ordinary(create_problem(extra=HasTemperature), Annealing())
     assert passes.startswith("vmap, not as CUDA graphs any more")
+
+
+class HidesTemperature(nn.Module):
+    """Reads an attribute of a library, which no search for the user's values follows."""
+
+    def forward(self, x):
+        return x / getattr(math, "temperature", 1.0)
+
+
+def check_hidden_change():
+    """A run raises instead of returning the steps that a stale graph has computed."""
+
+    def anneal(X):
+        math.temperature += 1.0
+        return 0.0
+
+    problem = create_problem("batch norm", extra=HidesTemperature)
+    stale = pytest.raises(dectool.errors.ArgumentError, match="changed unnoticed")
+    with patch.object(math, "temperature", 1.0, create=True), stale:
+        solve(problem, steps=10, record_every=5, metrics={"anneal": anneal}, backend="sim")
 
 
 def compute_smoothed_loss(model, batch):

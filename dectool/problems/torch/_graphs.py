@@ -3,7 +3,8 @@
 A graph freezes Python's control flow, attributes and random draws. So a pass is captured only after
 an ordinary one has changed no Python value and drawn nothing on the host. From then on, further
 passes have no effect, and the graph is compared with some. Every call checks that the values are
-still the same. After any doubt, the run takes ordinary passes.
+still the same. After any doubt, the run takes ordinary passes. If a later comparison proves that a
+graph has missed a change, earlier steps may be wrong, so it raises.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 import torch
 
 from dectool._device_arrays._placement import current_device
+from dectool.errors import ArgumentError
 from dectool.problems.torch import _capture
 from dectool.problems.torch._batches import copy_batch, upload
 from dectool.problems.torch._gpu_memory import read_memory
@@ -35,6 +37,8 @@ _CHECK_FACTOR = 8
 """Calls with graphs are compared with an ordinary pass at the powers of this number."""
 _TOLERANCES = {torch.float32: 1e-4, torch.float64: 1e-9}
 """Relative error of a gradient that the order of a GPU's atomic sums may cause."""
+_MUCH_MORE = 100
+"""Factor by which a difference must exceed that between repetitions to prove a graph wrong."""
 _DIFFERENT = "a graph gave another gradient than an ordinary pass"
 _NO_MEMORY = "the GPU has too little memory"
 
@@ -109,6 +113,13 @@ class _Graph:
             self._generator.manual_seed(job.seed)
             self._replay()
             job.into.copy_(self._result)
+
+    def compute(self, job: Job, main: torch.cuda.Stream) -> torch.Tensor:
+        """Return the result of a job as a new tensor, which ``main`` can read."""
+        result = torch.empty_like(job.into)
+        self.start(job._replace(into=result), main)
+        main.wait_stream(self.stream)
+        return result
 
 
 @final
@@ -203,7 +214,6 @@ class GraphedPasses:
     def _capture_graphs(self, job: Job, key: Hashable, most: int, main: Any) -> None:
         """Capture as many graphs as fit, and compare each with the job's ordinary result."""
         graphs = self._graphs[key] = []
-        trial = job._replace(into=torch.empty_like(job.into))
         # The memory that PyTorch has cached stays for the rest of the step.
         spare = read_memory(self._place).unreserved // 2
         start = torch.cuda.memory_reserved(self._place)
@@ -211,9 +221,7 @@ class GraphedPasses:
             for index in range(most):
                 stream = _capture.get_stream(self._place, index)
                 graphs.append(_Graph(self._passes.copy(), job, self._passes.seeder, stream))
-                graphs[-1].start(trial, main)
-                main.wait_stream(stream)
-                if not _is_close(trial.into, job.into):
+                if not _is_close(graphs[-1].compute(job, main), job.into):
                     raise _DeclinedError(_DIFFERENT)
                 taken = torch.cuda.memory_reserved(self._place) - start
                 if taken > spare:
@@ -232,13 +240,24 @@ class GraphedPasses:
         self._decline(reason)
 
     def _run_checked(self, job: Job, graph: _Graph, main: Any) -> None:
-        """Run an ordinary pass, and compare a replay with it."""
-        trial = job._replace(into=torch.empty_like(job.into))
-        graph.start(trial, main)
+        """Run an ordinary pass, and compare a replay with it.
+
+        Raises:
+            ArgumentError: They differ, and rounding is not the cause.
+        """
+        replayed = graph.compute(job, main)
         self._run_ordinary(job)
-        main.wait_stream(graph.stream)
-        if not _is_close(trial.into, job.into):
-            self._decline(_DIFFERENT)
+        if _is_close(replayed, job.into):
+            return
+        repeated = job._replace(into=torch.empty_like(job.into))
+        self._run_ordinary(repeated)
+        noise = (repeated.into - job.into).norm() + (graph.compute(job, main) - replayed).norm()
+        if (replayed - job.into).norm() > _MUCH_MORE * noise:
+            raise ArgumentError(
+                "the model or the loss reads a value that has changed unnoticed, so its CUDA graph "
+                "has given wrong gradients; keep that value in an attribute or a global variable"
+            )
+        self._decline(_DIFFERENT)
 
     def _join(self, main: Any) -> None:
         for stream in {graph.stream for graph in itertools.chain(*self._graphs.values())}:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from numbers import Number
 from types import ModuleType
 from typing import Any, final
 
@@ -15,6 +16,7 @@ from dectool._user_code._inputs import (
     is_users_module,
     read_structure,
 )
+from dectool._user_code._walk import list_names
 from dectool._utils._torch_compat import get_own_buffers, version
 from dectool.problems.torch._model import list_trained
 from dectool.problems.torch._replica import uses_batch_statistics
@@ -26,6 +28,8 @@ _STATELESS = frozenset({
     "re", "scipy", "timm", "torch", "torchvision", "transformers", "types", "typing", "warnings",
 })  # fmt: skip
 """Libraries that give a pass no changing value, other than draws from generators."""
+_LOOKUPS = frozenset({"environ", "getenv", "globals", "open"})
+"""Names by which code reads values that no search finds."""
 
 
 @final
@@ -63,6 +67,8 @@ class PassInputs:
             if issubclass(kind, ModuleType):
                 if not (is_users_module(value.__name__) or _is_stateless(value.__name__)):
                     return f"the module {value.__name__}"
+            elif names := _LOOKUPS & list_names(value):
+                return f"values through {min(names)}"
             elif issubclass(kind, Iterator) or not (contents or _is_transparent(kind, contents)):
                 return f"an object of type {kind.__name__}"
         return ""
@@ -85,4 +91,6 @@ def _read_value(value: Any) -> Contents | None:
         return found | {"__class__": kind}
     if issubclass(kind, torch.Tensor):
         return None if value.is_cpu else {CHECKSUM: hash((value.data_ptr(), version(value)))}
+    if kind is ModuleType and is_users_module(value.__name__):  # getattr needs no name in the code
+        return {name: one for name, one in vars(value).items() if isinstance(one, Number | str)}
     return read_structure(value) or None
