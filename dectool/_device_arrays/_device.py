@@ -70,6 +70,14 @@ class ArrayDevice:
         """Whether its arrays have a row for each rank."""
         return self.row_codec is not None
 
+    @property
+    def memory(self) -> float:
+        """The memory that this process may use on an empty device [byte]."""
+        if self.place.type != "cuda":
+            return 1 << 30
+        total: int = torch.cuda.get_device_properties(self.place).total_memory
+        return total * torch.cuda.get_per_process_memory_fraction(self.place)
+
     @contextmanager
     def as_current(self) -> Iterator[None]:
         """Run steps on this device, and free its cached data afterwards."""

@@ -367,6 +367,9 @@ class Request:
             )
             if reason is not None:
                 self.device.offload(reason)
+        has_rounds = isinstance(self.algorithm, TorchAlgorithm) and self.place.backend == "sim"
+        if self.device is not None and has_rounds and not self.faults and self.duration is None:
+            self.device.round_bytes = problem.size * self.start[0].nbytes
         needed = [name for name in self.limits if name not in self.metrics]
         self.optimum = find_optimum(self.judged.problem, options.optimum, needed, on_ranks=on_ranks)
         self.is_spread = on_ranks and is_local(problem, optimum=self.optimum)

@@ -9,6 +9,7 @@ import torch
 
 import dectool
 from dectool import algorithms
+from dectool._device_arrays._device import ArrayDevice
 from tests.cuda.checks import read_counters
 from tests.cuda.test_networks import run_on_one_gpu
 from tests.problems import shared_gpu, test_clients
@@ -108,3 +109,37 @@ def test_a_round_of_clients_uploads_only_indices(gpus, n, algorithm, options, sa
     count = partial(count_one_more, algorithm, problem, batch_size=5, **options)
     _, copied, waits = run_on_one_gpu(gpus, count)
     assert (copied, waits) == (8 * n * samples, 0)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", shared_gpu.RECORDS)
+def test_records_are_those_of_the_cpu(gpus, name):
+    run_on_one_gpu(gpus, partial(shared_gpu.check_records, name))
+
+
+@pytest.mark.parametrize(
+    ("n", "algorithm"), [(3, shared_gpu.Served()), (8, shared_gpu.Gossip())], ids=["3", "8"]
+)
+def test_a_record_downloads_no_model(gpus, n, algorithm):
+    problem = shared_gpu.create_problem(n, width=50)
+    count = partial(count_one_more, algorithm, problem, has_record=True, batch_size=5)
+    _, copied, waits = run_on_one_gpu(gpus, count)
+    assert copied < 8 * problem.dim / 4
+    assert waits <= 5
+
+
+@pytest.mark.parametrize("records", [pytest.param(1, marks=pytest.mark.nightly), 5])
+def test_records_take_a_bounded_share_of_a_small_gpu(gpus, records):
+    problem = shared_gpu.create_problem(4, width=50)
+    models = 8 * problem.size * problem.dim
+    solve = partial(dectool.solve, shared_gpu.Alone(), problem, batch_size=5, record_every=1)
+
+    def measure_peak(steps):
+        torch.cuda.reset_peak_memory_stats()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ArrayDevice, "memory", 8 * records * models)
+            return solve(steps=steps, device="cuda"), torch.cuda.max_memory_allocated()
+
+    (_, short), (history, long) = run_on_one_gpu(gpus, lambda: [*map(measure_peak, (3, 7))])
+    assert long < short + models
+    shared_gpu.check_histories(history, solve(steps=7))

@@ -21,3 +21,8 @@ def test_a_rank_may_pass_its_value_on_the_host(host_rank):
 @pytest.mark.parametrize("form", ["pairs", "samples"])
 def test_clients_have_the_history_of_the_cpu(form):
     shared_gpu.check_clients(form)
+
+
+@pytest.mark.parametrize("name", shared_gpu.RECORDS)
+def test_records_are_those_of_the_cpu(name):
+    shared_gpu.check_records(name)

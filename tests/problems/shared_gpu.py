@@ -1,6 +1,7 @@
 """Checks of rounds whose simulated ranks share a GPU; they run on the stub and on a real one."""
 
 import itertools
+from functools import partial
 
 import numpy as np
 import torch
@@ -76,6 +77,52 @@ def check_clients(form):
         expected = dectool.solve(algorithm, problem, steps=3, batch_size=2)
         found = dectool.solve(algorithm, problem, steps=3, batch_size=2, device="cuda", **options)
         check_histories(found, expected)
+
+
+class Gossip(algorithms.TorchAlgorithm):
+    def train_round(self, comm, local):
+        test_clients.train(local.model, [local.batch()])
+        local.model.load_state_dict(self.average(comm, local.model.state_dict()), strict=False)
+
+    def average(self, comm, state):
+        return comm.neighbor_allreduce({k: v for k, v in state.items() if v.is_floating_point()})
+
+
+class Averages(Gossip):
+    def average(self, comm, state):
+        return comm.allreduce({k: v for k, v in state.items() if v.is_floating_point()})
+
+
+class Served(Gossip):
+    measured_rank = 1
+
+
+class Alone(Gossip):
+    """Each rank runs to its end before the next one starts."""
+
+    def average(self, comm, state):
+        return {}
+
+
+RECORDS = {
+    "gossip": (Gossip(), {}),
+    "one model": (Averages(), {}),
+    "measured rank": (Served(), {"among": [0, 2, 3]}),
+    "among": (Gossip(), {"among": [0, 2], "metrics": {"sum": lambda X: X.sum()}}),
+    "stop": (Gossip(), {"stop": lambda record: record["step"] == 2}),
+    "alone": (Alone(), {}),
+}
+
+
+def check_records(name):
+    """Records that the GPU measures are those of the CPU, also after a resume."""
+    algorithm, options = RECORDS[name]
+    model = test_clients.create_model(nn.BatchNorm1d(5))
+    problem = problems.Network(model, (test_clients.X, test_clients.Y), n=4)
+    solve = partial(dectool.solve, algorithm, problem, batch_size=8, record_every=1, **options)
+    expected = solve(steps=4)
+    check_histories(solve(steps=4, device="cuda"), expected)
+    check_histories(solve(steps=4, device="cuda", resume=solve(steps=1, device="cuda")), expected)
 
 
 def check_histories(found, expected):

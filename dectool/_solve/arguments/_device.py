@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any, final
 
 from dectool._batched._stops import NotVectorized
@@ -20,6 +20,9 @@ from dectool.problems.objectives._absent import NoProblem
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice
+
+_RECORDS_SHARE = 1 / 8
+"""Share of a GPU's memory that the records of a ``TorchAlgorithm`` may take."""
 
 
 class DeviceError(ArgumentError):
@@ -38,6 +41,9 @@ class SolveDevice:
         is_tentative: Whether that state moves to the host at any doubt, as it does by default.
         fallbacks: A warning for each line of code that has needed the host in this process.
         sizes: Those of the opened device; before that, those of a resumed history.
+        round_bytes: Size of the iterates of a simulated ``TorchAlgorithm``, if the device may
+            measure them [byte].
+        records: Number of records that it has measured.
     """
 
     def __init__(
@@ -56,6 +62,8 @@ class SolveDevice:
         self._notes: dict[str, str] = {}
         self.fallbacks: list[str] = []
         self.sizes: dict[str, int] = {}
+        self.round_bytes = 0
+        self.records = 0
         self._opened: ArrayDevice | None = None
 
     def __getstate__(self) -> dict[str, Any]:
@@ -98,6 +106,16 @@ class SolveDevice:
             self._opened.sizes = self.sizes
             self._opened.notes = self._notes
         return self._opened
+
+    @cached_property
+    def most_pending(self) -> int:
+        """The number of records whose iterates may wait on the device for those of other ranks.
+
+        It is 0 if the host measures the iterates. A record holds three more copies of them.
+        """
+        if not self.round_bytes:
+            return 0
+        return max(0, int(_RECORDS_SHARE * self.open().memory / self.round_bytes) - 3)
 
     @contextmanager
     def accept_tensors(self) -> Iterator[None]:

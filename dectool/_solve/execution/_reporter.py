@@ -178,8 +178,13 @@ class Reporter:
 
     def copy_iterate(self, state: State) -> Any:
         """Return x as an array that no step changes."""
-        x = self.read_iterate(state).copy() if self.runner is None else self.runner.read_iterate()
-        return self._share(x)
+        if self.runner is None:
+            return self._share(self.read_iterate(state).copy())
+        device = self.program.device
+        # The reports of a rank that runs far ahead would fill the device.
+        if device is not None and self._records - device.records < device.most_pending:
+            return self.runner.read_iterate(device.open())
+        return self._share(self.runner.read_iterate())
 
     def copy_extras(self, state: State) -> dict[str, Any] | None:
         """Return the buffers and attributes of a model that may be judged, on the host."""

@@ -39,23 +39,27 @@ class DeviceMeter:
     ) -> None:
         self._device = device
         self._problem = problem = judged.problem
-        self._ranks = (
+        self._members = (
             np.arange(problem.size) if judged.mask is None else np.flatnonzero(judged.mask)
         )
+        self._ranks = self._members if judged.rank is None else np.array([judged.rank])
         self._call = call
         self._optimum = problem.optimum.ravel() if optimum else None
 
     def measure(self, X: Any, previous: Any) -> Summary:
         """Return the summary of the iterates, (n, dim), given those of the last record, if any."""
         X = self._device.upload(X)
-        mean, norms = self._reduce_columns(X, self._device.upload(previous))
+        mean, norms = self._reduce_columns(X, self._device.upload(previous), self._ranks)
+        if self._ranks is not self._members:  # the consensus error remains that of all
+            norms["members"] = self._reduce_columns(X, None, self._members)[1]["consensus_error"]
         evaluate = partial(self._evaluate, mean, norms)
         columns, norms = self._call(evaluate) if self._problem._has_own_code else evaluate()
         squares = {name: np.square(blocks).sum(axis=0) for name, blocks in norms.items()}
         norm = math.sqrt(squares.pop("norm").sum())
         columns |= dict.fromkeys(("change", "distance", "worst_distance"), math.nan)
         columns |= {name: math.sqrt(own.sum()) for name, own in squares.items()}
-        columns["alive"] = len(self._ranks)
+        columns["consensus_error"] = columns.pop("members", columns["consensus_error"])
+        columns["alive"] = len(self._members)
         if self._optimum is not None:
             columns |= _find_worst(np.sqrt(squares["distance"]))
         else:
@@ -69,9 +73,9 @@ class DeviceMeter:
         columns = {name: np.asarray(value).item() for name, value in columns.items()}
         return Summary(columns, norm, nonfinite, None, mean=mean)
 
-    def _reduce_columns(self, X: Any, previous: Any) -> tuple[Any, dict[str, Any]]:
-        """Return the mean, and the judged ranks' distances in each block, (blocks, ranks)."""
-        rows = slice(None) if len(self._ranks) == len(X) else constant_on(X, self._ranks)
+    def _reduce_columns(self, X: Any, previous: Any, ranks: Any) -> tuple[Any, dict[str, Any]]:
+        """Return the mean of some ranks, and their distances in each block, (blocks, ranks)."""
+        rows = slice(None) if len(ranks) == len(X) else constant_on(X, ranks)
         optimum = constant_on(X, self._optimum)
         means = []
         norms = defaultdict(list)

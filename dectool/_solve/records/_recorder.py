@@ -281,9 +281,9 @@ class HistoryRecorder:
         if is_new:
             x = None
             if "x" in first.state:
-                if self.duration is None and self._is_large and not records.is_large:
+                if self.duration is None and self._is_large and not records.takes_rows:
                     reports.move("x")
-                x = reports.list_iterates() if records.is_large else reports.gather("x")
+                x = reports.list_iterates() if records.takes_rows else reports.gather("x")
             records.add(number, costs or self._add_up(reports, steps), x, reports)
         self._last = reports
         if first.is_borrowed:  # only now, so that the host never holds two states

@@ -26,6 +26,7 @@ from dectool._solve.records._fields import LazyFields, call_with_state
 from dectool._solve.records._meter import Columns, Meter, join_columns
 from dectool._solve.records._report import Reports
 from dectool._solve.records._rows import LARGE, Rows
+from dectool._solve.records._shard_meter import Summary
 from dectool._solve.records._side_effects import SideEffectCheck
 from dectool._utils._columns import read_error, require_number, select_numbers
 from dectool._utils._types import Array
@@ -44,7 +45,7 @@ from dectool.problems import Problem
 from dectool.problems.torch._judging import judged_model
 
 if TYPE_CHECKING:
-    from dectool.problems.torch.rounds._judged import ModelJudge
+    from dectool.problems.torch.rounds._judged import JudgedModel, ModelJudge
 
 
 _MANY = 1 << 18
@@ -138,7 +139,7 @@ class Records:
         evaluate = partial(self.effects.watch, self.call)
         self._device_meter: DeviceMeter | None = None
         wide: Any = None
-        if self.device is not None and self.device.stacks_ranks:
+        if self.device is not None and (self.device.stacks_ranks or self.device.most_pending):
             self._device_meter = DeviceMeter(self.device.open(), self.among, self.optimum, evaluate)
         elif self.previous is not None and self.is_large:
             wide = Rows(self.previous)
@@ -161,6 +162,11 @@ class Records:
         """Whether the iterates are large models on the host, which it keeps as `Rows`."""
         has_large_models = self.is_model and self.problem.size * self.problem.dim > LARGE
         return has_large_models and not (self._device_meter or self.optimum)
+
+    @property
+    def takes_rows(self) -> bool:
+        """Whether :meth:`add` takes the ranks' iterates as they are, and not stacked."""
+        return self.is_large or bool(self.device and self.device.most_pending)
 
     def move_to_host(self) -> None:
         """Measure further records on the host; there must be one already."""
@@ -201,7 +207,7 @@ class Records:
         if self.is_large and x is not None:
             x = Rows(x)
         if self._device_meter is not None:
-            summary = self._device_meter.measure(x, self.x if self.rows else self.previous)
+            x, summary = self._measure_on_device(x, reports)
         norm = 0.0
         nonfinite = None
         if summary is not None:
@@ -220,9 +226,7 @@ class Records:
             if self.judge is None or reports is None:
                 self._meter.add(x, judged)
             else:  # the meter evaluates a `Network` at once
-                given = reports.observation.values
-                extras = [given[rank].extras for rank in judged.models(self.problem.ranks)]
-                with judged_model.set(self.judge.choose(extras, rows)):
+                with judged_model.set(self._choose_model(reports, judged, x)):
                     self._meter.add(x, judged)
             norm = _norm(rows)
             if not norm < math.inf and not (is_finite := _find_finite(rows)).all():
@@ -245,6 +249,24 @@ class Records:
         if nonfinite is not None:
             self.status = "diverged"
             self.cause = f"x of rank {nonfinite} at step {costs[0]:.0f} is not finite"
+
+    def _measure_on_device(self, x: Any, reports: Reports | None) -> tuple[Any, Summary]:
+        """Return the iterates on the device, and their summary."""
+        assert self.device is not None
+        assert self._device_meter is not None
+        upload = self.device.open().upload
+        x = np.stack([*map(upload, x)]) if type(x) is list else upload(x)
+        self.device.records += 1
+        with judged_model.set(reports and self._choose_model(reports, self.among, x)):
+            return x, self._device_meter.measure(x, self.x if self.rows else self.previous)
+
+    def _choose_model(self, reports: Reports, judged: Judged, x: Any) -> JudgedModel | None:
+        """Return the buffers and attributes with which a ``TorchAlgorithm`` is evaluated."""
+        if self.judge is None:
+            return None
+        given = reports.observation.values
+        extras = [given[rank].extras for rank in judged.models(self.problem.ranks)]
+        return self.judge.choose(extras, judged.models(x))
 
     def gather_state(self, reports: Reports) -> dict[str, Any]:
         """Return the state that some reports have, on the host."""

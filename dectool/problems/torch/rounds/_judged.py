@@ -14,7 +14,7 @@ from typing import Any, final
 import numpy as np
 import torch
 
-from dectool._device_arrays._placement import to_host
+from dectool._device_arrays._placement import is_device_array, to_host
 from dectool._user_code._global_generators import seed_globals
 from dectool.algorithms._states import select
 from dectool.problems.torch._batches import are_equal
@@ -66,6 +66,9 @@ class ModelJudge:
 
     def choose(self, extras: Sequence[Extras], X: Any) -> JudgedModel | None:
         """Return the model of some ranks, given their extras and their iterates."""
+        if is_device_array(X):
+            flags = np.all([self.compare(extras[0], own, None, None) for own in extras], axis=0)
+            return self.create(extras[0], [*flags[:-1], flags[-1] and _are_rows_close(X)])
         point = next(iter(X))
         rows = [self.compare(extras[0], own, point, x) for own, x in zip(extras, X, strict=True)]
         return self.create(extras[0], np.all(rows, axis=0))
@@ -156,6 +159,11 @@ def _list_entries(extras: Extras) -> dict[_Name, Any]:
         for key, value in values.items()
         if key != "training" and not key.endswith("num_batches_tracked")
     }
+
+
+def _are_rows_close(X: Any) -> bool:
+    """Return whether all rows of a device array are close to the first, with one download."""
+    return bool(np.linalg.norm(X - X[0], axis=1).max() <= _ROUNDING * np.linalg.norm(X[0]))
 
 
 @np.errstate(all="ignore")
