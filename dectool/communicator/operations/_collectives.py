@@ -200,6 +200,8 @@ def steps(
             lengths = tuple([buffer.shape[-1] for buffer in buffers])
             return iter(_rounds.cache_rounds(rounds, rank, size, lengths))
         cuts = [_rounds.aligned_blocks(buffer.shape[-1], size) for buffer in buffers]
+        if type(rank) is int:  # lists are faster to index
+            cuts = [one.tolist() for one in cuts]
     return zip(*(rounds(rank, size, one) for one in cuts), strict=True)
 
 
