@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 from torch.func import functional_call, grad, vmap
 
 from dectool._device_arrays._placement import is_device_array
+from dectool._kernels import empty
 from dectool._utils._torch_compat import copy_tensors, quiet_vmap
 from dectool.problems._arrays import FloatArray, IndexArray
 from dectool.problems.torch._batches import upload
@@ -241,7 +242,8 @@ class Copies:
             A new array (k, dim) in the dtype of the model.
         """
         k, dim = X.shape
-        result = np.empty((k, dim), self.dtype, like=X)
+        allocate: Any = partial(np.empty, like=X) if is_device_array(X) else empty
+        result: NDArray[Any] = allocate((k, dim), self.dtype)
 
         def write_chunks(most: int) -> None:
             together = -(-k // -(-k // most))
