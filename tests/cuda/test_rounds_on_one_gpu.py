@@ -85,6 +85,10 @@ def test_clients_have_the_history_of_the_cpu(gpus, form):
     run_on_one_gpu(gpus, partial(shared_gpu.check_clients, form))
 
 
+def compute_loss(model, batch):
+    return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+
 class Epochs(algorithms.TorchAlgorithm):
     def train_round(self, comm, local):
         test_clients.train(local.model, local.epoch(comm.size * local.round_index + comm.rank))
@@ -99,16 +103,16 @@ class Minibatches(algorithms.Algorithm):
         return s.replace(x=s.x - grad(s.x, grad.sample(client=cohort[comm.rank])))
 
 
+@pytest.mark.parametrize(("algorithm", "samples"), [(Epochs(), 10), (Minibatches(), 5)])
 @pytest.mark.parametrize(
-    ("algorithm", "options", "samples"),
-    [(Epochs(), {}, 10), (Minibatches(), {"offload": False}, 5)],
+    ("n", "form"), [(2, {"compute_loss": compute_loss}), (6, {})], ids=["2", "6"]
 )
-@pytest.mark.parametrize("n", [2, 6])
-def test_a_round_of_clients_uploads_only_indices(gpus, n, algorithm, options, samples):
-    problem = shared_gpu.create_problem(n, clients=4 * n)
-    count = partial(count_one_more, algorithm, problem, batch_size=5, **options)
+def test_a_round_of_clients_uploads_only_indices(gpus, n, form, algorithm, samples):
+    problem = shared_gpu.create_problem(n, clients=4 * n, **form)
+    count = partial(count_one_more, algorithm, problem, batch_size=5)
     _, copied, waits = run_on_one_gpu(gpus, count)
-    assert (copied, waits) == (8 * n * samples, 0)
+    assert 0 <= copied - 8 * n * samples < 64  # a spot check copies a few numbers
+    assert waits == 0
 
 
 @pytest.mark.nightly

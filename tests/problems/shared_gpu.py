@@ -72,10 +72,11 @@ def check_clients(form):
     for algorithm, options in (
         (test_clients.FedAvg(), {}),
         (test_client_minibatches.FedAvg(), {"offload": True}),
-        (test_client_minibatches.FedAvg(), {"offload": False}),
+        (test_client_minibatches.FedAvg(), {}),
     ):
         expected = dectool.solve(algorithm, problem, steps=3, batch_size=2)
         found = dectool.solve(algorithm, problem, steps=3, batch_size=2, device="cuda", **options)
+        assert options or "offload" not in found.about
         check_histories(found, expected)
 
 

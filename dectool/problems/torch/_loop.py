@@ -229,6 +229,10 @@ class Loop:
         if columns and count > 1 and is_device_array(like):
             place_samples(columns, like)
 
+    def has_columns(self, rank: int) -> bool:
+        """Return whether a shard's batches are rows of tensors, so that they need no seed."""
+        return bool(self.open_shard(rank).source.columns)
+
     def is_read_anew(self, rank: int) -> bool:
         """Return whether the samples of a shard come from the dataset for each batch."""
         return self.open_shard(rank).source.reader is not None

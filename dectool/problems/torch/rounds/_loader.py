@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import operator
 from collections.abc import Iterator, Sequence
 from typing import Any, Self, cast, final
@@ -17,10 +16,7 @@ from dectool.problems._arrays import IndexArray
 from dectool.problems._oracle import Oracle
 from dectool.problems.torch._batches import copy_batch
 from dectool.problems.torch._datasets import stack_samples
-from dectool.problems.torch._pairs import Pairs
 
-_GATHERED = 1 << 22
-"""Size of the samples that a GPU gathers with one upload of indices [byte]."""
 _FIXED = ("batch_sampler", "collate_fn", "dataset", "sampler")
 
 
@@ -56,28 +52,20 @@ class BatchReader:
     def read(self, shard: int, samples: int, places: IndexArray) -> Any:
         """Return the batch at some positions in a shard, which has a number of samples."""
         seed = self._count(samples, places)
-        return copy_batch(self._gather(shard, places, seed), self._device)
+        batch = self.network._data.read_batch(self._like, self._keep(shard), shard, places, seed)
+        return copy_batch(batch, self._device)
 
     def read_epoch(self, shard: int, samples: int, parts: list[IndexArray]) -> Iterator[Any]:
-        """Yield the result of :meth:`read` for each part; a GPU gathers several at a time."""
-        together = self._count_together(shard, parts)
-        if together < 2:
+        """Yield the result of :meth:`read` for each part; their indices go to a GPU in one copy."""
+        data = self.network._data
+        if self._like is None or not parts or not data.has_columns(shard):
             yield from (self.read(shard, samples, places) for places in parts)
             return
-        for group in itertools.batched(parts, together, strict=False):
-            tensors = self._gather(shard, np.concatenate(group), 0)
-            pieces = [tensor.split([*map(len, group)]) for tensor in tensors]
-            for places, *batch in zip(group, *pieces, strict=True):
-                self._count(samples, places)
-                yield copy_batch(batch, self._device)
-
-    def _count_together(self, shard: int, parts: list[IndexArray]) -> int:
-        """Return how many batches to gather at once; only rows of tensors can be split again."""
-        data = self.network._data
-        if self._like is None or not parts or type(data) is not Pairs or data.is_read_anew(shard):
-            return 1
-        sample_bytes: int = data._inputs[0].nbytes + data._targets[0].nbytes
-        return _GATHERED // (sample_bytes * len(parts[0]))
+        shards = np.full(len(parts), shard)
+        batches = data.read_batches(self._like, self._keep(shard), shards, parts, seeds=())
+        for places, batch in zip(parts, batches, strict=True):
+            self._count(samples, places)
+            yield copy_batch(batch, self._device)
 
     def _count(self, samples: int, places: IndexArray) -> int:
         """Count a batch as a gradient, and return its seed."""
@@ -86,10 +74,10 @@ class BatchReader:
         grad._charge_points(1, None if is_whole else len(places), samples=samples)
         return self.draw_seed()
 
-    def _gather(self, shard: int, places: IndexArray, seed: int) -> Any:
-        network = self.network
-        kept = np.array([shard]) if network._clients is None else network._all_shards
-        return network._data.read_batch(self._like, kept, shard, places, seed)
+    def _keep(self, shard: int) -> IndexArray:
+        """Return the shards that a device keeps for a rank that reads one."""
+        kept: IndexArray = self.network._all_shards
+        return np.array([shard]) if self.network._clients is None else kept
 
     def draw_seed(self) -> int:
         """Return a new seed, which a GPU gets too: simulated ranks share its generator."""
