@@ -11,6 +11,7 @@ from dectool import algorithms, problems
 from dectool.errors import ArgumentError
 from dectool.problems.torch import _copies, _record
 from dectool.problems.torch._record import trace
+from dectool.problems.torch._pass_inputs import PassInputs
 from tests.problems import graphs, models
 from tests.problems.models import INPUTS, LABELS
 
@@ -114,6 +115,14 @@ def test_a_trace_does_not_freeze_a_value_that_changes(layer, monkeypatch):
     monkeypatch.setattr(_copies, "_CALLS", 2)
     found = graphs.solve(graphs.create_problem(extra=layer), **options)
     np.testing.assert_array_equal(found.x, expected.x)
+
+
+@pytest.mark.parametrize("layer", models.LAYERS)
+def test_the_layers_of_pytorch_keep_no_state_that_rules_out_a_graph(layer):
+    model = models.create_model(layer)
+    inputs = PassInputs(model, nn.CrossEntropyLoss())
+    model(INPUTS).sum().backward()
+    assert (inputs.name_hidden_state(), inputs.has_changed()) == ("", False)
 
 
 def test_a_trace_with_other_bits_is_not_used(monkeypatch):

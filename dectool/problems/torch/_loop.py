@@ -213,7 +213,7 @@ class Loop:
         places: Sequence[IndexArray],
         seeds: Sequence[int],
     ) -> Iterator[Any]:
-        """Yield the result of :meth:`read_batch` for the shards ``ranks``, given those that are kept."""
+        """Yield the result of :meth:`read_batch` for each of ``ranks``; a device keeps ``kept``."""
         shards = [*map(self.open_shard, ranks.tolist())]
         if not (is_device_array(like) and all(shard.source.columns for shard in shards)):
             read = partial(self.read_batch, like, kept)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator
 from numbers import Number
 from types import ModuleType
@@ -91,6 +92,8 @@ def _read_value(value: Any) -> Contents | None:
         return found | {"__class__": kind}
     if issubclass(kind, torch.Tensor):
         return None if value.is_cpu else {CHECKSUM: hash((value.data_ptr(), version(value)))}
+    if kind is weakref.ref:
+        return {"referent": value()}
     if kind is ModuleType and is_users_module(value.__name__):  # getattr needs no name in the code
         return {name: one for name, one in vars(value).items() if isinstance(one, Number | str)}
     return read_structure(value) or None
