@@ -172,10 +172,14 @@ class DeviceArray(DeviceArrayBase, NDArrayOperatorsMixin):
             return UFUNC_METHODS[ufunc, method](*args, **{"axis": 0, **named})
         if method == "__call__" and ufunc.__name__ in UFUNCS and named.keys() <= {"out", "where"}:
             with _if_supported:
-                result = call_ufunc(self.owner, ufunc, args)
-                return (
-                    self._wrap(result) if out is None else _store(result, out, named.get("where"))
-                )
+                if out is None:
+                    return self._wrap(call_ufunc(self.owner, ufunc, args))
+                target = out._tensor if type(out) is DeviceArray and "where" not in named else None
+                result = call_ufunc(self.owner, ufunc, args, target)
+                if result is not target:
+                    return _store(result, out, named.get("where"))
+                _mirrors.update_host(result)
+                return out
         what = ufunc.__name__ if method == "__call__" else f"{ufunc.__name__}.{method}"
         if type(out) is np.ndarray:
             what = "writing to a NumPy array, instead of one from np.zeros_like(x),"

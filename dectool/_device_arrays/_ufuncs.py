@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _STANDARD = """
     abs acos acosh asin asinh atan atan2 atanh bitwise_and bitwise_invert bitwise_or bitwise_xor
     ceil copysign cos cosh exp expm1 floor hypot isfinite isinf isnan log log10 log1p log2 logaddexp
-    logical_and logical_not logical_or logical_xor matmul maximum minimum negative signbit sin sinh
+    logical_and logical_not logical_or logical_xor maximum minimum negative signbit sin sinh
     sqrt square tan tanh trunc vecdot
 """
 """Functions that have the same name and meaning in NumPy and in the Array API."""
@@ -52,6 +52,7 @@ UFUNCS: dict[str, Callable[..., Any]] = {
     "fabs": torch.abs,
     "fmax": torch.fmax,
     "fmin": torch.fmin,
+    "matmul": torch.matmul,
     "positive": torch.clone,
     "reciprocal": lambda x: x.reciprocal().to(x.dtype),
     "rint": torch.round,
@@ -59,9 +60,21 @@ UFUNCS: dict[str, Callable[..., Any]] = {
 }
 """The implementations by the ufunc's name. Each returns a new tensor."""
 
+_IN_PLACE: dict[str, Callable[..., Any]] = {
+    "add": torch.Tensor.add_,
+    "subtract": torch.Tensor.sub_,
+    "multiply": torch.Tensor.mul_,
+    "divide": torch.Tensor.div_,
+    "exp": torch.Tensor.exp_,
+    "negative": torch.Tensor.neg_,
+}
+"""The forms that overwrite their first operand, which saves a temporary array and its copy."""
 
-def call_ufunc(device: ArrayDevice, ufunc: np.ufunc, operands: Sequence[Any]) -> torch.Tensor:
-    """Return the result of a ufunc of :data:`UFUNCS`."""
+
+def call_ufunc(
+    device: ArrayDevice, ufunc: np.ufunc, operands: Sequence[Any], out: torch.Tensor | None = None
+) -> torch.Tensor:
+    """Return the result of a ufunc of :data:`UFUNCS`, which may be ``out``, overwritten."""
     name = ufunc.__name__
     operands = [
         device.wrap(device.tensor(x)) if type(x) in (list, tuple, range) else x for x in operands
@@ -75,8 +88,14 @@ def call_ufunc(device: ArrayDevice, ufunc: np.ufunc, operands: Sequence[Any]) ->
             takes_number = False
         else:
             arguments.append(device.tensor(x, dtype))
-    result: torch.Tensor = UFUNCS[name](*arguments)
+    is_in_place = arguments[0] is out and name in _IN_PLACE and _may_overwrite(*arguments)
+    result: torch.Tensor = (_IN_PLACE if is_in_place else UFUNCS)[name](*arguments)
     return result
+
+
+def _may_overwrite(target: torch.Tensor, other: Any = None) -> bool:
+    overlaps = torch.is_tensor(other) and other.untyped_storage() is target.untyped_storage()
+    return target.is_floating_point() and not overlaps
 
 
 def _dtype_of(operand: Any) -> Any:
