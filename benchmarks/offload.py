@@ -6,7 +6,8 @@ environment of ``make test-cuda``, and about 7 minutes:
     .venv-cuda/bin/python -m benchmarks.offload [RANKS ...]
 
 Copies and blocking calls are those of a whole step between two records. Launches and host time
-leave out the gradients. The peak is that of the whole run, for ``solve`` with two records.
+leave out the gradients, and the spot check, which covers about ten steps of a run but would cover
+all of these. The peak is that of the whole run, for ``solve`` with two records.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ import dectool
 from benchmarks.device_solve import start_ranks
 from benchmarks.resnet import resnet20
 from dectool import problems, topology
+from dectool._vectorizer._spot_check import SpotCheck
 from examples.solve_on_gpus import Tracking
 from tests.cuda import step_costs
 from tests.devices.offloading import ON_GPU, Choco, LocalSGD
@@ -48,7 +50,10 @@ def run_solve(name: str, n: int, meter_gradient: Meter) -> None:
     model, *dataset = create_task(n)
     problem = problems.Network(model, tuple(dataset), n=n)
     options: dict[str, Any] = {"steps": STEPS, "record_every": STEPS, "batch_size": BATCH}
-    with patch.object(problems.Oracle, "__call__", meter_gradient(problems.Oracle.__call__)):
+    with (
+        patch.object(problems.Oracle, "__call__", meter_gradient(problems.Oracle.__call__)),
+        patch.object(SpotCheck, "is_due", lambda self, k: False),
+    ):
         dectool.solve(METHODS[name], problem, topology=topology.ring(n), **options, **ON_GPU)
 
 

@@ -76,13 +76,14 @@ def assign_on_device(target: Batched, parts: tuple[Any, ...], value: Any) -> boo
 
 def join_on_device(function: Any, args: Sequence[Any], dtype: Any) -> list[Any] | None:
     """Return elementwise operands with arrays for their lists, if a device can take them so."""
-    takes_floats = function in ARITHMETIC and dtype.char in "fd"
+    takes_numbers = function in (*ARITHMETIC, np.multiply, np.divide) and dtype.char in "fd"
     joined = []
     for operand in args:
         rows: Any = operand._rows if type(operand) is Batched else None
         if type(rows) is Views:
             joined.append(Batched(rows.whole))
-        elif type(rows) is list and takes_floats and type(rows[0]) is float:  # as in push-sum
+        elif type(rows) is list and takes_numbers and type(rows[0]) in (int, float):
+            # As for the weights of push-sum.
             joined.append(Batched(np.array(rows, dtype)))
         elif is_device_array(rows) or issubclass(type(operand), NUMBERS):
             joined.append(operand)

@@ -44,6 +44,7 @@ class ArrayDevice:
             a run that resumes it starts with them.
         notes: Further entries of ``history.about``; :meth:`History._describe_state` lists their
             names, so that no key depends on them.
+        declines_loops: Whether a batched step stops at an operation that it repeats for each rank.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class ArrayDevice:
         self.row_codec = row_codec
         self.sizes: dict[str, int] = {}
         self.notes: dict[str, str] = {}
+        self.declines_loops = False
         self._warn = warn
         self._noted: set[str] = set()
         self._cache: dict[Hashable, tuple[Any, Any]] = {}

@@ -44,6 +44,11 @@ class MessageEdges:
         """Indices that sort the messages by sender, then receiver."""
         return np.lexsort((self.targets, self.sources))
 
+    @cached_property
+    def from_sources(self) -> Ints:
+        """Indices that undo :attr:`by_source`."""
+        return np.argsort(self.by_source)
+
     def out_degrees(self, size: int) -> Ints:
         """Return the number of messages that each of ``size`` ranks sends."""
         if self._out_degrees is None:

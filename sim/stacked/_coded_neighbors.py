@@ -96,7 +96,7 @@ def start_scatter(
             sizes.append(coded.sizes)
             received.append(coded.decompress_buffers())
     ops.clock.spend("compress", degrees * row_bytes(buffers))
-    order = np.argsort(edges.by_source)
+    order = edges.from_sources
     times = ops.clock.clocks.exchange(edges, np.concatenate(sizes)[order])
     dense = tuple(_one_below_the_other(each) for each in zip(*received, strict=True)) or buffers
     rows_of_edges = [take(buffer, order) for buffer in dense]

@@ -123,6 +123,13 @@ def test_a_channel_keeps_the_state_on_the_cpu():
     assert "channel" in history.about["offload"]
 
 
+@pytest.mark.parametrize("dim", [6, 600])
+def test_a_launch_for_each_rank_pays_only_for_many_variables(dim):
+    problem = problems.Averaging(np.random.default_rng(0).normal(size=(16, dim)))
+    history = check_as_with_offload(Applies(lambda comm, x: np.roll(x, 1)), problem, steps=2)
+    assert ("for each rank" in history.about.get("offload", "")) == (dim == 6)
+
+
 def test_an_error_of_the_user_stays_that_error():
     with pytest.raises(ValueError, match="could not be broadcast"):
         dectool.solve(OfAllRanks(lambda x: x + np.ones(5)), QUADRATIC, steps=1, device="cuda")
@@ -227,7 +234,7 @@ def test_a_diverged_run_has_its_small_fields():
 def test_the_graphs_of_a_schedule_go_up_once(copies, operation, n):
     operate = {
         "average": lambda comm, x: comm.neighbor_allreduce(x),
-        "gather": lambda comm, x: comm.mix(comm.neighbor_allgather(x), own=x),
+        "gather": lambda comm, x: comm.mix(comm.neighbor_alltoall(comm.neighbor_allgather(x))),
         "laplacian": lambda comm, x: x - 0.001 * comm.laplacian(x),
     }[operation]
     graphs = topology.periodic([topology.complete(n), topology.ring(n)])
@@ -261,6 +268,14 @@ def test_a_record_takes_one_download(copies, name):
         return dectool.solve(method, problem, steps=steps, among=[0, 2], device="cuda")
 
     assert count_further(copies, run)[1][0] == 1
+
+
+def test_only_the_last_state_is_downloaded(copies):
+    problem = problems.Averaging(np.random.default_rng(0).normal(size=(8, 1000)))
+    options = {"steps": 50, "stop": lambda record: record["step"] == 3, "device": "cuda"}
+    history = dectool.solve(Tracking(0.1), problem, **options)
+    assert copies[1].count(history.x.nbytes) == len(history.state) == 3
+    solves.check_histories(history, dectool.solve(Tracking(0.1), problem, **options, offload=True))
 
 
 def test_the_mean_of_a_network_stays_on_the_device(copies):

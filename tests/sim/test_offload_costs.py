@@ -49,6 +49,7 @@ OF_A_LAYER = {
     "median": lambda u, w: np.median(np.vstack([u, u[0]]), axis=0),
     "trimmed mean": lambda u, w: np.sort(u, axis=0)[1:-1].mean(axis=0),
     "push-sum": lambda u, w: np.append(u / w, u[0, 0]),
+    "mask": lambda u, w: np.divide(u * (round(w) % 2), w),
     "product": lambda u, w: u @ u.T,
 }
 

@@ -82,8 +82,8 @@ class SolveDevice:
 
     def _note_fallback(self, message: str) -> None:
         if self.is_tentative:
-            line, _, what = message.partition(": ")
-            raise NotVectorized(f"needs the CPU ({os.path.basename(line)}: {what.split(';')[0]})")
+            line, what, *_ = re.split(r": |; |, which", message)
+            raise NotVectorized(f"needs the CPU ({os.path.basename(line)}: {what})")
         self.fallbacks.append(message)
 
     def open(self) -> ArrayDevice:

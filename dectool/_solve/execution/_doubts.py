@@ -9,9 +9,19 @@ from dectool._user_code._code import is_written, list_codes
 from dectool._user_code._effects import is_stateless
 from dectool._user_code._walk import list_names
 from dectool._utils._origin import is_builtin, is_vectorized
-from dectool._vectorizer._repeatable import is_constant, may_repeat
+from dectool._vectorizer._repeatable import may_repeat
+from dectool.problems import Problem
 
 _OF_NUMPY_ERRORS = {"FloatingPointError", "RuntimeWarning", "seterr"}
+_MANY_RANKS = 16
+"""Ranks from which a launch for each takes longer than the rest of a step."""
+_FEW_VARIABLES = 500
+"""Variables that the host copies and updates in about the time of a launch."""
+
+
+def are_loops_slower(problem: Problem) -> bool:
+    """Return whether a launch for each rank costs more than to keep the state on the host."""
+    return problem.size >= _MANY_RANKS and problem.dim <= _FEW_VARIABLES
 
 
 def check_for_device(reached: list[Any]) -> None:
@@ -28,7 +38,7 @@ def check_for_device(reached: list[Any]) -> None:
         return
     if is_vectorized(algorithm) and not is_stateless(algorithm):
         raise NotVectorized("has vectorized = True, and may keep arrays outside of its state")
-    if not may_repeat(reached, [] if is_constant(reached) else reached):
+    if not may_repeat(reached, changeable=[]):
         raise NotVectorized("may have an effect that cannot be repeated, such as a log")
     if any(map(_handles_numpy_errors, filter(is_written, reached))):
         raise NotVectorized("handles floating-point errors, which a GPU does not report")

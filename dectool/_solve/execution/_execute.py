@@ -29,6 +29,7 @@ from dectool._solve.execution._attributes import SharedVariables, watch_attribut
 from dectool._solve.execution._doubts import check_for_device
 from dectool._solve.execution._rewind import CallbackCheck, rewind_on_stop
 from dectool._solve.records._recorder import Conclusion, HistoryRecorder
+from dectool._solve.records._rows import LARGE
 from dectool._user_code._effects import is_stateless, protect_arrays
 from dectool._user_code._generators import USE_RNG
 from dectool._user_code._global_generators import global_states, set_global_states
@@ -295,7 +296,7 @@ class _Attempts:
         device.sizes = sizes
         if not goes_on:
             self._reset_records()
-        if is_full:
+        if is_full or program.problem.size * program.problem.dim > LARGE:
             gc.collect()  # the frames of the attempt refer to each other
         return self.run_at_once()
 

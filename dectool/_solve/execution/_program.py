@@ -38,6 +38,7 @@ from dectool._solve.arguments._start import (
     select_start,
 )
 from dectool._solve.execution._attributes import Instances
+from dectool._solve.execution._doubts import are_loops_slower
 from dectool._solve.execution._equal_copies import EqualCopies
 from dectool._solve.execution._handles import WindowTracker, refuse_lost_handles
 from dectool._solve.execution._imperfect import ImperfectSteps
@@ -197,6 +198,7 @@ class Program:
             self._run(comm, None, stack)
             return
         device = self.device.open()
+        device.declines_loops = self.device.is_tentative and are_loops_slower(self.problem)
         if self.device.runs_steps or self.device.stacks_ranks:
             with device.as_current():
                 self._run(comm, device, stack)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from dectool._solve.arguments._among import Judged
 
 
-_ELEMENTS = 1 << 23
+_ELEMENTS = 1 << 22
 """Elements that are converted to float64 at a time, which bounds the memory of a record."""
 _BLOCKS = 32
 """Most such blocks, which bounds its launches. The blocks decide a record's rounding."""

@@ -237,7 +237,11 @@ class HistoryRecorder:
             if self._timer is None:
                 self._count_ended(observation)
                 is_last = self.duration is not None and observation.step == self.duration.records
-                return self._record(Reports(observation)) or is_last
+                reports = Reports(observation)
+                stops = self._record(reports) or is_last
+                if reports.first.is_borrowed and self.checkpoint is None:
+                    _settle_state(reports, is_needed=stops or self.records.has_ended)
+                return stops
             for steps, selected in self._timer.select(observation):
                 if self._record(Reports(selected), steps):
                     return True
@@ -286,8 +290,8 @@ class HistoryRecorder:
                 x = reports.list_iterates() if records.takes_rows else reports.gather("x")
             records.add(number, costs or self._add_up(reports, steps), x, reports)
         self._last = reports
-        if first.is_borrowed:  # only now, so that the host never holds two states
-            first.state.update(map_leaves(_copy_to_host, first.state))
+        if first.is_borrowed and self.checkpoint is not None:
+            _settle_state(reports, is_needed=True)  # only now, so that the host never holds two
         if not first.is_extra:
             records.judge_stop(has_iterates=first.summary is None)
         self._reported = len(records.rows)
@@ -557,6 +561,16 @@ class HistoryRecorder:
 
 def _stack_on_host(x: Any) -> Any:
     return x.copy() if isinstance(x, Rows) else to_host(x)
+
+
+def _settle_state(reports: Reports, *, is_needed: bool) -> None:
+    """Copy a state that the next step may change from the device, or keep only its x."""
+    first = reports.first
+    if is_needed:
+        first.state.update(map_leaves(_copy_to_host, first.state))
+    else:
+        reports.keep_only(["x"])
+        reports.first = first._replace(is_whole=False)
 
 
 def _copy_to_host(leaf: Any) -> Any:
