@@ -55,6 +55,7 @@ def check_spot_check(first, dtype=np.float64, **placement):
     history = dectool.solve(Misread(first), device="cuda", **placement, **options)
     expected = dectool.solve(Misread(first), backend="sim", **options)
     assert f"step {first}: state['x'] has other values" in history.about["offload"]
+    assert history.about["backend"] == "sim"
     np.testing.assert_array_equal(history.x, expected.x)
     np.testing.assert_allclose(history["consensus_error"], expected["consensus_error"])
 

@@ -76,7 +76,7 @@ PATHS = {
 _SLOWER = "it runs on 'sim' instead, rank by rank, which is slower"
 _NOT_ON_DEVICE = "offload=False needs that, so omit it, or use backend='mpi'"
 _IN_DOUBT = "offload=False runs it so anyway, so compare its results with those of offload=True"
-_OFFLOADED = "its state stays on the CPU in spite of offload=False, which is slower"
+_OFFLOADED = "it runs rank by rank on the CPU in spite of offload=False, which is slower"
 _LET_RANKS_WAIT = (
     ". Few ranks send in each step: if the others are idle, let them wait in comm.recv_any(), as "
     "in 'A token that walks' in docs/asynchronous.md"
@@ -285,7 +285,8 @@ class _Attempts:
         try:
             return self.run_at_once() if self._is_tentative else self._insist_on_device()
         except NotVectorized as stop:
-            if self._must_stay:  # a spot check has failed
+            mismatch = Mismatch(*stop.args) if type(stop) is Mismatch else None
+            if mismatch is not None and self._must_stay:
                 _warn_once(program.algorithm, Advice(explain(self.who, stop, _OFFLOADED)))
             is_full = is_out_of_memory(stop)
             reason = f"{program.algorithm.name} {describe_stop(stop)[0]}"
@@ -298,6 +299,8 @@ class _Attempts:
             self._reset_records()
         if is_full or program.problem.size * program.problem.dim > LARGE:
             gc.collect()  # the frames of the attempt refer to each other
+        if mismatch is not None:  # the host's own check may not cover that step
+            raise mismatch
         return self.run_at_once()
 
     def _insist_on_device(self) -> Conclusion:
