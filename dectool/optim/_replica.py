@@ -433,22 +433,31 @@ class Replica:
         Raises:
             ArgumentTypeError: The gradient is sparse.
         """
+        gradient = self._dense_gradient(index)
+        return gradient.detach().as_strided((gradient.numel(),), (1,))
+
+    def _dense_gradient(self, index: int) -> torch.Tensor:
+        """Return a trained parameter's gradient, with its strides; new zeros if it has none.
+
+        Raises:
+            ArgumentTypeError: The gradient is sparse.
+        """
         parameter = self.trained[index]
         gradient = parameter.grad
         if gradient is None:
-            return parameter.new_zeros(parameter.numel())
+            return torch.zeros_like(parameter)
         if gradient.layout != torch.strided:
             raise ArgumentTypeError(
                 f"{self.parameters.name(parameter)} has a sparse gradient, which cannot be "
                 "averaged; create the layer with sparse=False, or use a strategy that averages "
                 "models, such as optim.ATC()"
             )
-        # The flat view must list the elements in the parameter's memory order. A gradient with
+        # A flat view must list the elements in the parameter's memory order. A gradient with
         # other strides or a lazy conjugation is replaced, so that writes to the view reach it.
         if gradient.stride() != parameter.stride() or gradient.is_conj():
             gradient = torch.empty_like(parameter).copy_(gradient)
             parameter.grad = gradient
-        return gradient.detach().as_strided((gradient.numel(),), (1,))
+        return gradient
 
     @property
     def message_layout(self) -> list[Spec]:

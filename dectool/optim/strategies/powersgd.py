@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -11,15 +10,15 @@ from typing import Any, ClassVar, final
 import numpy as np
 import torch
 
+from dectool._training._torch_compat import copy_all
 from dectool._utils._checks import check_int
 from dectool.algorithms import State
 from dectool.communicator.arrays._buckets import Buckets
-from dectool.compression._lowrank import orthonormal
-from dectool.optim._params._parameters import view_like
-from dectool.optim._params._pieces import PIECE, group_tensors
+from dectool.optim._params._pieces import group_tensors
 from dectool.optim._replica import Replica
 from dectool.optim._strategy import NEEDS_ALL_RANKS, Kinds, Strategy
 from dectool.optim._traits import COMPRESSED, Traits
+from dectool.optim.strategies._low_rank import Matrices
 
 
 class _PowerState(State):
@@ -79,10 +78,12 @@ class PowerSGD(Strategy[_PowerState]):
 
     def init(self, r: Replica) -> _PowerState:
         """Initialize the error feedback to zero."""
-        right = [self._first(p) for p in r.trained if self._fits(p)]
-        if r.on_device:
-            r.pipeline.constants["first Q"] = [q / math.sqrt(len(q)) for q in right]
-        return _PowerState(error=r.zeros(), right=right, since=r.k)
+        first = {i: self._first(p) for i, p in enumerate(r.trained) if self._fits(p)}
+        by_buffer = [{i: first[i] for i in bucket.indices if i in first} for bucket in r.x]
+        r.pipeline.constants[Matrices] = [
+            Matrices(r.trained, r.x, buffer, Q) for buffer, Q in enumerate(by_buffer) if Q
+        ]
+        return _PowerState(error=r.zeros(), right=list(first.values()), since=r.k)
 
     def synchronize(self, r: Replica, s: _PowerState) -> _PowerState:
         """Replace the gradients by the low-rank approximation of their mean.
@@ -95,46 +96,33 @@ class PowerSGD(Strategy[_PowerState]):
         if self.warmup and r.k < s.since + self.warmup:
             r.average_gradients()
             return s
-        trained = r.trained
-        error = r.scratch()
+        groups: list[Matrices] = r.pipeline.constants[Matrices]  # one for each dtype
+        compressed = sorted(i for group in groups for i in group.indices)
+        right = dict(zip(compressed, s.right, strict=True))
         flags = r.has_gradients()
-        M = []
-        P = []
-        uncompressed = []
-        Q = iter(s.right)
-        # M = gradient + error is built in the new error's memory; P Qᵀ is subtracted there below.
-        for i, (p, old, new) in enumerate(zip(trained, s.error.views, error.views, strict=True)):
-            # Only matrices that are worth compressing have factors P and Q.
-            if self._fits(p):
-                M.append(
-                    view_like(torch.add(old, r.flat_gradient(i), out=new), p).reshape(len(p), -1)
-                )
-                P.append(M[-1] @ next(Q).to(M[-1]))
-            else:
-                uncompressed.append(r.flat_gradient(i).to(new.dtype))
+        gradients = [r._dense_gradient(i) for i in range(len(r.trained))]
+        small = _group_by_dtype([g for i, g in enumerate(gradients) if i not in right])
+        # M = error + gradient is built in the new error's memory; P Qᵀ is subtracted there below.
+        error = r.scratch()
+        copy_all(error.flats, s.error.flats)
+        M = [group.add(error, gradients) for group in groups]
+        P = [group.multiply(m, right) for group, m in zip(groups, M, strict=True)]
         # The flags tell which gradients exist. Small tensors are averaged exactly alongside.
-        used, *means = r.comm.allreduce([flags, *P, *uncompressed])
-        P = _orthonormalize(means[: len(M)], on_device=r.on_device)
-        exact_means = iter(means[len(M) :])
-        # The next Q. It is computed as (Pᵀ M)ᵀ, which reads M in memory order.
-        right = r.comm.allreduce([(p.T @ m).T for m, p in zip(M, P, strict=True)]) if M else []
-        factors = iter(zip(P, right, strict=True))
-        gradients = []
-        for i, (p, e) in enumerate(zip(trained, error.views, strict=True)):
-            gradients.append(g := r.flat_gradient(i))
-            if self._fits(p):
-                _approximate(view_like(g, p), view_like(e, p), *next(factors))
-            else:
-                g.copy_(next(exact_means))
-        r.set_gradients(gradients, used)
-        # The optimizer skips a parameter that no rank has used, so none of its error has arrived.
-        for p, old, new in zip(trained, s.error.views, error.views, strict=True):
-            if p.grad is None:
-                new.copy_(old)
-        if r.on_device:  # a test for zero columns would wait for the GPU
-            pairs = zip(right, r.pipeline.constants["first Q"], strict=True)
-            return s.replace(error=error, right=[q.where(q.any(0), first) for q, first in pairs])
-        return s.replace(error=error, right=[self._reinitialize_zeros(q) for q in right])
+        used, *means = r.comm.allreduce([flags, *P, *map(_join, small)])
+        for parts, mean in zip(small, means[len(P) :], strict=True):
+            _distribute(mean, parts)
+        P = [group.orthonormalize(p) for group, p in zip(groups, means[: len(P)], strict=True)]
+        Q = [group.multiply_transposed(m, p) for group, m, p in zip(groups, M, P, strict=True)]
+        for group, p, q in zip(groups, P, r.comm.allreduce(Q) if Q else [], strict=True):
+            group.approximate(error, gradients, p, q)
+            right.update(group.next_factors(q))
+        if any(p.grad is None for p in r.trained):
+            r.set_gradients(gradients, used)
+            # The optimizer skips a parameter that no rank has used, so its error is unchanged.
+            for p, old, new in zip(r.trained, s.error.views, error.views, strict=True):
+                if p.grad is None:
+                    new.copy_(old)
+        return s.replace(error=error, right=list(right.values()))
 
     def step(self, r: Replica, s: _PowerState) -> _PowerState:
         """Descend along the mean gradient."""
@@ -165,57 +153,20 @@ class PowerSGD(Strategy[_PowerState]):
             return torch.from_numpy(np.random.default_rng(0).standard_normal((columns, rank)))
         return torch.as_tensor(np.asarray(self.start(columns, rank), np.float64))
 
-    def _reinitialize_zeros(self, q: torch.Tensor) -> torch.Tensor:
-        """Return Q with its zero columns reinitialized, since they would stay zero."""
-        useful = q.ne(0).any(0)
-        if q.is_meta or bool(useful.all()):
-            return q
-        return torch.where(useful, q, self._draw_q(*q.shape).to(q) / math.sqrt(len(q)))
+
+def _group_by_dtype(tensors: list[torch.Tensor]) -> list[list[torch.Tensor]]:
+    keys = {i: x.dtype for i, x in enumerate(tensors)}
+    return [[tensors[i] for i in group] for group in group_tensors(tensors, keys, sys.maxsize)]
 
 
-def _approximate(g: torch.Tensor, M: torch.Tensor, P: torch.Tensor, Q: torch.Tensor) -> None:
-    """Write P Qᵀ to g and subtract it from M, a cache-sized block of rows at a time.
-
-    ``g`` and ``M`` have the shape of the parameter. What remains in ``M`` is the next error.
-    """
-    rows = max(1, PIECE // len(Q)) if g.is_cpu else len(g)
-    for g_rows, M_rows, P_rows in zip(
-        *(torch.split(matrix, rows) for matrix in (g, M, P)), strict=True
-    ):
-        # Multiply directly into the gradient if its layout and dtype allow that.
-        if g_rows.is_contiguous() and g_rows.dtype == P_rows.dtype:
-            mean = torch.mm(P_rows, Q.T, out=g_rows.view(len(g_rows), -1)).view(g_rows.shape)
-        else:
-            g_rows.copy_(mean := (P_rows @ Q.T).view(g_rows.shape))
-        M_rows.sub_(mean)
+def _join(tensors: list[torch.Tensor]) -> torch.Tensor:
+    """Return tensors of one dtype as a vector in at least float32."""
+    joined = torch.cat([x if x.dim() == 1 else x.flatten() for x in tensors])
+    return joined.to(torch.promote_types(joined.dtype, torch.float32))
 
 
-def _orthonormalize(P: list[torch.Tensor], *, on_device: bool) -> list[torch.Tensor]:
-    """Return orthonormal columns with the span of each matrix; a GPU takes equal shapes at once."""
-    if not on_device or any(p.is_cpu for p in P):
-        return [_orthonormal(p) for p in P]
-    results: dict[int, torch.Tensor] = {}
-    for group in group_tensors(P, {i: (p.shape, p.dtype) for i, p in enumerate(P)}, sys.maxsize):
-        results.update(zip(group, _gram_schmidt(torch.stack([P[i] for i in group])), strict=True))
-    return [results[i] for i in range(len(P))]
-
-
-def _gram_schmidt(P: torch.Tensor) -> torch.Tensor:
-    """Apply :func:`orthonormal` to a batch of matrices, without a branch on their values."""
-    rows = P.mT.double().contiguous()
-    rows /= rows.abs().amax(2, keepdim=True).clamp_(min=sys.float_info.min)
-    least = 32 * torch.finfo(P.dtype).eps * torch.linalg.vector_norm(rows, dim=2, keepdim=True)
-    for k in range(P.shape[2]):
-        row = rows[:, k : k + 1]
-        for _ in range(2 if k else 0):
-            row -= row @ rows[:, :k].mT @ rows[:, :k]
-        norm = torch.linalg.vector_norm(row, dim=2, keepdim=True)
-        row *= norm.reciprocal().masked_fill_(norm <= least[:, k : k + 1], 0.0)
-    return rows.to(P.dtype).mT
-
-
-def _orthonormal(p: torch.Tensor) -> torch.Tensor:
-    """Return orthonormal columns with the same span."""
-    if p.is_meta:
-        return p
-    return torch.from_numpy(orthonormal(p.cpu().numpy())).to(p)
+def _distribute(joined: torch.Tensor, tensors: list[torch.Tensor]) -> None:
+    """Copy a vector to tensors; the inverse of :func:`_join`."""
+    parts = joined.to(tensors[0].dtype).split_with_sizes([x.numel() for x in tensors])
+    pairs = zip(parts, tensors, strict=True)
+    copy_all(tensors, [part if x.dim() == 1 else part.view(x.shape) for part, x in pairs])
