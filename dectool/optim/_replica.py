@@ -33,6 +33,7 @@ from dectool.optim._params._parameters import (
 )
 from dectool.optim._params._passes import BackwardPasses
 from dectool.optim._params._pieces import by_pieces
+from dectool.optim._params._recurrent import WeightBlock
 from dectool.optim._params._timing import Timing
 from dectool.optim._pipeline._deferred import DeferredAverage
 from dectool.optim._pipeline._gradients import GradientBuckets
@@ -89,6 +90,7 @@ class Replica:
         *,
         declared: bool = False,
         sync: str = "step",
+        _blocks: Sequence[WeightBlock] = (),
     ) -> None:
         self.comm = comm
         self.sync = sync  # when gradients are averaged: in "step" or in "backward"
@@ -102,7 +104,8 @@ class Replica:
         aligned = declared or any(map(lives_on_device, parameters_of(optimizer)))
         # The backend may provide memory in which it can average in place.
         choose_memory = comm._operations.room_to_average
-        self.parameters = Parameters(optimizer, names, choose_memory, _flat.ALIGN if aligned else 1)
+        align = _flat.ALIGN if aligned else 1
+        self.parameters = Parameters(optimizer, names, choose_memory, align, _blocks)
         self.windows: dict[str, Window] = {}
         self.passes = BackwardPasses(comm, flops)
         # Whether step times are needed for the report of ``dectool run``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import sys
 from collections.abc import Sequence
 from typing import Any, ClassVar, cast, final
@@ -185,8 +186,9 @@ class Bucket:
             )
         if not isinstance(buffer, Phantom):
             group = self._layout.groups[0]
-            ends = [start + count for start, count in zip(group.starts, group.counts, strict=True)]
-            for end, start in zip(ends, (*group.starts[1:], group.elements), strict=True):
+            arrays = sorted(zip(group.starts, group.counts, strict=True))
+            for (first, count), (start, _) in itertools.pairwise([*arrays, (group.elements, 0)]):
+                end = first + count
                 if end < start:  # padding stays zero, whatever the function makes of it
                     buffer[..., end:start] = 0
         return Bucket(buffer, self._layout, self.indices)
@@ -215,14 +217,14 @@ class Bucket:
         return f"<Bucket of {count} arrays, {self.nbytes} bytes of {self.dtype}>"
 
 
-def layout_of(leaves: Sequence[Leaf], align: int) -> Layout:
-    """Return the layout of a bucket of arrays of one dtype."""
-    return Layout(tuple(leaves), (BUCKET, align, 0))
+def layout_of(leaves: Sequence[Leaf], align: int, places: Sequence[int] = ()) -> Layout:
+    """Return the layout of a bucket of arrays of one dtype; :class:`Layout` explains ``places``."""
+    return Layout(tuple(leaves), (BUCKET, align, 0, *places))
 
 
 def dense_layout(layout: Layout) -> Layout:
     """Return a bucket's layout without padding; :func:`bucket_of` restores the padding."""
-    return Layout(layout.leaves, (BUCKET, 1, layout.align))
+    return Layout(layout.leaves, (BUCKET, 1, layout.align, *layout.places))
 
 
 def bucket_of(buffer: Buffer, layout: Layout) -> Bucket:
@@ -230,7 +232,7 @@ def bucket_of(buffer: Buffer, layout: Layout) -> Bucket:
     align = layout.structure[2]
     if not align:
         return Bucket(place_buffer(buffer, layout), layout)
-    wide = layout_of(layout.leaves, align)
+    wide = layout_of(layout.leaves, align, layout.places)
     from_, to = layout.groups[0], wide.groups[0]
     spread = zeros((*buffer.shape[:-1], to.elements), to.dtype, align, buffer)
     if not isinstance(buffer, Phantom) and not isinstance(spread, Phantom):

@@ -395,7 +395,10 @@ class Buckets(_tree.ArrayGroup, Sequence[Bucket]):
                         f"{mine.dtype}{list(mine.shape)}"
                     )
         return self._like(
-            [_make_bucket(b.layout.groups[0], b.indices, found, b.layout.align) for b in self]
+            [
+                _make_bucket(b.layout.groups[0], b.indices, found, b.layout.align, b.layout.places)
+                for b in self
+            ]
         )
 
     def _signature(self) -> Any:
@@ -435,6 +438,7 @@ def _make_bucket(
     indices: Sequence[int],
     found: Sequence[tuple[Buffer | None, Leaf, tuple[int, ...]]],
     align: int,
+    places: Sequence[int] = (),
 ) -> Bucket:
     members = [found[index] for index in indices]
     if len({leaf.origin for _, leaf, _ in members}) > 1:
@@ -442,7 +446,7 @@ def _make_bucket(
     like, _, lead = members[0]
     meta = members[0][1].origin == "meta"
     sample = Phantom((), itemsize(group.dtype)) if meta and like is None else like
-    layout = layout_of([leaf for _, leaf, _ in members], align)
+    layout = layout_of([leaf for _, leaf, _ in members], align, places)
     buffer = place_buffer(zeros((*lead, group.elements), group.dtype, align, sample), layout)
     for (values, _, _), start, count in zip(members, group.starts, group.counts, strict=True):
         if values is not None and not isinstance(values, Phantom):

@@ -107,6 +107,8 @@ class Layout:
             ``None``.
         code: Description and signature of the compressed arrays; ``None`` if not compressed.
         align: Alignment of a bucket [byte]; 0 for other containers.
+        places: For a bucket whose arrays do not lie in their order, the start of each, and then
+            its number of elements, which must include padding. Otherwise empty.
     """
 
     __slots__ = (
@@ -117,6 +119,7 @@ class Layout:
         "groups",
         "leaves",
         "numpy_shape",
+        "places",
         "signature",
         "structure",
     )
@@ -128,11 +131,16 @@ class Layout:
         self.structure: Final = structure
         self.code: Final = code
         self.align: Final[int] = bucket_align(structure)
-        self.groups: Final = tuple(lay_out(leaves, self.align) if code is None else alone(leaves))
+        self.places: Final[tuple[int, ...]] = tuple(structure[3:]) if self.align else ()
+        groups = lay_out(leaves, self.align) if code is None else alone(leaves)
+        # A bucket without its padding only remembers the places, in order to restore them.
+        if self.places and self.align > 1 and code is None:
+            groups = [groups[0]._replace(starts=self.places[:-1], elements=self.places[-1])]
+        self.groups: Final = tuple(groups)
         self.dtypes: Final = tuple(group.dtype for group in self.groups)
         self.averageable: Final = not any("int" in d or d == "bool" for d in self.dtypes)
         self.signature: Final[tuple[Any, ...]] = code or (
-            ("bucket", self.align) if self.align else shape_of(structure),
+            ("bucket", self.align, *self.places) if self.align else shape_of(structure),
             tuple((leaf.dtype, leaf.shape, is_meta(leaf)) for leaf in leaves),
         )
         plain = structure is None and leaves[0].origin == "numpy" and leaves[0].dtype != BFLOAT16

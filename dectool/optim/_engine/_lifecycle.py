@@ -161,6 +161,7 @@ class Lifecycle:
                     "says; use a fault-tolerant strategy, such as AWC() or NoLoCo"
                 )
             raise
+        r.parameters.clear_absent_biases()
         r.k += 1
         if self._loads is not None and r.deferred is not None and r.deferred.pending:
             # The weights are not final until the next forward pass has averaged them.
@@ -260,7 +261,9 @@ class Lifecycle:
         detects_loads = self._loads is not None and not self.overlap.paused
         # Only look: the next step must still see the load, and reset the state for it.
         load = self._loads.poll(consume=False) if self._loads and detects_loads else WeightLoad.NONE
-        windows = {name: window.state_dict() for name, window in r.windows.items()}
+        windows = {
+            name: _serialization.read_window(window, r) for name, window in r.windows.items()
+        }
         encoded = {
             **_serialization.encode_state(self._strategy.saved(r, self.state), copy=copy),
             "windows": _serialization.encode(windows, "windows"),

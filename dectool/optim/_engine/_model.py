@@ -19,6 +19,7 @@ from dectool.optim._engine._fsdp import ShardOptimizer, unwrap
 from dectool.optim._engine._module_optimizer import ModuleOptimizer
 from dectool.optim._params._collectives import broadcast_model, check_agreement, run_among_survivors
 from dectool.optim._params._parameters import parameters_of, same
+from dectool.optim._params._recurrent import WeightBlock, find_blocks
 from dectool.optim._strategy import Strategy
 
 
@@ -29,6 +30,7 @@ class ModelTensors:
     Attributes:
         module: The module, if known.
         names: The names of its parameters, except for the ``ignored``.
+        blocks: cuDNN's weight buffers among the optimizer's parameters, if all ranks have them.
     """
 
     def __init__(
@@ -50,6 +52,7 @@ class ModelTensors:
         self.module = module
         # Filled by check_and_broadcast(), without the parameters whose names are `ignored`.
         self.names: dict[torch.nn.Parameter, str] = {}
+        self.blocks: list[WeightBlock] = []
         self.optimizer = optimizer
         self.comm = comm
         self.strategy = strategy
@@ -97,20 +100,27 @@ class ModelTensors:
         for real in self.list_optimizers():
             self.strategy.check(real)
         tensors = collect_tensors(optimizer, buffers, self.names)
+        optimized = set(self._optimized)
+        new = [p for p in parameters_of(optimizer) if p not in optimized]
+        blocks = find_blocks(new)
+        offsets = [(block.elements, [*map(block.offsets.get, new)]) for block in blocks]
 
         # A function, so that it can be repeated among the survivors if a rank fails meanwhile.
-        def exchange(group: Communicator) -> bool:
+        def exchange(group: Communicator) -> tuple[bool, bool]:
             described_all = [*lines, *(describe_tensor(*item) for item in tensors.items())]
-            unanimous = check_agreement(group, described_all, vote=vote)
+            agreed = check_agreement(group, described_all, vote=vote, proposal=offsets)
             if self.broadcast:
                 broadcast_model(
                     group, [tensor for tensor in tensors.values() if tensor not in known]
                 )
-            return unanimous
+            return agreed
 
-        unanimous: bool = run_among_survivors(self.comm, exchange)
+        unanimous, has_same_blocks = run_among_survivors(self.comm, exchange)
+        # Flat buffers are sent as they are, so all ranks must lay them out alike.
+        if has_same_blocks:
+            self.blocks += blocks
         self._optimized = parameters_of(optimizer)
-        return unanimous
+        return bool(unanimous)
 
     def check_not_replaced(self) -> None:
         """Raise an ``ArgumentError`` if the module has parameters that were never wrapped."""

@@ -19,12 +19,13 @@ from dectool._io._containers import SUPPORTED, fits_tensor, rebuild, take_apart
 from dectool._utils._fields import list_fields
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.communicator.arrays._devices import lives_on_device
+from dectool.communicator.windows._window import Window
 from dectool.compression import Compressor
 from dectool.errors import ArgumentTypeError
 from dectool.optim._as_optimizer import AsOptimizer
 from dectool.optim._checkpoint import _round_trip
 from dectool.optim._checkpoint._storage import PLAIN
-from dectool.optim._params import _flat
+from dectool.optim._params import _flat, _recurrent
 from dectool.optim._replica import Replica
 from dectool.optim.strategies._from_algorithm import ByAlgorithm
 from dectool.topology import Schedule, Topology
@@ -198,6 +199,14 @@ def decode(value: Any, r: Replica | None, *, to_host: bool = False) -> Any:
     return r.in_state_dtype(_flat.as_buckets([flat.to(device) for flat in flats]))
 
 
+def read_window(window: Window, r: Replica) -> dict[str, Any]:
+    """Return the state of a one-sided window, with the model's flat buffers in the usual order."""
+    state = window.state_dict()
+    for cell in state["cells"].values():
+        cell["content"] = _recurrent.to_usual_order(cell["content"], r.x)
+    return state
+
+
 def decode_window(saved: object, like: object, r: Replica) -> dict[str, Any]:
     """Decode the saved state of a one-sided window, in the form of its live value ``like``.
 
@@ -206,11 +215,13 @@ def decode_window(saved: object, like: object, r: Replica) -> dict[str, Any]:
     """
     state: dict[str, Any] = decode(saved, r)
     for cell in state["cells"].values():
-        flats = cell["content"]
+        flats = cell["content"] = _recurrent.from_usual_order(cell["content"], like, r.x)
         if isinstance(like, list) and all(isinstance(flat, torch.Tensor) for flat in like):
             if [flat.shape for flat in flats] != [flat.shape for flat in like]:
                 flats = _flat.pad(flats, r.x).flats
             cell["content"] = [a.to(b) for a, b in zip(flats, like, strict=True)]
+        elif isinstance(like, Buckets) and not any(bucket.layout.padded for bucket in like):
+            cell["content"] = _flat.dense(flats)  # decoding has added the model's padding
         elif isinstance(like, np.ndarray):
             cell["content"] = flats.astype(like.dtype, copy=False)
     return state

@@ -110,7 +110,9 @@ class StrategyStepper:
         all_loaded = model.check_and_broadcast(settings, vote=loaded is not None)
         # A strategy that declares its state fields (`kinds`) gets aligned, padded flat buffers.
         declared = strategy.kinds is not None
-        r = Replica(comm, optimizer, model.names, flops, declared=declared, sync=sync)
+        r = Replica(
+            comm, optimizer, model.names, flops, declared=declared, sync=sync, _blocks=model.blocks
+        )
         self.r = r
         # Whether this serves DistributedDataParallel, and not DistributedOptimizer.
         self._follows_module = follows_module

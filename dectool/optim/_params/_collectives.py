@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import zlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -16,28 +17,33 @@ from dectool.errors import ContractError
 from dectool.optim._params._pieces import in_parts
 
 
-def check_agreement(comm: Communicator, lines: Sequence[str], *, vote: bool = False) -> bool:
+def check_agreement(
+    comm: Communicator, lines: Sequence[str], *, vote: bool = False, proposal: object = None
+) -> tuple[bool, bool]:
     """Raise if ranks describe their model differently; all ranks must call this.
 
     Args:
         comm: The communicator.
         lines: The description, with one line for each part that may differ.
         vote: A flag that travels in the same message.
+        proposal: A value that is compared in that message too, but may differ.
 
     Returns:
-        Whether ``vote`` is true on all ranks.
+        Whether ``vote`` is true on all ranks, and whether all have the same ``proposal``.
 
     Raises:
         ContractError: Names a rank, and the first line in which it differs from rank 0.
     """
     first_half, second_half = digest_numbers(list(lines))
-    # The vote replaces the last bit of the 128-bit hash.
+    # The proposal's checksum and the vote replace the last bits of the halves of the 128-bit hash.
+    first_half = first_half >> 32 << 32 | zlib.crc32(repr(proposal).encode())
     own_digest = np.array([first_half, second_half & ~1 | vote], np.uint64)
     # The maximum of the inverted bits gives their minimum; the two are equal if all ranks agree.
     highest, inverted_lowest = comm.allreduce((own_digest, ~own_digest), "max")
-    # The shift drops the vote's bit, which may differ. Its minimum is the AND of all votes.
-    if not ((highest ^ ~inverted_lowest) >> np.array([0, 1], np.uint64)).any():
-        return bool(~inverted_lowest[1] & 1)
+    differences = highest ^ ~inverted_lowest
+    # The shift drops the bits that may differ. The minimum of the vote's is the AND of all votes.
+    if not (differences >> np.array([32, 1], np.uint64)).any():
+        return bool(~inverted_lowest[1] & 1), not differences[0]
     # The digests differ. Exchange the full descriptions, to name the difference in the error.
     text = np.frombuffer("\n".join(lines).encode(), np.uint8)
     padded = np.zeros(int(comm.allreduce(len(text), "max")), np.uint8)

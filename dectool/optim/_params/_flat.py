@@ -1,7 +1,7 @@
 """Padding and precision of the flat buffers that hold a model and its strategy state.
 
 Padding aligns each parameter. It is always zero, and neither compressors nor checkpoints see it:
-positions in this module count the elements of the parameters only.
+positions in this module count the elements of the parameters only, in the optimizer's order.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def _retype(bucket: Bucket, flat: torch.Tensor) -> Bucket:
     if align > 1:
         align = align * flat.dtype.itemsize // bucket.flat.dtype.itemsize
     leaves = [old._replace(dtype=leaf.dtype, origin=leaf.origin) for old in bucket.layout.leaves]
-    return Bucket(buffer, layout_of(leaves, align), bucket.indices)
+    return Bucket(buffer, layout_of(leaves, align, bucket.layout.places), bucket.indices)
 
 
 def same_shapes(a: Buckets, b: Buckets) -> bool:

@@ -21,6 +21,7 @@ from dectool.communicator.arrays._devices import ON_DEVICE, lives_on_device
 from dectool.communicator.arrays._packing import Buffer
 from dectool.communicator.arrays._spec import Spec
 from dectool.errors import ArgumentError
+from dectool.optim._params._recurrent import WeightBlock, rearrange
 
 
 @final
@@ -32,6 +33,7 @@ class Parameters:
         names: Names of the parameters in the model, for messages and checkpoints.
         room: Returns the memory for a flat buffer, from zeros like it.
         align: Alignment of each parameter [byte].
+        blocks: cuDNN's weight buffers, which stay whole. The caller may add some later.
 
     Attributes:
         all: All parameters of the optimizer, in its order.
@@ -47,9 +49,11 @@ class Parameters:
         names: Mapping[torch.nn.Parameter, str],
         room: Callable[[Buffer], Buffer],
         align: int,
+        blocks: Sequence[WeightBlock],
     ) -> None:
         """Move an optimizer's trained parameters into flat buffers, of which they become views."""
         self._align = align  # of each parameter [byte]
+        self._blocks = blocks
         self._room = room  # returns the memory for a flat buffer, given zeros like it
         self._optimizer = optimizer
         self._names = names
@@ -118,6 +122,9 @@ class Parameters:
             if parameter not in staying and parameter.data_ptr() == address:
                 # It is no longer trained, and as a view it would keep the whole old buffer alive.
                 parameter.data = parameter.data.clone()
+        for block in self._blocks:
+            if staying.isdisjoint(block.offsets) and block.offsets.keys() & self.previous:
+                block.move_to(next(iter(block.offsets)).new_zeros(block.elements))
         if not self.trained:
             raise ArgumentError(
                 "no parameter of the optimizer requires a gradient, so there is nothing to train; "
@@ -125,16 +132,33 @@ class Parameters:
             )
         self._refuse_shared_memory()
         specs = [spec(parameter) for parameter in trained]
+        x = Buckets(specs, bucket_bytes=None, align=self._align)
+        # A frozen parameter must stay outside of the buffers, so it separates its block.
+        blocks = [block for block in self._blocks if staying.issuperset(block.offsets)]
+        x = x._like([rearrange(bucket, trained, blocks) for bucket in x])
         # The backend provides the memory, in which it may be able to average in place.
-        self.x = Buckets(specs, bucket_bytes=None, align=self._align)._in(self._room)
+        self.x = x._in(self._room)
+        arrays = dict(zip(trained, self.x.views, strict=True))
+        memories = {parameter: _with_own_storage(array) for parameter, array in arrays.items()}
+        self._absent_biases = []
+        for block in blocks:
+            first = arrays[next(iter(block.offsets))]
+            memory = _with_own_storage(first.as_strided((block.elements,), (1,)))
+            memories.update({p: memory[offset:] for p, offset in block.offsets.items()})
+            self._absent_biases += [memory[start:stop] for start, stop in block.find_gaps()]
         self._views = []
-        for parameter, array in zip(self.trained, self.x.views, strict=True):
+        for parameter, memory in memories.items():
             # The view has the parameter's shape and strides, in the memory of the new buffer.
-            view = view_like(_with_own_storage(array), parameter)
+            view = view_like(memory, parameter)
             view.copy_(parameter.data)
             parameter.data = view
             # The address later shows whether the program has replaced ``parameter.data``.
             self._views.append((parameter, view, view.data_ptr()))
+
+    def clear_absent_biases(self) -> None:
+        """Zero the padding that cuDNN reads as biases, in case a strategy has written to it."""
+        for padding in self._absent_biases:
+            padding.zero_()
 
     def _refuse_shared_memory(self) -> None:
         """Raise if two parameters share memory, which moving them would separate.

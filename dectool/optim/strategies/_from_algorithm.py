@@ -128,6 +128,8 @@ class OfAlgorithm(Strategy[State]):
         saved = {**past._asdict(), "state": None if past.state is None else dict(past.state)}
         if past.lr is None:
             del saved["lr"]
+        if r.in_buckets:  # under PerNode, this is not the replica that the algorithm began with
+            use_arrays(r, on_host=self.algorithm.on_host)
         if r.array_device is None:
             return saved
         stored: dict[str, Any] = restore_aliases(to_stored(r, saved), list_aliases(saved))
