@@ -57,6 +57,7 @@ WAYS: dict[str, Any] = {
     "DiLoCo, minmax8, a round": optim.DiLoCo(1, compressor="minmax8"),
     "AWC": optim.AWC(),
     "ATC": optim.ATC(),
+    "ATC, minmax8": optim.ATC("minmax8"),
     "Hierarchical": optim.Hierarchical(),
     "SGP": optim.SGP(),
     **WINDOWS,

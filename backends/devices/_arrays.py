@@ -294,19 +294,21 @@ class Arrays(DeviceArrays):
 
     def compressed_mean(
         self,
-        spec: MeanSpec,
+        specs: tuple[MeanSpec, ...],
         z: OnDevice,
         out: OnDevice,
         mean_error: OnDevice | None,
         generators: Sequence[np.random.Generator],
         exchange: BlockExchange,
+        y: OnDevice | None = None,
     ) -> OnDevice:
         """Launch the three phases of the mean's plan, with the transfers between them."""
         from dectool.backends.devices._mean_plan import MeanOperands
 
-        plan, tables = self.plan_mean((spec,), z.package)
+        plan, tables = self.plan_mean(specs, z.package)
+        spec = specs[0]
         sent, received = (z.empty((len(spec.cuts) - 1, plan.slot_bytes), "uint8") for _ in range(2))
-        y = z.empty((plan.width,)) if spec.error_feedback else out
+        y = y or (z.empty((plan.width,)) if spec.error_feedback else out)
         states = sent.here(plan.pack_generators(generators)) if generators else sent
         workspace = self.allocate_workspace(plan.workspace_bytes, z)
         operands = MeanOperands(z, out, sent, received, y, mean_error or y, states, workspace)
@@ -317,10 +319,11 @@ class Arrays(DeviceArrays):
             inputs = [*others, self.memory(tables[phase])]
             self.device.launch(plan.phases[phase], first, inputs, stream)
 
+        sizes = plan.payload_bytes if len(specs) == 1 else [plan.slot_bytes] * sent.shape[0]
         launch(0)
-        exchange.scatter(sent, received, plan.payload_bytes)
+        exchange.scatter(sent, received, sizes)
         launch(1)
-        exchange.gather(sent, plan.payload_bytes)
+        exchange.gather(sent, sizes)
         launch(2)
         return y
 

@@ -116,6 +116,7 @@ class Replica:
         self.watch_gradients()
         self.auto_bytes = _spans.auto_bytes(self.x.nbytes)
         self.spans = _spans.split_evenly(self.x, self.auto_bytes)  # the buckets to send
+        self._large_spans = self._find_large_spans()
         self.started: Waitable | None = None  # an exchange begun ahead of its step
         # Whether ``vector`` returns ``x`` itself, since a NumPy array would leave the GPU.
         self.in_buckets = self.trained[0].device.type != "cpu"
@@ -274,7 +275,14 @@ class Replica:
         """Divide the model into buckets of a new automatic size [byte]."""
         self.auto_bytes = auto_bytes
         self.spans = _spans.split_evenly(self.x, auto_bytes)
+        self._large_spans = self._find_large_spans()
         self.pipeline.lay_out()
+
+    def _find_large_spans(self) -> list[_spans.BucketSpan]:
+        """Return buckets that keep a GPU busy, if all ranks have one; else :attr:`spans`."""
+        if self.on_device and self.comm._operations.all_have_devices():
+            return _spans.split_evenly(self.x, max(self.auto_bytes, _spans.ON_GPUS))
+        return self.spans
 
     def start[S: State](self, init: Callable[[Replica], S]) -> S:
         """Close the strategy's one-sided windows, call its ``init``, and return the new state.

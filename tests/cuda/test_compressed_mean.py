@@ -13,6 +13,7 @@ from dectool import compression, optim
 from dectool.backends.devices import _module
 from dectool.errors import BackendError
 from dectool.optim._params import _spans
+from dectool.optim._params._pieces import PIECE
 from dectool.optim._pipeline import _stages
 from tests.cuda.checks import checked, natively
 from tests.integrations.hook_checks import CHECKS, run_check
@@ -113,7 +114,8 @@ def train_in_groups(comm, where, cases, scale):
         ),
     ],
 )
-def test_buckets_that_share_launches_give_the_results_of_the_simulator(gpus, cases, scale):
+@pytest.mark.parametrize("n", [1, 3])
+def test_buckets_that_share_launches_give_the_results_of_the_simulator(gpus, cases, scale, n):
     def small_buckets():
         return mock.patch.multiple(_spans, SMALLEST=64, UNSPLIT=400 * scale)
 
@@ -121,12 +123,55 @@ def test_buckets_that_share_launches_give_the_results_of_the_simulator(gpus, cas
         with small_buckets():
             return natively(comm, where, train_in_groups, cases, scale)
 
-    real = gpus.run(checked, args=[program], n=3, timeout=300).values
+    real = gpus.run(checked, args=[program], n=n, timeout=300).values
     with small_buckets():
-        expected = dectool.run(train_in_groups, n=3, args=("cpu", cases, scale)).values
+        expected = dectool.run(train_in_groups, n=n, args=("cpu", cases, scale)).values
     for (results, buckets, groups), (simulated, *_) in zip(real, expected, strict=True):
         assert [case for case, a, b in zip(cases, results, simulated, strict=True) if a != b] == []
         assert 4 <= groups <= buckets // 2
+
+
+def test_exact_buckets_that_share_an_all_reduce_give_the_results_of_the_simulator(gpus):
+    """The sum of two ranks does not depend on the order."""
+    cases = [(None, False, torch.float32)]
+    sizes = {"SMALLEST": 64, "UNSPLIT": 400}
+
+    def program(comm, where):
+        with mock.patch.multiple(_spans, **sizes):
+            return natively(comm, where, train_in_groups, cases, 1)
+
+    real = gpus.run(checked, args=[program], n=2, timeout=60)
+    with mock.patch.multiple(_spans, **sizes):
+        expected = dectool.run(train_in_groups, n=2, args=("cpu", cases, 1))
+    assert real.values == expected.values
+    assert real.messages < expected.messages
+
+
+@pytest.mark.parametrize("strategy", [optim.ATC("minmax8"), optim.AWC("bf16")], ids=repr)
+def test_gpus_gossip_in_large_buckets_with_the_results_of_small_ones(gpus, strategy):
+    sizes = {"SMALLEST": 4 * PIECE, "ON_GPUS": 12 * PIECE}
+
+    def gossip(comm, where):
+        counts = 3, PIECE + 1, 2 * PIECE, 5
+        model = torch.nn.ParameterList(torch.zeros(n, device=where) for n in counts)
+        sgd = torch.optim.SGD(model.parameters(), 1.0, foreach=False)
+        optimizer = optim.DistributedOptimizer(sgd, comm, strategy, model)
+        for _ in range(2):
+            for p in model:
+                p.grad = torch.from_numpy(comm.rng("g").standard_normal(len(p))).to(p)
+            optimizer.step()
+        return torch.cat([p.detach().cpu() for p in model]).numpy().tobytes()
+
+    def program(comm, where):
+        with mock.patch.multiple(_spans, **sizes):
+            return gossip(comm, where)
+
+    real = gpus.run(checked, args=[program], n=2, timeout=60)
+    with mock.patch.multiple(_spans, **sizes):
+        expected = dectool.run(gossip, n=2, args=["cpu"])
+    assert real.values == expected.values
+    # In each of two steps, two ranks send two buckets in place of four.
+    assert real.messages == expected.messages - 8
 
 
 @pytest.mark.parametrize("kind", STRATEGIES)

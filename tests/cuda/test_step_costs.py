@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
 
 LAUNCHES = {
     "hook, minmax8": 258,
-    "AllReduce": 72,
+    "AllReduce": 18,
     "AllReduce, cast:bfloat16": 73,
     "AllReduce, minmax8": 110,
     "AllReduce, sign": 100,
@@ -23,7 +23,8 @@ LAUNCHES = {
     "AllReduce, topk:0.01": 195,
     "QAdam": 242,
     "OneBitAdam": 328,
-    "PowerSGD": 941,
+    "PowerSGD": 201,
+    "ATC, minmax8": 16,
     "LocalSGD, a round": 17,
     "DiLoCo, minmax8, a round": 279,
 }

@@ -32,11 +32,11 @@ WITHOUT_THE_HOST = [
 ]
 
 
-def check_bits(devices, program, *args, **how):
+def check_bits(devices, program, *args, merged=0, **how):
     real = devices.run(program, args=("gpu", *args), timeout=30, **how)
     expected = dectool.run(program, args=("cpu", *args), **how)
     assert np.array(real.values).tobytes() == np.array(expected.values).tobytes()
-    assert (real.messages, real.bytes) == (expected.messages, expected.bytes)
+    assert (real.messages, real.bytes) == (expected.messages - merged, expected.bytes)
 
 
 @pytest.mark.sample
@@ -93,7 +93,8 @@ def test_a_model_of_several_pieces(devices, compressor):
         optimizer.step()
         return x.detach().cpu().numpy()
 
-    check_bits(devices, program, n=2)
+    # Each GPU sends its two buckets as one, if a kernel can compress all pieces at once.
+    check_bits(devices, program, n=2, merged=2 * (compressor != "minmax8:1000"))
 
 
 @pytest.mark.parametrize("factor", [0.0, 0.7])

@@ -156,6 +156,10 @@ class MPIOperations(StreamingOperations):
             self.kept["devices"] = DeviceMessages(self)
         return self.kept["devices"]  # type: ignore[no-any-return]
 
+    def all_have_devices(self) -> bool:
+        """Return whether all ranks have a device, and may send its arrays directly."""
+        return self.engine.devices.direct
+
     def devices_overlap(self) -> bool:
         """Return whether there are other ranks, and NCCL connects all."""
         return self.size > 1 and self._devices.links.by_themselves

@@ -163,17 +163,19 @@ class DeviceArrays(abc.ABC):
     @abc.abstractmethod
     def compressed_mean(
         self,
-        spec: MeanSpec,
+        specs: tuple[MeanSpec, ...],
         z: OnDevice,
         out: OnDevice,
         mean_error: OnDevice | None,
         generators: Sequence[np.random.Generator],
         exchange: BlockExchange,
+        y: OnDevice | None = None,
     ) -> OnDevice:
-        """Write the compressed mean of ``z`` to ``out``.
+        """Write the compressed means of the vectors in ``z``, one for each spec, to ``out``.
 
-        With error feedback, replace ``z`` by its error, and return the next ``mean_error``. A
-        randomized compressor needs a generator for each block, and one for this rank's mean.
+        With error feedback, replace ``z`` by its error, and return the next ``mean_error``, in
+        ``y`` if given. A randomized compressor needs a generator for each block, and one for this
+        rank's mean.
         """
 
 

@@ -228,7 +228,7 @@ def allreduce(
         )
         generators = [] if rng is None else [rng] * (size + 1)
         exchange = RankExchange(ops, ranks, compressor.name, layout, number)
-        device_arrays().compressed_mean(spec, z[span], out[span], None, generators, exchange)
+        device_arrays().compressed_mean((spec,), z[span], out[span], None, generators, exchange)
         return Scratch((out,))
     if (x := find_joined(buffers)) is not None:
         parts = _casts.encode_blocks(x, layout, compressor, cuts[0])

@@ -63,7 +63,7 @@ def _count_all_reduce(strategy: Any, r: Replica) -> StepLaunches:
     spans = buckets.spans
     is_cast = isinstance(C, Cast | None)
     if is_cast and not feedback:  # two copies and a division, also for the flags
-        launches = StepLaunches(3 * (len(spans) + 1))
+        launches = StepLaunches(3 * (len(buckets.merged) + 1))
     elif groups := len(buckets.groups):
         # Copy the gradients in and out, add their errors, look for an overflow, and join the errors
         # of the means. The flags, and the checks of the whole model, take a fixed number.

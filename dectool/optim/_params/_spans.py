@@ -25,6 +25,9 @@ COUNT = 16
 MOST = 32
 """A model that would have more buckets of the usual size has this many larger ones."""
 
+ON_GPUS = 128 << 20
+"""Size of a bucket whose kernels take about as long as the host needs to launch them [byte]."""
+
 UNSPLIT = 2 << 20
 """Size up to which a tensor is not split, however small the buckets are [byte]."""
 

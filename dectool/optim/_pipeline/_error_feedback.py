@@ -97,7 +97,7 @@ def _among(
         previous = z.here(mean_error) if fits else z.zeros((width,))
         generators = [ops.clock.rng("compression", draws + k) for k in range(n + 1) if C.uses_rng]
         exchange = RankExchange(ops, ranks, C.name, layout, number)
-        return device_arrays().compressed_mean(spec, z, out, previous, generators, exchange)
+        return device_arrays().compressed_mean((spec,), z, out, previous, generators, exchange)
     block = share_layout(layout, [(0, width)])
 
     def squeeze(values: Any, k: int) -> tuple[Coded, Any]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal, final
 
 import numpy as np
@@ -18,6 +18,7 @@ from dectool.communicator.arrays._devices import device_arrays, is_on_device, li
 from dectool.communicator.arrays._packing import join
 from dectool.compression import BlockTopK, Cast, Compressor, MinMax8, Payload
 from dectool.optim._params._pieces import PIECE
+from dectool.optim._params._spans import BucketSpan
 from dectool.optim._pipeline import _codecs, _stages
 from dectool.optim._pipeline._exchange import Exchange, FlatModel
 from dectool.topology import Topology
@@ -31,16 +32,24 @@ class ModelExchange(Exchange):
         topology: W.
         x: The array; default: the model.
         later: Whether the program computes before it waits for the result.
+        spans: The buckets; default: those of the replica.
     """
 
     def __init__(
-        self, r: FlatModel, topology: Topology, x: Buckets | None = None, *, later: bool = False
+        self,
+        r: FlatModel,
+        topology: Topology,
+        x: Buckets | None = None,
+        *,
+        later: bool = False,
+        spans: Sequence[BucketSpan] = (),
     ) -> None:
         """Prepare an exchange of the model, or of ``x``, with the neighbors on a graph."""
         # If the caller waits at once (not `later`), one bucket at a time needs the least memory.
         # Buckets are then in flight together only where that is faster (`concurrent`).
-        blocking = not later and (len(r.spans) == 1 or not r.concurrent)
-        super().__init__(r.spans, blocking=blocking)
+        spans = spans or r.spans
+        blocking = not later and (len(spans) == 1 or not r.concurrent)
+        super().__init__(spans, blocking=blocking)
         self._r = r
         self._W = topology
         self._x = r.x if x is None else x
@@ -156,7 +165,11 @@ class CompressedAverage(ModelExchange):
         **options: Any,
     ) -> None:
         """Prepare one exchange of compressed differences, which updates ``s`` in place."""
-        super().__init__(r, topology, **options)
+        # Buckets consist of whole pieces, so their size does not affect the result. A deferred
+        # average keeps the small ones, for which each layer waits less.
+        merges = _compress_at_once(compressor) is not None and r.deferred is None
+        spans = r._large_spans if merges else ()
+        super().__init__(r, topology, spans=spans, **options)
         # The neighbors' estimates were summed with another W, so all estimates restart from zero.
         if s and s.graph != (graph := _identify(topology)):
             for flat in (*s.sent.flats, *s.pull.flats):
@@ -249,12 +262,16 @@ def _at_a_time(x: torch.Tensor, compressor: Compressor) -> tuple[Compressor, int
 
     A GPU compresses all pieces in one kernel launch, if that produces the same bytes.
     """
-    if lives_on_device(x) and len(x) > PIECE:
-        if isinstance(compressor, Cast):
-            return compressor, len(x)
-        if isinstance(compressor, MinMax8) and not PIECE % (compressor.block or PIECE):
-            return MinMax8(compressor.block or PIECE), len(x)
+    if lives_on_device(x) and len(x) > PIECE and (at_once := _compress_at_once(compressor)):
+        return at_once, len(x)
     return compressor, PIECE
+
+
+def _compress_at_once(compressor: Compressor) -> Compressor | None:
+    """Return a compressor that turns many pieces into the bytes that each has, if there is one."""
+    if isinstance(compressor, MinMax8) and not PIECE % (compressor.block or PIECE):
+        return MinMax8(compressor.block or PIECE)
+    return compressor if isinstance(compressor, Cast) else None
 
 
 def _compress(C: Compressor, x: torch.Tensor, rng: Any) -> Payload:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, cast, final
 
@@ -11,13 +12,12 @@ from dectool._training._torch_compat import copy_all, foreach, has_own_storage
 from dectool.algorithms import State
 from dectool.communicator import Request
 from dectool.compression import Cast
-from dectool.optim._params._parameters import view_like
 from dectool.optim._pipeline import _stages
 from dectool.optim._pipeline._mean import Mean
 
 if TYPE_CHECKING:
     from dectool.optim._pipeline._gradients import GradientBuckets
-    from dectool.optim._pipeline._persistent import CompressedGroup
+    from dectool.optim._pipeline._persistent import CompressedGroup, PersistentBuckets
 
 
 class GradientMean(Mean):
@@ -229,68 +229,25 @@ class GradientMean(Mean):
         return flags
 
 
-@final
-class PersistentMean(GradientMean):
-    """An average in the :class:`PersistentBuckets` of a model on GPUs."""
+class _MeanOfGroups(GradientMean):
+    """An average over NCCL, in which a group of buckets leaves with the last of them."""
 
     def __init__(
         self, buckets: GradientBuckets, s: State, factor: float, *, blocking: bool, early: bool
     ) -> None:
         super().__init__(buckets, s, factor, blocking=blocking, early=early)
-        self._persistent = buckets.get_persistent(self._comm)
-
-    def _list_gradients(self, k: int, *, writing: bool) -> list[torch.Tensor]:
-        """Return the gradients of bucket k, shaped like its views."""
-        parameters = self._persistent.buckets[k].parameters
-        # The bucket holds only a part of a parameter, so its view is flat.
-        if not parameters:
-            return self._parts(k, writing=writing)
-        gradients: list[Any] = [p.grad for p in parameters]
-        # Take the slower path if a gradient is missing (zeros) or sparse (an error).
-        if {getattr(gradient, "layout", None) for gradient in gradients} != {torch.strided}:
-            parts = zip(self._parts(k, writing=writing), parameters, strict=True)
-            return [view_like(*pair) for pair in parts]
-        return gradients
-
-    def start(self, k: int) -> Request[Any]:
-        """Copy the gradients to bucket k, and start its mean."""
-        bucket = self._persistent.buckets[k]
-        # The first bucket also carries the flags that tell which gradients exist.
-        if self._fused and k == 0:
-            bucket.flags.copy_(self._own_flags(()))
-        # A missing gradient is not set to zeros while the backward pass may still produce it.
-        return bucket.start(self._list_gradients(k, writing=not self._early))
-
-    def apply(self, k: int, result: Any) -> None:
-        """Copy the mean of bucket k to the gradients."""
-        bucket = self._persistent.buckets[k]
-        # The first bucket has also averaged the flags that tell which gradients exist.
-        if self._fused and k == 0:
-            self._flags = bucket.flags
-        copy_all(self._list_gradients(k, writing=True), bucket.views)
-
-    def _start_flags(self, own: torch.Tensor) -> Request[list[Any]]:
-        return self._persistent.flags.start([own])
-
-
-@final
-class GroupedMean(GradientMean):
-    """A compressed average over NCCL, in which a group of buckets leaves with the last of them."""
-
-    def __init__(
-        self, buckets: GradientBuckets, s: State, factor: float, *, blocking: bool, early: bool
-    ) -> None:
-        super().__init__(buckets, s, factor, blocking=blocking, early=early)
+        self._buckets = buckets
         self._by_last_bucket = {
-            max(members, key=buckets.order.index): (members, group)
-            for members, group in buckets.get_groups(self._comm).items()
+            max(members, key=buckets.order.index): members for members in buckets.merged
         }
 
-    def _list_gradients(self, group: CompressedGroup, *, writing: bool) -> list[torch.Tensor]:
+    def _list_gradients(
+        self, members: range, views: list[torch.Tensor], *, writing: bool
+    ) -> list[torch.Tensor]:
         """Return the gradients of a group, shaped like its views; see :meth:`_parts`."""
         trained = self._r.trained
         gradients = []
-        for (i, start, stop), view in zip(group.span.parts, group.views, strict=True):
+        for (i, start, stop), view in zip(self._buckets.merged[members].parts, views, strict=True):
             gradient = trained[i].grad
             if gradient is None or gradient.layout != torch.strided or gradient.shape != view.shape:
                 flat = self._part(i, start, stop, writing=writing)
@@ -298,13 +255,51 @@ class GroupedMean(GradientMean):
             gradients.append(gradient)
         return gradients
 
+
+@final
+class PersistentMean(_MeanOfGroups):
+    """An average in the :class:`PersistentBuckets` of a model on GPUs."""
+
+    @functools.cached_property
+    def _persistent(self) -> PersistentBuckets:
+        return self._buckets.get_persistent(self._comm)
+
+    def start(self, k: int) -> Request[Any]:
+        """Start the mean of bucket k's group, unless it has a later bucket."""
+        if (members := self._by_last_bucket.get(k)) is None:
+            return Request(self._comm, (), lambda _: None)
+        bucket = self._persistent.buckets[members]
+        # The first bucket also carries the flags that tell which gradients exist.
+        if self._fused and k == 0:
+            self._flags = bucket.flat[: len(self._r.trained)].copy_(self._own_flags(()))
+        # A missing gradient is not set to zeros while the backward pass may still produce it.
+        return bucket.start(self._list_gradients(members, bucket.views, writing=not self._early))
+
+    def apply(self, k: int, result: Any) -> None:
+        """Copy the mean of the group that bucket k has started to the gradients."""
+        if (members := self._by_last_bucket.get(k)) is not None:
+            views = self._persistent.buckets[members].views
+            copy_all(self._list_gradients(members, views, writing=True), views)
+
+    def _start_flags(self, own: torch.Tensor) -> Request[list[Any]]:
+        return self._persistent.flags.start([own])
+
+
+@final
+class GroupedMean(_MeanOfGroups):
+    """A compressed average in the :class:`CompressedGroup` objects of a model on GPUs."""
+
+    @functools.cached_property
+    def _groups(self) -> dict[range, CompressedGroup]:
+        return self._buckets.get_groups(self._comm)
+
     def start(self, k: int) -> Request[Any]:
         """Start the means of bucket k's group, unless it has a later bucket."""
-        if k not in self._by_last_bucket:
+        if (members := self._by_last_bucket.get(k)) is None:
             return Request(self._comm, (), lambda _: None)
-        members, group = self._by_last_bucket[k]
+        group = self._groups[members]
         # A missing gradient is not set to zeros while the backward pass may still produce it.
-        copy_all(group.views, self._list_gradients(group, writing=not self._early))
+        copy_all(group.views, self._list_gradients(members, group.views, writing=not self._early))
         z = group.flat
         if self._error is not None:
             z = group.span.read(self._error)
@@ -316,10 +311,11 @@ class GroupedMean(GradientMean):
         """Copy the means of the group that bucket k has started to the gradients."""
         if result is None:
             return
-        members, group = self._by_last_bucket[k]
+        members = self._by_last_bucket[k]
+        group = self._groups[members]
         if self._factor != 1.0:
             group.flat.div_(self._factor)
-        copy_all(self._list_gradients(group, writing=True), group.views)
+        copy_all(self._list_gradients(members, group.views, writing=True), group.views)
         if self._error is not None:
             _, error, mean_errors = result
             group.span.write(self._error, error)

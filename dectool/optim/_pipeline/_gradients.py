@@ -68,6 +68,10 @@ class GradientBuckets:
         r = self.r
         most = self._most
         self.spans = split_by_tensors(r.x, r.auto_bytes if isinstance(most, str) else most)
+        # The runs of buckets that NCCL takes in one call. Automatic buckets form runs of up to a
+        # quarter of the model, so that the first gradients leave early in the backward pass.
+        most_merged = min(r.x.nbytes // 4, USUAL) if most == "auto" else 0
+        self.merged = group_spans(r.x, self.spans, most_merged)
         # Whether each flat buffer (one per dtype) is a single bucket, so that nothing can overlap.
         self.whole = len(self.spans) == len({span.buffer for span in self.spans})
         # Gradients usually arrive in reverse. `ordered` tells whether the order is final.
@@ -78,7 +82,6 @@ class GradientBuckets:
         self.scratch: dict[Any, torch.Tensor] = {}
         self._persistent: PersistentBuckets | None = None
         self._groups: dict[range, CompressedGroup] = {}
-        self._group_spans: dict[range, BucketSpan] | None = None
         # The class that performs an average; the first average chooses it.
         self._kind: type[GradientMean] | None = None
         how = self.how
@@ -119,23 +122,15 @@ class GradientBuckets:
         """Return the memory of a :class:`PersistentMean`."""
         if self._persistent is None:
             self._persistent = PersistentBuckets(
-                self.r, comm, self.spans, self.how, fused=self.fused
+                self.r, comm, self.merged, self.how, fused=self.fused
             )
         return self._persistent
 
     @property
     def groups(self) -> dict[range, BucketSpan]:
-        """The buckets that a :class:`GroupedMean` sends together; none unless it serves these.
-
-        Automatic buckets form groups of up to a quarter of the model, so that the first gradients
-        leave early in the backward pass.
-        """
-        if self._group_spans is None:
-            r = self.r
-            most = min(r.x.nbytes // 4, USUAL) if self._most == "auto" else 0
-            is_served = not self.whole and CompressedGroup.serves(r, self.comm, self.how)
-            self._group_spans = group_spans(r.x, self.spans, most) if is_served else {}
-        return self._group_spans
+        """The buckets that a :class:`GroupedMean` sends together; none unless it serves these."""
+        is_served = not self.whole and CompressedGroup.serves(self.r, self.comm, self.how)
+        return self.merged if is_served else {}
 
     def _share_launches(self) -> None:
         """Tell a simulated GPU, which times each bucket, of the launches that groups save."""

@@ -5,7 +5,7 @@ A GPU can finish a step sooner than Python derives them, and would then wait for
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import final
 
 import torch
@@ -28,32 +28,12 @@ class PersistentBucket:
     Args:
         comm: The ranks.
         flat: The tensor.
-        parameters: The parameters whose gradients it holds; none for a part of one.
-        flags: Number of elements in front of the gradients.
-
-    Attributes:
-        parameters: The argument.
-        flags: The elements in front.
-        views: The others, in the shapes of the parameters.
+        views: Its parts that hold the values.
     """
 
-    def __init__(
-        self,
-        comm: Communicator,
-        flat: torch.Tensor,
-        parameters: Sequence[torch.Tensor] = (),
-        flags: int = 0,
-    ) -> None:
-        """Prepare a reusable all-reduce of ``flat``, and views of its parts."""
-        self._flat = flat
-        self.parameters = parameters
-        # The leading elements tell which gradients exist. The rest holds the gradients: one view
-        # per parameter, or a single flat view if the bucket is only a part of a parameter.
-        self.flags = flat[:flags]
-        self.views = [flat[flags:]]
-        if parameters:
-            parts = flat[flags:].split_with_sizes([p.numel() for p in parameters])
-            self.views = [view_like(*pair) for pair in zip(parts, parameters, strict=True)]
+    def __init__(self, comm: Communicator, flat: torch.Tensor, views: list[torch.Tensor]) -> None:
+        self.flat = flat
+        self.views = views
         # A divisor of shape (1,), unlike a scalar, makes half precision divide in float32, as all
         # other means do.
         self._size = torch.full((1,), comm.size, dtype=torch.float32, device=flat.device)
@@ -62,27 +42,27 @@ class PersistentBucket:
     def start(self, values: list[torch.Tensor]) -> Request[list[torch.Tensor]]:
         """Copy tensors to the views, and start the mean; dividing first avoids an overflow."""
         copy_all(self.views, values)
-        self._flat.div_(self._size)
+        self.flat.div_(self._size)
         return self._start_sum()
 
 
 @final
 class PersistentBuckets:
-    """The buckets of a model's gradients, and one for the flags that tell which exist.
+    """A bucket for each group of a model's gradients, and one for the flags that tell which exist.
 
     Args:
         r: The replica.
         comm: The ranks to average over.
-        spans: The buckets.
+        groups: The span of each run of buckets that share an all-reduce.
         how: The reduction, which must be one that :meth:`fits`.
-        fused: Whether the flags are in the first bucket instead.
+        fused: Whether the flags are in front of the first bucket instead.
     """
 
     def __init__(
         self,
         r: FlatModel,
         comm: Communicator,
-        spans: Sequence[BucketSpan],
+        groups: Mapping[range, BucketSpan],
         how: MeanOptions,
         *,
         fused: bool,
@@ -94,17 +74,13 @@ class PersistentBuckets:
         )
         # One flag per parameter tells whether it has a gradient. The flags have this bucket of
         # their own, unless they are `fused` into the front of the first bucket.
-        self.flags = PersistentBucket(comm, trained[0].new_empty(len(trained), dtype=torch.float32))
-        self.buckets = []
-        for k, span in enumerate(spans):
-            parameters = [trained[part.parameter] for part in span.parts]
-            num_flags = len(trained) if fused and k == 0 else 0
-            flat = parameters[0].new_empty(num_flags + span.numel, dtype=cast_dtype)
-            # A bucket that holds only a part of a parameter has one flat view.
-            has_whole_parameters = span.numel == sum(p.numel() for p in parameters)
-            self.buckets.append(
-                PersistentBucket(comm, flat, parameters if has_whole_parameters else (), num_flags)
-            )
+        flags = trained[0].new_empty(len(trained), dtype=torch.float32)
+        self.flags = PersistentBucket(comm, flags, [flags])
+        self.buckets = {}
+        for members, span in groups.items():
+            num_flags = len(trained) if fused and 0 in members else 0
+            flat = r.x[span.buffer].flat.new_empty(num_flags + span.numel, dtype=cast_dtype)
+            self.buckets[members] = PersistentBucket(comm, flat, _split(r, span, flat[num_flags:]))
 
     @staticmethod
     def fits(r: FlatModel, comm: Communicator, how: MeanOptions) -> bool:
@@ -117,7 +93,7 @@ class PersistentBuckets:
         else:
             is_plain_sum = type(C) is Cast and dtypes <= {torch.float32, getattr(torch, C.dtype)}
         is_one_call = is_plain_sum and how.algorithm == "auto" and not how.error_feedback
-        return is_one_call and has_native_collectives(r, comm)
+        return is_one_call and _takes_groups(r, comm)
 
 
 @final
@@ -149,13 +125,9 @@ class CompressedGroup:
         """Allocate the memory of the gradients, and prepare their mean."""
         assert how.compressor is not None
         self.span = span
-        parameters = [r.trained[part.parameter] for part in span.parts]
-        self.flat = parameters[0].new_empty(span.numel, dtype=_sent_as(parameters[0].dtype, how))
-        parts = self.flat.split_with_sizes([stop - start for _, start, stop in span.parts])
-        self.views = [
-            view_like(part, p) if part.numel() == p.numel() else part
-            for part, p in zip(parts, parameters, strict=True)
-        ]
+        model = r.x[span.buffer].flat
+        self.flat = model.new_empty(span.numel, dtype=_sent_as(model.dtype, how))
+        self.views = _split(r, span, self.flat)
         self.start = _stages.prepare_compressed_mean(
             comm, self.flat, sizes, how.compressor, feedback=how.error_feedback
         )
@@ -175,9 +147,26 @@ class CompressedGroup:
         """Return whether it :meth:`serves`, and these GPUs can run it; all ranks ask together."""
         return (
             CompressedGroup.serves(r, comm, how)
-            and has_native_collectives(r, comm)
+            and _takes_groups(r, comm)
             and bool(resident_with(how.compressor))
         )
+
+
+def _takes_groups(r: FlatModel, comm: Communicator) -> bool:
+    """Return whether the model is on a GPU, and NCCL's own collectives reach any other ranks."""
+    if comm.size == 1:
+        return r.on_device and comm._operations.all_have_devices()
+    return has_native_collectives(r, comm)
+
+
+def _split(r: FlatModel, span: BucketSpan, flat: torch.Tensor) -> list[torch.Tensor]:
+    """Return a view of a span's elements for each parameter, in its shape if it is all of it."""
+    parts = flat.split_with_sizes([stop - start for _, start, stop in span.parts])
+    parameters = [r.trained[part.parameter] for part in span.parts]
+    return [
+        view_like(part, p) if part.numel() == p.numel() else part
+        for part, p in zip(parts, parameters, strict=True)
+    ]
 
 
 def _sent_as(dtype: torch.dtype, how: MeanOptions) -> torch.dtype:

@@ -23,6 +23,7 @@ from dectool.communicator.arrays._devices import (
     MeanSpec,
     OnDevice,
     are_on_device,
+    device_arrays,
     resident_with,
 )
 from dectool.communicator.arrays._joined import Joined
@@ -36,6 +37,7 @@ from dectool.communicator.arrays._packing import (
     unpack,
 )
 from dectool.communicator.operations import ByMessages, _hierarchical
+from dectool.communicator.operations._block_exchange import RankExchange
 from dectool.communicator.operations._coded_collectives import ALLREDUCE, compressed_allreduce
 from dectool.communicator.operations._rounds import blocks
 from dectool.optim._pipeline import _error_feedback
@@ -78,8 +80,10 @@ def mean(
 def prepare_sum(comm: Communicator, x: Any) -> Callable[[], Request[list[Any]]]:
     """Return a function that starts to replace ``x`` by its sum, like ``MPI_Allreduce_init``.
 
-    The backend must have native collectives for ``x``, which is also the request's result.
+    Several ranks must have native collectives for ``x``, which is also the request's result.
     """
+    if comm.size == 1:
+        return lambda: Request(comm, (), lambda _: [x])
     buffers, layout = comm._allreduce_argument(x, "sum", "auto", None)
     start = comm._operations.prepare_native_sum(buffers, layout)
     return lambda: Request(comm, [start()], lambda _: [x])
@@ -104,7 +108,16 @@ def prepare_compressed_mean(
         for size, cut in zip(sizes, cuts, strict=True)
     )
     widths = [cut[1] for cut in cuts]  # with error feedback, a bucket's blocks are equal
-    enqueue = ops.prepare_native_mean(specs, out, layout)
+    native = ops.prepare_native_mean(specs, out, layout) if n > 1 else None
+
+    def enqueue(given: Sequence[OnDevice], generators: Sequence[Any]) -> list[Any]:
+        if native is not None:
+            return [native(given, generators)]
+        # A single rank has no connection, but launches the same kernels.
+        z, y, previous = given
+        exchange = RankExchange(cast(ByMessages, ops), [0], C.name, layout, 0)
+        device_arrays().compressed_mean(specs, z, out, previous, generators, exchange, y)
+        return []
 
     def start(z: Any, mean_errors: Sequence[Any], draws: Sequence[int]) -> Request[list[Any]]:
         generators = []
@@ -116,7 +129,7 @@ def prepare_compressed_mean(
             elif C.uses_rng:
                 generators += [ops.clock.rng("compression", first + k) for k in range(n + 1)]
         if not feedback:
-            return Request(comm, [enqueue([out] * 3, generators)], lambda _: [x])
+            return Request(comm, enqueue([out] * 3, generators), lambda _: [x])
         errors = [
             error if error is not None and error.shape == (width,) else x.new_zeros(width)
             for error, width in zip(mean_errors, widths, strict=True)
@@ -125,7 +138,7 @@ def prepare_compressed_mean(
         y = torch.empty_like(previous)
         parts = y.split_with_sizes(widths)
         given = [OnDevice(one, out.dtype, out.package) for one in (z, y, previous)]
-        return Request(comm, [enqueue(given, generators)], lambda _: [x, z, parts])
+        return Request(comm, enqueue(given, generators), lambda _: [x, z, parts])
 
     return start
 
