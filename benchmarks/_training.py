@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import tempfile
 import time
@@ -19,6 +20,12 @@ from benchmarks._lab import Lab
 from dectool import optim
 
 Step = Callable[[Any, Any], None]
+
+_DDP_OPTIONS = inspect.signature(torch.nn.parallel.DistributedDataParallel).parameters
+_SYNC_BUFFERS: Any = (
+    "forward_sync_buffers" if "forward_sync_buffers" in _DDP_OPTIONS else "broadcast_buffers"
+)
+"""DDP's option to broadcast buffers in each forward pass, which PyTorch has renamed."""
 
 
 class Transformer(torch.nn.Module):
@@ -73,13 +80,14 @@ class Residual(torch.nn.Sequential):
         return functional.relu(x + super().forward(x))
 
 
-def resnet() -> torch.nn.Module:
-    """The stages of ResNet-50 at half the width: 6.1 million parameters in 154 tensors."""
+def resnet(width: int = 128) -> torch.nn.Module:
+    """The stages of ResNet-50 in 154 tensors; at half its width, 6.1 million parameters."""
+    widths = 3, width, 2 * width, 4 * width, 8 * width
     layers: list[torch.nn.Module] = []
-    for before, width, blocks in ((3, 128, 3), (128, 256, 4), (256, 512, 6), (512, 1024, 3)):
-        layers.append(torch.nn.Conv2d(before, width, 1, stride=2))
-        layers += [Residual(width) for _ in range(blocks)]
-    head = torch.nn.AdaptiveAvgPool2d(1), torch.nn.Flatten(), torch.nn.Linear(1024, 10)
+    for (before, after), blocks in zip(itertools.pairwise(widths), (3, 4, 6, 3), strict=True):
+        layers.append(torch.nn.Conv2d(before, after, 1, stride=2))
+        layers += [Residual(after) for _ in range(blocks)]
+    head = torch.nn.AdaptiveAvgPool2d(1), torch.nn.Flatten(), torch.nn.Linear(widths[-1], 10)
     return torch.nn.Sequential(*layers, *head)
 
 
@@ -107,7 +115,7 @@ class DDP(NamedTuple):
             model,
             bucket_cap_mb=self.bucket_cap_mb,
             gradient_as_bucket_view=True,
-            forward_sync_buffers=False,
+            **{_SYNC_BUFFERS: False},
             static_graph=self.static_graph,
         )
         if self.hook == "fp16":

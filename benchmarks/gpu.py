@@ -1,4 +1,4 @@
-"""Kernels, averages, a training step and ``solve`` on a GPU; with several, also against DDP.
+"""Kernels, averages and ``solve`` on a GPU; ``benchmarks.gpu_training`` has the strategies.
 
 A rate counts the bytes that have to be read and written, each once, however many passes a kernel
 takes. The file that is written has the GPU's model and all versions, and the manual shows it.
@@ -22,16 +22,14 @@ import torch
 
 import dectool
 from benchmarks._table import Row, compare, installed, main
-from benchmarks._training import DDP, images, mlp, step_with
-from dectool import compression, optim, topology
-from dectool._runtime._init import torchrun_variables
+from dectool import compression, topology
 from dectool.backends.devices import _choice, _visibility
 from dectool.cli._gpu_check import CHECKS
 from dectool.cli._gpu_worker import run_check
 
-NUMBERS, AVERAGED, BATCH = 1 << 27, 1 << 24, 8192
-KERNELS, AVERAGE, STEP = 0.7, 0.6, 1.05
-"""Least share of the rate of a copy, for kernels and for an average; longest training step."""
+NUMBERS, AVERAGED = 1 << 27, 1 << 24
+KERNELS, AVERAGE = 0.7, 0.6
+"""Least share of the rate of a copy, for kernels and for an average."""
 
 TOPK, TORCH_TOPK = 0.25, 0.5
 """Least share of the rate of a copy for top-k, and its longest time in that of ``torch.topk``."""
@@ -103,41 +101,6 @@ def average(comm: Any, device: str, size: int, times: int) -> list[Row]:
     return [compare(case, ours, copy, ratio_at_least=AVERAGE)]
 
 
-def steps(comm: Any, device: str, batch: int, times: int) -> list[Row]:
-    """Return the time of a training step of one rank with each strategy."""
-    x, y = (one.to(device) for one in images(batch))
-    ways = {"alone": None, "AWC": optim.AWC(), "AllReduce": optim.AllReduce()}
-    works = {
-        name: partial(step_with(way, comm, lambda: mlp().to(device)), x, y)
-        for name, way in ways.items()
-    }
-    spent = seconds(comm, works, times)
-    alone = spent.pop("alone")
-    return [
-        compare(f"training step, {name}; alone, ms", 1e3 * ours, 1e3 * alone, ratio_at_most=STEP)
-        for name, ours in spent.items()
-    ]
-
-
-def against_ddp(comm: Any, device: str, batch: int, times: int, backend: str = "nccl") -> list[Row]:
-    """Return the time of a training step on all GPUs, against PyTorch's tuned DDP."""
-    os.environ.update(torchrun_variables(comm, reachable=True))
-    torch.distributed.init_process_group(backend)
-    x, y = (one.to(device) for one in images(batch))
-    ways = {"DDP": DDP(), "AllReduce": optim.AllReduce(), "AWC": optim.AWC()}
-    works = {
-        name: partial(step_with(way, comm, lambda: mlp().to(device)), x, y)
-        for name, way in ways.items()
-    }
-    spent = seconds(comm, works, times)
-    torch.distributed.destroy_process_group()
-    case, theirs = f"training step on {comm.size} GPUs, {{}}; DDP, ms", 1e3 * spent.pop("DDP")
-    return [
-        compare(case.format(name), 1e3 * ours, theirs, ratio_at_most=STEP)
-        for name, ours in spent.items()
-    ]
-
-
 def solves() -> list[Row]:
     """Return the time and the memory of the checks of ``dectool doctor --gpu``."""
     plain, *others = map(run_check, CHECKS)
@@ -153,14 +116,14 @@ def solves() -> list[Row]:
 
 
 def measure(only_kernels: bool, tell: Callable[[str], None]) -> tuple[list[Row], list[str]]:
-    """Measure on the first GPU, and then on all."""
+    """Measure on the first GPU."""
     if not (torch.cuda.is_available() and installed("cupy")):
         raise SystemExit("not measured: this needs a GPU, PyTorch with CUDA, and CuPy")
     import cupy
     import mpi4py
 
     rows = []
-    others = [] if only_kernels else [(average, 2, AVERAGED), (steps, 1, BATCH)]
+    others = [] if only_kernels else [(average, 2, AVERAGED)]
     for program, n, size in ((kernels, 1, NUMBERS), *others):
         tell(program.__name__)
         rows += dectool.run(
@@ -174,10 +137,6 @@ def measure(only_kernels: bool, tell: Callable[[str], None]) -> tuple[list[Row],
     machine = f"{_choice.own_device().identity()}; {versions}, Python {platform.python_version()}"
     if only_kernels:
         return rows, [machine]
-    if (n := len(_visibility.visible(os.environ))) > 1:
-        tell("against DDP")
-        graph, args = topology.one_peer_exponential(n), ("cuda", BATCH, 10)
-        rows += dectool.run(against_ddp, backend="mpi", topology=graph, args=args).values[0]
     tell("solve")
     return rows + solves(), [machine]
 
