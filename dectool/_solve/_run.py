@@ -13,6 +13,7 @@ import numpy as np
 from dectool._display._job_log import is_batch_job, log_line
 from dectool._display._live_curve import LiveCurve
 from dectool._display._progress import _in_notebook, bar_status, is_shown
+from dectool._kernels._room import clear_caches
 from dectool._runtime._run import start
 from dectool._runtime._seeded_schedule import name_random_schedules
 from dectool._solve._ending import (
@@ -164,6 +165,8 @@ class PreparedSolve:
                 if named is not error:
                     raise named from error
                 raise
+            finally:
+                clear_caches()  # they hold a few copies of a large state
         if conclusion.history is not None:
             self._localize(conclusion.history, conclusion.number)
             cut_trace(conclusion.history, request)

@@ -12,6 +12,7 @@ from torch.nn.functional import cross_entropy
 
 import dectool
 from dectool import algorithms, problems, sim
+from dectool._kernels._room import _ROOM
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems.torch._copies import Copies
 from tests.problems.test_clients import (
@@ -268,7 +269,7 @@ def test_a_rank_has_no_samples_of_its_own(action):
         action(create_problem())
 
 
-def test_large_rows_reuse_memory_with_the_same_bits(monkeypatch):
+def test_large_rows_reuse_memory_with_the_same_bits_until_the_run_ends(monkeypatch):
     def solve():
         return dectool.solve(FedAvg(), create_problem(), steps=3, batch_size=4).x
 
@@ -276,3 +277,4 @@ def test_large_rows_reuse_memory_with_the_same_bits(monkeypatch):
     monkeypatch.setattr("dectool._batched._operators._UNMAPPED", 0)
     monkeypatch.setattr("dectool._kernels._room.SMALLEST", 0)
     np.testing.assert_array_equal(solve(), expected)
+    assert not _ROOM._kept

@@ -10,8 +10,8 @@ import dectool
 from dectool import algorithms, problems
 from dectool.errors import ArgumentError
 from dectool.problems.torch import _copies, _record
-from dectool.problems.torch._record import trace
 from dectool.problems.torch._pass_inputs import PassInputs
+from dectool.problems.torch._record import trace
 from tests.problems import graphs, models
 from tests.problems.models import INPUTS, LABELS
 
