@@ -167,7 +167,7 @@ def copy_tensors(targets: Iterable[torch.Tensor], sources: Iterable[torch.Tensor
     for target, source in zip(targets, sources, strict=True):
         pairs.setdefault(target.stride() == source.stride(), []).append((target, source))
     for group in pairs.values():
-        torch._foreach_copy_(*zip(*group, strict=True))
+        _torch._foreach_copy_(*zip(*group, strict=True))
 
 
 def abandon_capture(graph: Any, device: torch.device, pool: Any) -> None:

@@ -21,9 +21,14 @@ def tables(folder: Path) -> str:
             "| case; baseline | dectool | baseline | ratio | budget |",
         ]
         lines.append("|---|---|---|---|---|")
-        row = "| {case} | {ours:.4g} | {rival:.4g} | {ratio:.2f} | {budget}: {0} |"
-        lines += [row.format("met" if one["ok"] else "missed", **one) for one in found["rows"]]
+        lines += map(_format_row, found["rows"])
     return "\n".join(lines)
+
+
+def _format_row(row: dict[str, Any]) -> str:
+    baseline = " | " if row["rival"] is None else "{rival:.4g} | {ratio:.2f}".format(**row)
+    budget = "" if row["ok"] is None else f"{row['budget']}: {'met' if row['ok'] else 'missed'}"
+    return f"| {row['case']} | {row['ours']:.4g} | {baseline} | {budget} |"
 
 
 def fill(app: Any, name: str, source: list[str]) -> None:

@@ -33,7 +33,7 @@ def capture(work: Callable[[], object], generator: torch.Generator) -> Callable[
     """Capture the GPU work of a function on the current stream, and return what replays it.
 
     Replays draw from ``generator`` in place of the GPU's default one, so that concurrent graphs
-    each have their own seed. Unlike ``torch.cuda.graph``, it does not wait for the GPU.
+    each have their own seed. It waits for the GPU, and empties PyTorch's cache of memory.
     """
     place = generator.device
     graph = torch.cuda.CUDAGraph()
@@ -42,11 +42,8 @@ def capture(work: Callable[[], object], generator: torch.Generator) -> Callable[
     usual = default.graphsafe_get_state()
     default.graphsafe_set_state(generator)
     try:
-        graph.capture_begin(pool, capture_error_mode="thread_local")
-        try:
+        with torch.cuda.graph(graph, pool, torch.cuda.current_stream()):
             work()
-        finally:
-            graph.capture_end()
     except BaseException:
         abandon_capture(graph, place, pool)
         raise

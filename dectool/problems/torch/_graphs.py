@@ -214,8 +214,9 @@ class GraphedPasses:
     def _capture_graphs(self, job: Job, key: Hashable, most: int, main: Any) -> None:
         """Capture as many graphs as fit, and compare each with the job's ordinary result."""
         graphs = self._graphs[key] = []
-        # The memory that PyTorch has cached stays for the rest of the step.
+        # The rest of a step needs the memory that PyTorch has cached.
         spare = read_memory(self._place).unreserved // 2
+        torch.cuda.empty_cache()
         start = torch.cuda.memory_reserved(self._place)
         try:
             for index in range(most):
