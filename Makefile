@@ -268,6 +268,7 @@ gpu:  ## tests and measurements on a GPU, in the current Python environment
 	$(PYTHON) -m pytest -c tests/gpu/pytest.ini --rootdir . --confcutdir tests/gpu \
 	  --import-mode=importlib tests/gpu; status=$$?; \
 	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json && \
+	$(PYTHON) -m benchmarks.gpu_simulation --json benchmarks/results/gpu_simulation.json && \
 	$(PYTHON) -m benchmarks.gpu_training --json benchmarks/results/gpu_training.json && exit $$status
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
