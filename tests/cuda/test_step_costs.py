@@ -24,7 +24,6 @@ LAUNCHES = {
     "QAdam": 242,
     "OneBitAdam": 328,
     "PowerSGD": 201,
-    "ATC, minmax8": 16,
     "LocalSGD, a round": 17,
     "DiLoCo, minmax8, a round": 279,
 }
@@ -76,6 +75,12 @@ def test_other_strategies_with_known_counts(ranks, name, counts):
     costs = measure(ranks, WAYS[name], 2, "CuPy", rounds=1)
     assert (costs.launches, costs.waits) == counts
     check_plan(WAYS[name], 2, costs)
+
+
+@pytest.mark.parametrize(("n", "neighbors"), [(2, 1), (4, 2)])
+def test_compressed_gossip_sends_the_model_as_one_bucket(ranks, n, neighbors):
+    costs = measure(ranks, WAYS["ATC, minmax8"], n, "CuPy", rounds=1)
+    assert costs[:3] == (10 + 3 * neighbors, 0, 2 * neighbors)
 
 
 @pytest.mark.nightly
