@@ -17,8 +17,7 @@ These details complete :doc:`/gpus`:
 
 - All ranks must make the same choice between the transports "nccl" and "torch". If ranks share
   GPUs, both connect those with the same index on their GPU. "torch" needs rank 0's host name.
-- The order of operations is compared at the first use of each shape, and at the end of the run.
-  Before NCCL 2.26, or without ``NCCL_LAUNCH_ORDER_IMPLICIT=1``, all transfers share one stream.
+- Before NCCL 2.26, or without ``NCCL_LAUNCH_ORDER_IMPLICIT=1``, all transfers share one stream.
 - Of several wrapped models in one backward pass, only the first overlaps with it. If the first
   other collective in a backward pass comes after the first step, that step must reach the same
   parameters on all ranks. After three steps, writes to ``.grad.data`` are checked every 100 steps.
@@ -29,7 +28,6 @@ These details complete :doc:`/gpus`:
   algorithm. ``deterministic=True`` does not preserve the payloads of NaNs. In a run that survives
   failures, the messages of ``SparseLoCo`` pass through host memory.
 - Replays of a CUDA graph have no timeout, and do not increment the step or message counters.
-- After an abort, a rank that reaches no operation within 10 s prints the error and exits.
 """
 
 __all__: list[str] = []

@@ -28,6 +28,7 @@ from dectool.backends.devices._streams import Streams
 from dectool.communicator.arrays._devices import (
     BlockExchange,
     DeviceArrays,
+    Finish,
     MeanSpec,
     OnDevice,
     stored_as,
@@ -110,6 +111,29 @@ class Arrays(DeviceArrays):
 
     def is_capturing(self, library: str) -> bool:
         return self.streams.is_capturing(library)
+
+    def finish_on_any_stream(self, finish: Finish) -> Finish:
+        """Return ``finish``, made safe for a stream other than the current one.
+
+        The operation's memory returns to the pool of the current stream, which reuses it at once.
+        So another stream gets the result in a copy of its own, and this one waits for that copy.
+        """
+        device = self.device
+        first_streams = {library: device.program(library) for library in self.libraries}
+
+        def finish_here(received: Sequence[Any]) -> Sequence[Any]:
+            pairs = [(first, device.program(library)) for library, first in first_streams.items()]
+            changes = [(first, current) for first, current in pairs if first != current]
+            if not changes:
+                return finish(received)
+            for first, current in changes:
+                device.wait(current, device.record(first))
+            results = [x.copy() if isinstance(x, OnDevice) else x for x in finish(received)]
+            for first, current in changes:
+                device.wait(first, device.record(current))
+            return results
+
+        return finish_here
 
     # -- copies ------------------------------------------------------------------------------------
 

@@ -6,6 +6,8 @@ import importlib
 import logging
 import math
 import sys
+import weakref
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import cached_property
@@ -35,6 +37,9 @@ if TYPE_CHECKING:
 # Values of cudaError_t.
 _NO_MEMORY = 2
 _NOT_READY = 600
+
+_idle_streams: defaultdict[int, deque[Any]] = defaultdict(deque)
+"""The streams of each GPU that nothing uses anymore."""
 
 
 class _ExternalStream(NamedTuple):
@@ -252,9 +257,21 @@ class CudaDevice(Device):
                 yield
 
     def stream(self) -> Any:
-        """Create a high-priority stream."""
+        """Return a high-priority stream, which is reused after its last use, and never destroyed.
+
+        PyTorch keeps the handle of the stream on which it has allocated memory, and may synchronize
+        with it whenever it frees that memory.
+        """
+        streams = self._cupy.cuda.Stream
+        idle = _idle_streams[self._gpu]
         with self._on_gpu():
-            return self._cupy.cuda.Stream(non_blocking=True, priority=-1)
+            try:
+                owner = idle.pop()
+            except IndexError:
+                owner = streams(non_blocking=True, priority=-1)
+            stream = streams.from_external(_ExternalStream(owner.ptr))
+        weakref.finalize(stream, idle.append, owner)
+        return stream
 
     def record(self, stream: Any) -> Any:
         """Record an event on a stream."""
@@ -270,6 +287,7 @@ class CudaDevice(Device):
 
     def synchronize(self, event: Any) -> None:
         """Block the host until an event has completed."""
+        self._poll_until_done(event)
         with self._on_gpu():
             event.synchronize()
 
@@ -344,10 +362,11 @@ class CudaDevice(Device):
         )
 
     def connect(self, ranks: Ranks, members: Sequence[int]) -> DeviceConnection:
-        """Create an NCCL communicator, and connect its collectives.
+        """Create an NCCL communicator, and connect the algorithms for small collectives.
 
-        NCCL connects each algorithm at its first use, which blocks until all ranks make that call,
-        and would otherwise happen in an autograd hook. A broadcast always uses the ring.
+        NCCL connects each algorithm at its first use, which blocks until all ranks make that call.
+        One element connects the ring, which a broadcast always uses, and the all-reduce for that
+        size. Others, such as NVLS, connect in the first call that selects them.
         """
         stream = self.stream()
         dummy = self.empty((1,), "float32", "array")

@@ -8,6 +8,7 @@ without a GPU run the same code as a cluster.
 from __future__ import annotations
 
 import abc
+import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -236,7 +237,7 @@ class Ranks(Protocol):
         """Return whether each object has arrived or can no longer arrive."""
 
     def idle(self, until: Callable[[], bool]) -> None:
-        """Wait for a condition without a timeout, as a GPU does."""
+        """Wait for a condition as for a GPU: with no timeout, and no background operations."""
 
     def look(self) -> None:
         """Process incoming messages without blocking."""
@@ -284,11 +285,13 @@ class Device(abc.ABC):
 
     Attributes:
         libraries: The supported array libraries: "torch", and "array" for CuPy.
+        check: Raises if a transfer has failed; ``None`` while the device has no connection.
         _has_stream_pools: Whether memory that is allocated within :meth:`as_program` is reused only
             by later work on that stream.
     """
 
     libraries: ClassVar[tuple[str, ...]] = ("torch", "array")
+    check: Callable[[], None] | None = None
     _has_stream_pools: ClassVar[bool] = False
 
     @abc.abstractmethod
@@ -359,7 +362,14 @@ class Device(abc.ABC):
 
     @abc.abstractmethod
     def synchronize(self, event: Any) -> None:
-        """Block the host until an event has completed."""
+        """Block the host until an event has completed, or until :attr:`check` raises."""
+
+    def _poll_until_done(self, event: Any) -> None:
+        """Wait for an event that may follow a failed transfer, and so never complete."""
+        began = time.monotonic()
+        while self.check is not None and not self.is_done(event):
+            self.check()
+            time.sleep(min(0.01 * (time.monotonic() - began), 0.01))
 
     @abc.abstractmethod
     def is_done(self, event: Any) -> bool:

@@ -32,8 +32,8 @@ from dectool.backends.devices._torch_device import TorchDevice
 from dectool.communicator.arrays._packing import _FAST
 from dectool.errors import BackendError
 
-_PAUSE = 2e-3
-"""Interval at which host messages are polled while the program waits for a stream [s]."""
+_PAUSE = 0.01
+"""Interval at which a wait for a stream checks for a failed transfer [s]."""
 
 _UNUSED_TAG = 1
 
@@ -108,7 +108,6 @@ class GlooDevice(TorchDevice):
     def __init__(self) -> None:
         _FAST.clear()  # an earlier run may have cached NumPy arrays as host arrays
         self._program = _HostStream()
-        self._ranks: Ranks | None = None
 
     @property
     def place(self) -> Any:
@@ -168,15 +167,14 @@ class GlooDevice(TorchDevice):
             stream.add(event.wait, blocks=True)
 
     def synchronize(self, event: Any) -> None:
-        """Wait for an event, while processing host messages that other ranks may need first.
+        """Wait for an event; as on a GPU, no host message is processed meanwhile.
 
         Raises:
             BackendError: Work before the event has failed.
         """
-        if not self.is_done(event):
-            assert self._ranks is not None  # only transfers make a stream queue
-            # `idle` processes messages, and polls this condition until it holds.
-            self._ranks.idle(partial(event.wait, _PAUSE))
+        while not event.wait(_PAUSE):
+            if self.check is not None:
+                self.check()
         if (error := event.stream.error) is not None:
             raise BackendError(f"a transfer over Gloo has failed: {error}") from error
 
@@ -198,7 +196,6 @@ class GlooDevice(TorchDevice):
 
     def connect(self, ranks: Ranks, members: Sequence[int]) -> DeviceConnection:
         """Create a Gloo process group."""
-        self._ranks = ranks
         return _GlooConnection(self, ranks, members)
 
 

@@ -126,7 +126,7 @@ class _ReadToken:
 
 @final
 class IpcMailbox:
-    """Messages between the ranks of a communicator that share a device.
+    """Messages between ranks that share a device.
 
     Args:
         arrays: The buffers of this rank's device.

@@ -9,7 +9,7 @@ from typing import Any, final
 
 from dectool._utils._text import listing
 from dectool.backends.devices._device import DeviceCollective, DeviceConnection, DeviceInfo, Ranks
-from dectool.backends.devices._ipc import IpcMailbox
+from dectool.backends.devices._saves import guard_torch_save
 from dectool.backends.devices._session import Session
 from dectool.backends.devices._streams import Branch
 from dectool.communicator.arrays._devices import OnDevice
@@ -21,6 +21,12 @@ STAGED = "staged"
 
 Ends = Sequence[tuple[int, Sequence[OnDevice]]]
 """Peer ranks, each with the buffers to send to it or receive from it."""
+
+MOST_CONNECTIONS = 6
+"""Number of NCCL communicators after which a rank's further groups get none of their own.
+
+Each holds buffers on the GPU until the run ends, and a program may draw new groups in every step.
+"""
 
 _FIRST = "the first operation on GPU arrays, which all ranks must call,"
 
@@ -109,6 +115,7 @@ class Links:
     Args:
         session: The device of this rank.
         ranks: The processes.
+        must_connect: Whether to exceed :data:`MOST_CONNECTIONS`, as all ranks of the run do.
 
     Attributes:
         transports: The transport to each other rank; ``NCCL`` also covers ``torch.distributed``.
@@ -116,11 +123,11 @@ class Links:
         direct: Whether any pair of ranks uses a transport other than staging through the host.
         by_themselves: Whether NCCL connects all ranks, so that transfers do not involve the host.
         connected: The ranks that NCCL has sent to (``True``) or received from (``False``).
-        mailbox: Messages to ranks on the same device.
+        has_collectives: Whether NCCL connects exactly these ranks, as its collectives require.
         stream: The stream for NCCL operations.
     """
 
-    def __init__(self, session: Session, ranks: Ranks) -> None:
+    def __init__(self, session: Session, ranks: Ranks, *, must_connect: bool = False) -> None:
         """Choose the transport to each other rank, and connect those that use NCCL; collective."""
         self._session = session
         device = session.arrays.device
@@ -133,34 +140,64 @@ class Links:
         self.direct = self.by_themselves = not others
         # Whether NCCL is called through torch.distributed instead of CuPy.
         self.by_torch = False
-        self.stream = None
-        # The session allows direct transfers if all ranks have a device and staging is not forced.
-        if session.direct and others:
-            own_entry = ranks.node, device.identity()
-            self.by_torch = own_entry[1].by_torch
-            self.stream = session.new_stream(own_entry[1].nccl)
-            # An all-gather of each rank's node and device, by messages between the hosts.
-            for rank in others:
-                ranks.tell(own_entry, rank, _FIRST)
-            everyone = ranks.hear([ranks.listen(rank, _FIRST) for rank in others])
-            everyone.insert(ranks.rank, own_entry)
-            # A subgroup cannot tell whether other ranks use the remaining GPUs.
-            if ranks.is_world:
-                check_spread(everyone)
-            self.transports = transports(ranks.rank, everyone)
-            # A GPU is identified by its node and PCI address. Ranks that share one can use CUDA
-            # IPC.
-            some_share_a_gpu = len({(node, info.bus) for node, info in everyone}) < ranks.size
-            self.direct = some_share_a_gpu or own_entry[1].nccl is not None
-            self.by_themselves = self.direct and not some_share_a_gpu
-        # This rank has no entry in `transports`, so the default includes it.
-        members = [rank for rank in range(ranks.size) if self.transports.get(rank, NCCL) == NCCL]
+        self.stream: Any = None
+        self.has_collectives = False
         self._connection: DeviceConnection | None = None
-        if len(members) > 1:
-            self._connection = session.watchdog.connect(lambda: device.connect(ranks, members))
+        # The number that the connection has for each rank.
+        self._places: Sequence[int] = range(ranks.size)
         # The peers that NCCL has already been used with, as (rank, whether this rank sent).
         self.connected: set[tuple[int, bool]] = set()
-        self.mailbox = IpcMailbox(session.arrays, session.sharing, ranks)
+        # The session allows direct transfers if all ranks have a device and staging is not forced.
+        if not (session.direct and others):
+            return
+        info = device.identity()
+        self.by_torch = info.by_torch
+        # An all-gather of each rank's node, device and number of connections, between the hosts.
+        own_entry = ranks.node, info, session.watchdog.count_connections()
+        for rank in others:
+            ranks.tell(own_entry, rank, _FIRST)
+        entries = ranks.hear([ranks.listen(rank, _FIRST) for rank in others])
+        entries.insert(ranks.rank, own_entry)
+        everyone = [(node, theirs) for node, theirs, _ in entries]
+        # A subgroup cannot tell whether other ranks use the remaining GPUs.
+        if ranks.is_world:
+            check_spread(everyone)
+        self.transports = transports(ranks.rank, everyone)
+        # A GPU is identified by its node and PCI address. Ranks that share one can use CUDA IPC.
+        some_share_a_gpu = len({(node, theirs.bus) for node, theirs in everyone}) < ranks.size
+        self.direct = some_share_a_gpu or info.nccl is not None
+        self.by_themselves = self.direct and not some_share_a_gpu
+        # This rank has no entry in `transports`, so the default includes it.
+        members = [rank for rank in range(ranks.size) if self.transports.get(rank, NCCL) == NCCL]
+        if len(members) == 1:
+            return
+        has_room = all(count < MOST_CONNECTIONS for *_, count in entries)
+        is_whole_run = ranks.is_world and list(ranks.members) == sorted(ranks.members)
+        if has_room or must_connect or is_whole_run:
+            self.stream = session.new_stream(info.nccl)
+            self._connection = session.watchdog.connect(lambda: device.connect(ranks, members))
+            self.has_collectives = self.by_themselves
+            device.check = session.watchdog.check
+        elif not self._borrow_connection(ranks.members):
+            self.transports |= {rank: STAGED for rank in members if rank != ranks.rank}
+            self.direct = some_share_a_gpu
+            self.by_themselves = False
+
+    def _borrow_connection(self, members: Sequence[int]) -> bool:
+        """Use the sends and receives of a group that includes these world ranks, if there is one.
+
+        Connecting is collective, so all of them have the same candidates, and choose the same.
+        """
+        known = self._session.links
+        larger = [
+            ranks for ranks in known if known[ranks].has_collectives and {*members} <= {*ranks}
+        ]
+        if larger:
+            lender = min(larger)
+            self._connection = known[lender]._connection
+            self.stream = known[lender].stream
+            self._places = [lender.index(member) for member in members]
+        return bool(larger)
 
     def transfer(self, sends: Ends, receives: Ends, what: str = "a transfer") -> Branch:
         """Start the sends and receives of an operation, as one NCCL group; return the work.
@@ -175,7 +212,7 @@ class Links:
                 for rank, buffers in ends:
                     for buffer in buffers:
                         if buffer.size:
-                            call(memory(buffer), rank, branch.stream)
+                            call(memory(buffer), self._places[rank], branch.stream)
         return branch
 
     def collective(
@@ -216,6 +253,8 @@ class Links:
         library = used[0].package
         streams = session.arrays.streams
         assert self._connection is not None
+        if library == "torch":
+            guard_torch_save()
         # A step of a background operation stays on the stream of that operation.
         with streams.on_side_stream(
             library, None if streams.is_on_side_stream else self.stream

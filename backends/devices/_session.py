@@ -44,7 +44,7 @@ class Session:
         self.arrays = Arrays(device)
         self.sharing = IpcMemory(self.arrays)
         self.watchdog = Watchdog(device, timeout)
-        # Every wait of the host then raises if the watchdog has aborted a transfer.
+        # Every wait of the host then raises if the watchdog has found a fault.
         self.arrays.streams.check = self.watchdog.check
         # The connections of each set of ranks, which all communicators over that set share.
         self.links: dict[tuple[int, ...], Links] = {}

@@ -203,7 +203,7 @@ class Streams:
             return True
         self.refuse_capture(branch.library)
         is_done = self._device.poll(branch.end)
-        self.check()  # an abort also completes the event
+        self.check()  # a failed transfer never completes
         return is_done
 
     @contextmanager

@@ -263,6 +263,7 @@ class TorchGpu(TorchDevice):
 
     def synchronize(self, event: Any) -> None:
         """Block the host until an event has completed."""
+        self._poll_until_done(event)
         event.synchronize()
 
     def is_done(self, event: Any) -> bool:

@@ -1,9 +1,12 @@
 """Timeouts and asynchronous errors of transfers between GPUs.
 
 A transfer whose peer has died never completes, and a program may block on it anywhere, such as in
-``loss.item()``. A thread therefore monitors all connections and aborts them to unblock the program.
-The buffers are then invalid, and every later :meth:`Watchdog.check` raises. A program that does not
-reach a check soon might save invalid weights, so its process is terminated, as in PyTorch.
+``loss.item()``. A thread therefore monitors all connections. Once it has found a fault, every
+:meth:`Watchdog.check` raises, and the process exits unless the run ends soon.
+
+It never aborts a transfer while a program runs. An abort releases the streams that wait for the
+transfer, so a ``torch.save`` would write the unfilled buffer, and an aborted collective may pass
+such data on to other ranks.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ PAUSE = 0.25
 """Time between two checks [s]."""
 
 GRACE = 10.0
-"""Time allowed for an abort, and again for the program to notice, before the process exits [s]."""
+"""Time from a fault to the exit, unless the run ends first; also the limit of an abort [s]."""
 
 
 class _PendingCall(NamedTuple):
@@ -47,14 +50,16 @@ class Watchdog:
     Attributes:
         explain_delay: Called in the thread while a transfer is pending; returns why it can never
             complete, if that is known.
+        report: Called in the thread with the error, before it ends the process.
     """
 
     def __init__(self, device: Device, timeout: float) -> None:
-        """Prepare to abort GPU transfers that fail, or make no progress for ``timeout`` seconds."""
+        """Prepare to detect transfers that fail, or make no progress for ``timeout`` seconds."""
         self._device = device
         self._timeout = timeout
         # A hook that returns why a pending transfer can never complete, if that is known.
         self.explain_delay: Callable[[], str | None] = lambda: None
+        self.report: Callable[[Exception], None] = lambda error: None
         self._connections: list[DeviceConnection] = []
         self._lock = threading.Lock()  # an abort frees what other calls use
         # The call that the program is inside of, and the enqueued transfers, oldest first.
@@ -65,8 +70,6 @@ class Watchdog:
         # The type and text of the error for the program, once a fault has been found.
         self._error: tuple[type[Exception], str] | None = None
         self._closed = threading.Event()
-        # Set once the program has got that error; otherwise the watchdog ends the process.
-        self._was_noticed = threading.Event()
         self._thread: threading.Thread | None = None
 
     def connect(self, connect: Callable[[], DeviceConnection]) -> DeviceConnection:
@@ -77,6 +80,10 @@ class Watchdog:
         with self.calling("NCCL initialization"):
             self._connections.append(connect())
         return self._connections[-1]
+
+    def count_connections(self) -> int:
+        """Return the number of connections."""
+        return len(self._connections)
 
     @contextmanager
     def calling(self, what: str, stream: Any = None) -> Iterator[None]:
@@ -99,28 +106,26 @@ class Watchdog:
                 )
 
     def check(self) -> None:
-        """Raise if the connections were aborted.
+        """Raise if a transfer has failed.
 
         Raises:
             BackendError: NCCL has reported an error.
             DeadlockError: A transfer has timed out.
         """
         if self._error is not None:
-            # This keeps the watchdog's thread from ending the process.
-            self._was_noticed.set()
             kind, text = self._error
             raise kind(text)
 
-    def close(self) -> None:
-        """Abort all transfers, which unblocks everything that waits for them."""
+    def close(self, *, settled: bool = True) -> None:
+        """Stop monitoring; abort all transfers if the programs of all ranks have ended."""
         self._closed.set()
-        # If the watchdog's thread has found a fault, this keeps it from ending the process.
-        self._was_noticed.set()
-        if self._connections:
+        if not settled:  # the job is about to be killed, and the cleanup must not wait for the GPU
+            self._error = self._error or (BackendError, "the run has failed")
+        elif self._connections:
             self._abort()
 
     def _watch(self) -> None:
-        """Poll for a fault; then abort the connections, and exit unless the program notices."""
+        """Poll for a fault; then exit, unless the run ends in time."""
         while self._error is None:
             if self._closed.wait(PAUSE):
                 return
@@ -128,13 +133,12 @@ class Watchdog:
                 self._error = self._find_fault()
             except Exception as error:  # e.g. a sticky CUDA error; must not end this thread
                 self._error = BackendError, f"cannot query the transfers of the GPU: {error!r}"
-        if not self._abort():
-            why = "NCCL cannot be aborted"
-        elif not self._was_noticed.wait(GRACE):
-            why = f"The program has not noticed within {GRACE:g} s"
-        else:
+        if self._closed.wait(GRACE):
             return
-        print(f"{self._error[1]}. {why}, so the rank exits", file=sys.stderr, flush=True)
+        kind, text = self._error
+        text += f". The program has not ended within {GRACE:g} s, so the rank exits"
+        print(text, file=sys.stderr, flush=True)
+        self.report(kind(text))
         # sys.exit would end only this thread.
         os._exit(1)
 
@@ -180,8 +184,8 @@ class Watchdog:
             )
         return None
 
-    def _abort(self) -> bool:
-        """Abort all connections; return whether that took less than :data:`GRACE`."""
+    def _abort(self) -> None:
+        """Abort all connections, and wait for that at most :data:`GRACE` seconds."""
 
         def abort() -> None:
             with self._lock:
@@ -196,4 +200,3 @@ class Watchdog:
         thread = threading.Thread(target=abort, name="dectool nccl abort", daemon=True)
         thread.start()
         thread.join(GRACE)
-        return not thread.is_alive()

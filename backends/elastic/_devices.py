@@ -95,7 +95,7 @@ def run_collective(
         session.links[ranks.members] = Links(session, ranks)
     links = session.links[ranks.members]
     # NCCL does not connect all ranks of this group.
-    if not links.by_themselves:
+    if not links.has_collectives:
         return None
     # Each rank compares its layout with that of its left neighbor, which covers all ranks.
     channel = (*ops.context, name)

@@ -180,6 +180,12 @@ FORK_SERVER = Patch(
     "exit with it.",
     "a rank that is a process",
 )
+SAVED_FILES = Patch(
+    ("torch.serialization._open_zipfile_writer",),
+    "Makes `torch.save` wait for the GPU before it truncates a file, so that a failed transfer "
+    "does not cost the previous checkpoint.",
+    "the first transfer of tensors by NCCL",
+)
 RECORDED_WARNINGS = Patch(
     ("warnings.showwarning",),
     "Collects each `RuntimeWarning`, which the calling process then issues or reports.",

@@ -18,6 +18,9 @@ from torch.utils import _device, _python_dispatch
 COMPILER = "torch._dynamo"
 """The module that the first optimizer imports."""
 
+OPEN_ARCHIVE = "_open_zipfile_writer"
+"""The function of ``torch.serialization`` with which ``torch.save`` opens its file."""
+
 RUN_BACKWARD = "_engine_run_backward"
 """Name of the Python function through which every backward pass enters the autograd engine."""
 

@@ -59,8 +59,8 @@ class Request[T](BaseRequest):
     Returned by every operation whose name starts with ``i``. The result can be read any number of
     times.
 
-    In a multi-node MPI job, a progress thread advances the operation while the program computes. On
-    a single host, it advances only while the program waits in a dectool operation.
+    In an MPI job with several nodes or with GPUs, a progress thread advances the operation while
+    the program computes. Otherwise it advances only while the program waits in a dectool operation.
 
     Example:
         >>> import numpy as np, dectool

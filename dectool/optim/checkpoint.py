@@ -116,7 +116,7 @@ def _save(
 
         def capture() -> tuple[int, dict[str, str]]:
             captured.append(_state.capture(optimizer, others, base_model=base_model))
-            comm._operations.synchronize_devices()  # an aborted transfer leaves invalid weights
+            comm._operations.synchronize_devices()  # it raises if a transfer has failed
             return optimizer._replica.k, _non_finite.find_non_finite(captured[0][0], optimizers)
 
         steps, non_finite = zip(*group.run(capture).values(), strict=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import math
-import threading
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -59,7 +59,7 @@ def get_device(comm, where):
 
 def check_that_an_error_is_not_pending_work(comm, where):
     """After an illegal address, queries and the watchdog must report that, and not wait."""
-    stub, device, aborted = ctypes.CDLL("libcuda.so.1"), get_device(comm, where), threading.Event()
+    stub, device = ctypes.CDLL("libcuda.so.1"), get_device(comm, where)
     stream, watchdog = device.stream(), Watchdog(device, timeout=math.inf)
     event = device.record(stream)
     stub.stub_fail(ILLEGAL_ADDRESS)
@@ -67,10 +67,11 @@ def check_that_an_error_is_not_pending_work(comm, where):
         for query in (device.is_done, device.is_waiting, device.poll):
             with pytest.raises(RuntimeError, match="illegal memory access"):
                 query(event)
-        watchdog.connect(lambda: SimpleNamespace(failure=lambda: None, close=aborted.set))
+        watchdog.connect(lambda: SimpleNamespace(failure=lambda: None, close=lambda: None))
         with watchdog.calling("an all-reduce", stream):
             pass
-        aborted.wait()
+        while watchdog._error is None:
+            time.sleep(0.01)
         with pytest.raises(BackendError, match="illegal memory access"):
             watchdog.check()
     finally:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import gc
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -11,8 +12,8 @@ import pytest
 import torch
 
 import dectool
-from dectool import compression, optim
-from dectool.backends.devices import _nccl
+from dectool import compression, optim, topology
+from dectool.backends.devices import _cuda, _nccl
 from dectool.backends.devices._cuda import CudaDevice
 from dectool.backends.devices._device import HANDLE
 from dectool.backends.mpi.operations._on_devices import ProcessRanks
@@ -24,7 +25,7 @@ from tests.cuda.checks import (
     get_device,
     own_gpu,
 )
-from tests.devices import programs
+from tests.devices import hazards, programs
 
 pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
 
@@ -231,3 +232,30 @@ def test_errors_of_nccl_are_explained(cupy_gpus):
 
     for lost, fine in run(cupy_gpus, program, n=4).values:
         assert ("remote process exited" in lost, fine) == (True, None)
+
+
+@pytest.mark.parametrize("way", ["nccl", "ipc"])
+def test_a_request_can_be_waited_for_on_another_stream(cupy_gpus, way):
+    def program(comm, where):
+        pair = comm.split(comm.rank % 2 if way == "ipc" else comm.rank // 2)
+        pair.topology = topology.complete(2)
+        return hazards.wait_on_another_stream(pair, where, lambda: None, 100)
+
+    result = run(cupy_gpus, program)
+    assert result.values == [{1.5}] * 4
+    assert set(result.transports.values()) == WAYS[way]
+
+
+def test_streams_outlive_their_run_and_are_reused(cupy_gpus):
+    def program(comm, where):
+        gc.collect()
+        device = get_device(comm, where)
+        with device.as_program("torch", stream := device.stream()):
+            torch.ones(2, device=where)  # its segment keeps the stream's handle
+        handle = stream.ptr
+        del stream
+        is_kept = handle in {idle.ptr for idle in _cuda._idle_streams[device._gpu]}
+        first, second = device.stream(), device.stream()
+        return is_kept, first.ptr == handle, second.ptr == handle
+
+    assert run(cupy_gpus, program, n=1).values == [(True, True, False)]

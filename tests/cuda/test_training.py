@@ -241,7 +241,7 @@ def test_a_checkpoint_has_the_rng_state_of_the_gpu(gpus, tmp_path):
 
 
 def test_a_run_ends_by_aborting_its_communicator(gpus, launch_logs):
-    """The watchdog ends a stalled transfer by the same call."""
+    """Destroying it would wait for the transfers of a failed run."""
     run(gpus, lambda comm, where: comm.allreduce(torch.ones(3, device=where)).sum().item(), n=2)
     gpus.run(lambda comm: None, n=2)  # starts only after the ranks have cleaned up
     assert [log[-1][0].name for log in launch_logs.read().values()] == ["leave"] * 2

@@ -54,6 +54,10 @@ class Stream:
     def __init__(self, *, non_blocking: bool = False, priority: int | None = None) -> None:
         pass
 
+    @classmethod
+    def from_external(cls, stream: Any) -> Stream:
+        return cls()
+
     def wait_event(self, event: Event) -> None:
         assert event.recorded
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 import warnings
 
 import numpy as np
@@ -12,6 +11,7 @@ import torch
 
 import dectool
 from dectool import algorithms, compression, optim, topology
+from dectool.backends.mpi.operations import _ledger
 from dectool.communicator.operations import _rounds
 from dectool.errors import BackendError, ContractError, UnsupportedOperation
 from dectool.optim._pipeline import _codecs
@@ -197,18 +197,20 @@ def in_opposite_orders(comm):
 @slow
 @NATIVE
 def test_the_order_between_communicators_is_checked(devices):
-    with pytest.raises(BackendError, match="same order, on all communicators together"):
-        devices.run(in_opposite_orders, n=2, timeout=30)
-
-    def debugged(comm):
-        os.environ["DECTOOL_DEBUG"] = "1"
-        try:
+    def as_one_group(comm, debug):
+        """Leave the check to the mock, or to the debug mode."""
+        with pytest.MonkeyPatch.context() as patch:
+            identify = _ledger._identify
+            patch.setattr(_ledger, "_identify", lambda context: (identify(context)[0], ()))
+            patch.setenv("DECTOOL_DEBUG", debug)
             in_opposite_orders(comm)
-        finally:
-            del os.environ["DECTOOL_DEBUG"]
 
     with pytest.raises(ContractError, match="has started a different operation"):
-        devices.run(debugged, n=2, timeout=30)
+        devices.run(in_opposite_orders, n=2, timeout=30)
+    with pytest.raises(BackendError, match="same order, on all communicators together"):
+        devices.run(as_one_group, n=2, args=["0"], timeout=30)
+    with pytest.raises(ContractError, match="has started a different operation"):
+        devices.run(as_one_group, n=2, args=["1"], timeout=30)
 
 
 @slow

@@ -1,10 +1,12 @@
-"""Stalled and aborted transfers, and waits for the whole device."""
+"""Stalled and failed transfers, and waits for the whole device."""
 
 from __future__ import annotations
 
+import pickle
 import subprocess
 import sys
 import threading
+import time
 from types import SimpleNamespace
 
 import numpy as np
@@ -12,7 +14,9 @@ import pytest
 
 import dectool
 from dectool import optim
+from dectool.backends._jobs._failure import error_of, failure_of
 from dectool.backends.devices import _watchdog
+from dectool.backends.mpi.job._processes import _ActiveRun
 from dectool.errors import BackendError, DeadlockError
 from tests.clusters import import_module
 from tests.devices import programs
@@ -22,6 +26,12 @@ slow = pytest.mark.slow
 
 def device_of(comm):
     return comm._operations.engine.devices.arrays.device
+
+
+def await_error(watchdog):
+    while True:
+        watchdog.check()
+        time.sleep(0.001)
 
 
 @pytest.mark.timed
@@ -34,9 +44,11 @@ def test_the_oldest_transfer_has_a_deadline(monkeypatch):
     for what in ("the first", "the second", "the third"):
         with watchdog.calling(what, "stream"):
             pass
-    assert aborted.wait(50)  # while the program calls nothing
     with pytest.raises(DeadlockError, match="the second did not complete on the GPU within time"):
-        watchdog.check()
+        await_error(watchdog)
+    watchdog.close(settled=False)
+    watchdog._thread.join()
+    assert not aborted.is_set()  # that would release the unfilled buffers, also to other ranks
 
 
 @pytest.mark.nightly
@@ -54,48 +66,53 @@ def test_the_timeout_covers_a_stalled_transfer(devices):
 
 
 @slow
-def test_a_rank_exits_if_nccl_cannot_be_aborted():
-    code = """
-import threading, types
+@pytest.mark.parametrize(
+    ("failure", "block", "text"),
+    [
+        (None, 'watchdog.calling("allreduce")', "allreduce did not complete on the GPU"),
+        pytest.param("lost", "open(os.devnull)", "lost the connection", marks=pytest.mark.nightly),
+    ],
+)
+def test_a_rank_whose_program_is_blocked_exits_without_an_abort(failure, block, text):
+    code = f"""
+import os, threading, types
 from dectool.backends.devices import _watchdog
 _watchdog.GRACE = 0.1
 watchdog = _watchdog.Watchdog(None, timeout=0.1)
-watchdog.connect(lambda: types.SimpleNamespace(failure=lambda: None))
-with watchdog.calling("neighbor_allreduce"):
+watchdog.connect(lambda: types.SimpleNamespace(failure=lambda: {failure!r}, close=os.abort))
+with {block}:
     threading.Event().wait()
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100)
     assert done.returncode == 1
-    assert "did not complete on the GPU" in done.stderr
-    assert "NCCL cannot be aborted, so the rank exits" in done.stderr
+    assert text in done.stderr
+    assert "The program has not ended within 0.1 s, so the rank exits" in done.stderr
 
 
-@pytest.mark.nightly
-def test_a_rank_exits_if_its_program_does_not_notice_an_abort():
-    code = """
-import threading, types
-from dectool.backends.devices import _watchdog
-_watchdog.GRACE = 0.5
-watchdog = _watchdog.Watchdog(None, timeout=100)
-watchdog.connect(lambda: types.SimpleNamespace(failure=lambda: "lost", close=print))
-threading.Event().wait()
-"""
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=100)
-    assert done.returncode == 1
-    assert "results are not valid. The program has not noticed" in done.stderr
-
-
-def test_an_error_of_the_watchdog_aborts_all_connections_together(monkeypatch):
+def test_the_end_of_a_run_aborts_all_connections_together(monkeypatch):
     monkeypatch.setattr(_watchdog, "PAUSE", 0.001)
-    together = threading.Barrier(3, timeout=50)
+    together = threading.Barrier(2, timeout=50)
+    aborted = []
     watchdog = _watchdog.Watchdog(SimpleNamespace(record=str, is_waiting=lambda _: 1 / 0), 100)
+    connection = SimpleNamespace(
+        failure=lambda: None, close=lambda: aborted.append(together.wait())
+    )
     for _ in range(2):
-        watchdog.connect(lambda: SimpleNamespace(failure=lambda: None, close=together.wait))
+        watchdog.connect(lambda: connection)
     with watchdog.calling("allreduce", "stream"):
         pass
-    together.wait()
     with pytest.raises(BackendError, match=r"cannot query the transfers.*ZeroDivisionError"):
-        watchdog.check()
+        await_error(watchdog)
+    assert not aborted
+    watchdog.close()
+    assert sorted(aborted) == [0, 1]
+
+
+def test_the_exit_of_a_rank_does_not_hide_the_error_that_it_has_reported():
+    run = _ActiveRun(2, 100.0, None)
+    run.handle_frame("error", 0, pickle.dumps(tuple(failure_of(DeadlockError("the transfer")))))
+    run.handle_frame("ended", 0, b"1")
+    assert type(error_of(run.failures, 2, {})) is DeadlockError
 
 
 def test_an_error_of_the_gpu_during_a_blocked_call_is_no_deadlock():
@@ -107,7 +124,7 @@ def test_an_error_of_the_gpu_during_a_blocked_call_is_no_deadlock():
 
 
 @slow
-def test_polling_does_not_take_an_aborted_transfer_for_complete(devices):
+def test_polling_does_not_take_a_failed_transfer_for_complete(devices):
     def program(comm):
         x = comm.allreduce(np.ones(3))
         device_of(comm).fault = "lose"
@@ -128,7 +145,8 @@ def test_a_lost_connection_leaves_the_checkpoint_intact(devices, tmp_path):
         optim.save(tmp_path, optimizer)
         before = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
         device_of(comm).fault = "lose"
-        step()  # as on a GPU, it returns, with weights that are not valid
+        with pytest.raises(BackendError, match="lost the connection"):
+            step()  # a GPU would return, and block whatever reads the weights
         with pytest.raises(BackendError, match=r"lost the connection.*remote process exited"):
             optim.save(tmp_path, optimizer)
         assert before == {file.name: file.read_bytes() for file in tmp_path.iterdir()}
@@ -160,7 +178,7 @@ def test_uneven_batches_with_waits_for_the_whole_device(devices, strategy):
 
 
 @slow
-def test_the_step_after_an_aborted_transfer_raises(devices, tmp_path):
+def test_no_step_follows_a_failed_transfer(devices, tmp_path):
     def program(comm):
         step = programs.trainer(comm, "gpu", optim.DiLoCo(3))[3]
         for k in range(8):

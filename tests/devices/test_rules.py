@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from dectool.backends.devices._ipc import IpcMailbox
 from dectool.backends.devices._links import Links
 from dectool.backends.devices._session import Session
 from dectool.backends.devices._streams import Streams
@@ -80,7 +81,7 @@ def by_nccl(session: Session, x: Any) -> Any:
 
 
 def by_ipc(session: Session, x: Any) -> Any:
-    mailbox = Links(session, OneRank()).mailbox
+    mailbox = IpcMailbox(session.arrays, session.sharing, OneRank())
     return mailbox.read(0, mailbox.write([x], [0]), [x])[0].scaled(1.0)
 
 

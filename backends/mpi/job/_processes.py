@@ -462,7 +462,9 @@ class _ActiveRun:
             self.failures.setdefault(rank, Failure(*unpickle(content, "parent or child")))
             self.limit = min(self.limit, time.monotonic() + GRACE)
         elif kind == "ended":
-            self.failures[rank] = Failure("ended", None, content.decode())
+            # The exception of a rank explains more than its exit, such as that by the watchdog.
+            if rank not in self.failures or self.failures[rank].kind != "failed":
+                self.failures[rank] = Failure("ended", None, content.decode())
             # Another rank's death may be the cause; wait briefly for its report.
             self.limit = min(self.limit, time.monotonic() + _REPORT_DELAY)
 

@@ -3,7 +3,8 @@
 While the program waits, the engine receives every message that arrives, from any rank and for any
 operation, since each message carries its channel. Operations that ranks finish in different orders
 therefore cannot block each other. Background operations are greenlets, resumed while the program
-waits; in multi-node jobs they run on a progress thread with its own engine (`_progress_thread.py`).
+waits; in jobs on several nodes or with GPUs, they run on a progress thread with its own engine
+(`_progress_thread.py`).
 
 The last message of a rank tells all others that it has ended, and how. Messages from one rank do
 not overtake each other, so a rank that has received every rank's last message has received
@@ -49,6 +50,7 @@ from dectool.communicator import Channel, _ambient, _stop
 if TYPE_CHECKING:
     from mpi4py import MPI
 
+    from dectool.backends.devices._ipc import IpcMailbox
     from dectool.backends.devices._session import Session
     from dectool.backends.mpi.messages._stalls import StallWatch
     from dectool.backends.mpi.messages._stop_agreement import StopAgreement
@@ -98,6 +100,7 @@ class MPIEngine(MPIMailbox):
         self.windows: WindowService | None = None
         self.devices: Session
         self.ledger: Ledger | None = None
+        self.ipc_mailbox: IpcMailbox | None = None  # created with the first device message
         self.stalls: StallWatch | None = None
         self.stop_agreement: StopAgreement | None = None  # only if all ranks have GPUs
         # Callbacks that run on every poll; each returns the receipts that it still waits for.
@@ -190,6 +193,11 @@ class MPIEngine(MPIMailbox):
         return bool(self._incoming)
 
     @property
+    def has_thread_between_hosts(self) -> bool:
+        """Whether the job has several nodes, and a progress thread."""
+        return self.progress_thread is not None and self.progress_thread.spans_hosts
+
+    @property
     def in_background(self) -> bool:
         """Whether the current greenlet is a background operation."""
         return self._current is not None
@@ -256,7 +264,7 @@ class MPIEngine(MPIMailbox):
         of :meth:`block`.
         """
         idle_polls = 0
-        max_spins = _SPINS if self.progress_thread is None else _SPINS_BETWEEN_HOSTS
+        max_spins = _SPINS_BETWEEN_HOSTS if self.has_thread_between_hosts else _SPINS
         if pause:
             max_spins = 0
         has_reported = False
@@ -455,6 +463,10 @@ class MPIEngine(MPIMailbox):
         finally:
             self._current = before
             self._scheduler = outer
+
+    def suspend_background(self) -> AbstractContextManager[None]:
+        """Return a context in which this engine's background operations do not advance."""
+        return set_attribute(self, "_tasks", [])
 
     def drop_background(self) -> None:
         """Cancel all background operations."""

@@ -1,4 +1,4 @@
-"""The progress thread, which runs multi-node background operations while the program computes.
+"""The progress thread, which runs background operations while the program computes.
 
 The thread has its own engine and its own communicator, so it shares only finished results with the
 program's engine. Whenever it polls, MPI also makes progress on the program's messages. The thread
@@ -7,13 +7,15 @@ starts with the first background operation or large message to another host.
 It polls every 2 ms while packets are awaited or leaving. If every core runs a rank, this slows
 computation by a fifth, so it polls rarely at other times.
 
-Single-node jobs have no progress thread: it gains nothing if every core runs a rank, and it made a
-training step slower. Without ``MPI_THREAD_MULTIPLE``, background operations run while the program
-waits.
+Single-node jobs without GPUs have no progress thread: it gains nothing if every core runs a rank,
+and it made a training step slower. With GPUs, a program may wait for a transfer outside of dectool,
+while the peer first waits for a background operation. Without ``MPI_THREAD_MULTIPLE``, background
+operations run while the program waits in dectool.
 """
 
 from __future__ import annotations
 
+import os
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -29,6 +31,9 @@ _URGENT_POLL = 5e-4
 _BUSY_POLL = 2e-3
 _IDLE_POLL = 1e-2
 """Polling intervals [s]: while the program waits for the thread, with pending messages, idle."""
+
+_SPINS = 2000
+"""Polls without a sleep, on one node, while the program waits for the thread."""
 
 _POLLS = 12
 """MPI calls between sleeps. Each moves only about one packet, and 1 Gbit/s is two per ms."""
@@ -93,12 +98,14 @@ class ProgressThread:
     Args:
         engine: A dedicated engine for the thread.
         program: The engine of the program.
+        spans_hosts: Whether the job has several nodes.
     """
 
-    def __init__(self, engine: MPIEngine, program: MPIEngine) -> None:
+    def __init__(self, engine: MPIEngine, program: MPIEngine, *, spans_hosts: bool) -> None:
         """Prepare the thread that advances operations while the program computes."""
         self.engine = engine  # the thread's own engine, with its own MPI communicator
         self._program = program  # the engine of the program's thread
+        self.spans_hosts = spans_hosts
         # Operations that the thread has not begun yet.
         self._submitted: deque[tuple[Callable[[], Any], ThreadFuture]] = deque()
         self._futures: list[ThreadFuture] = []  # kept to report errors that nobody has read
@@ -136,6 +143,8 @@ class ProgressThread:
         more often meanwhile.
         """
         self._is_awaited = True
+        if not self.spans_hosts:
+            self._wake.set()
         self._finished.wait(_BUSY_POLL if self._program.awaits_any else _IDLE_POLL / 2)
         self._finished.clear()
         self._is_awaited = False
@@ -182,6 +191,7 @@ class ProgressThread:
         ``_actions`` and ``_is_resting`` tell the deadlock detection whether the thread is idle.
         """
         engine = self.engine
+        spins = 0
         while not self._is_stopping:
             # Clear before draining the queue, or a wake-up from start() could be lost.
             self._wake.clear()
@@ -189,9 +199,14 @@ class ProgressThread:
             while self._submitted:
                 self._actions += 1
                 self._begin(*self._submitted.popleft())
+                spins = 0
             self._program.sends.advance()  # MPI alone would not post the queued packets
             if engine.progress():
                 self._actions += 1
+                spins = 0
+            elif self._is_awaited and not self.spans_hosts and spins < _SPINS:
+                spins += 1  # within a node, an answer takes far less time than a sleep
+                os.sched_yield()
             else:
                 self._is_resting = True
                 program = self._program

@@ -4,6 +4,9 @@ NCCL matches transfers only by order, so a mismatch hangs or yields wrong values
 running checksum of its transfers with each peer. Both ends exchange their checksums in a *note* on
 the first transfer of each operation and layout, or on every transfer with ``DECTOOL_DEBUG=1``. The
 final checksums are compared when the run ends. A collective counts as a transfer to the next rank.
+
+If several of the program's communicators send the same layout between two ranks, NCCL would mix
+up their data after any change of order. Each such transfer has a note too.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
@@ -59,11 +63,15 @@ class _LedgerEntry(NamedTuple):
 
 @dataclass
 class _Edge:
-    """The transfers to one rank, or those from it."""
+    """The transfers to one rank, or those from it.
+
+    ``groups`` has the group that has used each layout and size, or ``None`` if several have.
+    """
 
     count: int = 0
     checksum: int = 0
     known: dict[Any, tuple[int, int]] = field(default_factory=dict)
+    groups: dict[Any, Channel | None] = field(default_factory=dict)
     unannounced: deque[_LedgerEntry] = field(default_factory=lambda: deque(maxlen=64))
 
     def counterpart(self, received: Any) -> _LedgerEntry | None:
@@ -77,6 +85,7 @@ class _Endpoint(NamedTuple):
 
     edge: _Edge
     key: tuple[Any, ...]
+    group: Channel
     sending: bool
     ops: MPIOperations
     peer: int
@@ -145,15 +154,15 @@ class Ledger:
         """Return this rank's end of a transfer, with the key by which repetitions are known.
 
         The key has the communicator, the operation's name, the layout and the size. It leaves out
-        the numbers in the channel, which may change from call to call.
+        the numbers of calls, which change each time.
         """
-        name = (ops.members, *(part for part in channel if isinstance(part, str)))
+        communicator, group = _identify(ops.context)
+        name = (ops.members, communicator, *(part for part in channel if isinstance(part, str)))
         key = name, about.layout and about.layout.signature, about.nbytes
+        edge = self._edges[ops.world(peer), sending]
         # The ledger must not keep device memory alive.
         without_data = Message((), about.layout, about.sequence)
-        return _Endpoint(
-            self._edges[ops.world(peer), sending], key, sending, ops, peer, channel, without_data
-        )
+        return _Endpoint(edge, key, group, sending, ops, peer, channel, without_data)
 
     def _record(self, end: _Endpoint) -> list[MPIReceipt]:
         """Add an NCCL transfer to the checksum for its peer and direction; return due checks.
@@ -164,21 +173,25 @@ class Ledger:
         """
         # `edge` has the state for this peer and direction, `key` identifies the operation and
         # layout, and `about` describes the message.
-        edge, key, sending, ops, peer, channel, about = end
+        edge, key, group, sending, ops, peer, channel, about = end
         crcs = edge.known.get(key)
         is_new = crcs is None
         if crcs is None:
             if len(edge.known) >= _MAX_CACHED:
                 edge.known.clear()
+                edge.groups.clear()
             # One CRC of the operation's name alone, and one that includes layout and size.
             crcs = edge.known[key] = _crc(key[0]), _crc(key)
         operation, content = crcs
+        is_ambiguous = edge.groups.setdefault(key[1:], group) != group
+        if is_ambiguous:
+            edge.groups[key[1:]] = None
         self.count += 1
         edge.count += 1
         # A polynomial hash, so that the checksum depends on the order of the transfers.
         edge.checksum = (edge.checksum * 1_000_003 + content + (about.sequence << 32)) % _PRIME
         entry = _LedgerEntry(edge.count, edge.checksum, operation, ops, peer, channel, about)
-        if not (is_new or self._checks_always):
+        if not (is_new or is_ambiguous or self._checks_always):
             # Kept for the error message, in case the peer does send a note for this transfer.
             edge.unannounced.append(entry)
             return []
@@ -237,6 +250,26 @@ def mismatches(checksums: Sequence[dict[tuple[int, bool], int]]) -> list[tuple[i
         for source, dest in sorted(edges)
         if checksums[source].get((dest, True)) != checksums[dest].get((source, False))
     ]
+
+
+def _identify(context: Channel) -> tuple[Channel, Channel]:
+    """Return the communicator of a context, and the group of the program that it belongs to.
+
+    The first lacks the numbers of background operations. The second also lacks dectool's own
+    duplicates and subgroups, whose order the program does not decide.
+    """
+    communicator: list[Any] = []
+    end_of_group = 0
+    parts = iter(context)
+    for part in parts:
+        if part == "background":
+            next(parts)
+        elif part in ("split", "subgroup"):  # the next two parts tell such groups apart
+            communicator += part, *islice(parts, 2)
+            end_of_group = len(communicator)
+        else:
+            communicator.append(part)
+    return tuple(communicator), tuple(communicator[:end_of_group])
 
 
 def _crc(value: Any) -> int:

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any, cast, final
 
 from dectool._utils._scopes import set_attribute
 from dectool._utils._text import listing
 from dectool._utils._unpickling import unpickle
 from dectool.backends.devices._device import TRANSFER, DeviceCollective
+from dectool.backends.devices._ipc import IpcMailbox
 from dectool.backends.devices._links import IPC, NCCL, STAGED, Links
 from dectool.backends.devices._streams import Branch, Streams
 from dectool.backends.mpi.messages._objects import post_object
@@ -26,6 +27,7 @@ from dectool.communicator.arrays._packing import Layout, Scratch, own, same_layo
 from dectool.communicator.operations._rounds import Round
 
 if TYPE_CHECKING:
+    from dectool.backends.mpi.operations._clock import MPIClock
     from dectool.backends.mpi.operations._operations import MPIOperations
 
 _Addressed = Sequence[tuple[int, Any]]
@@ -69,8 +71,9 @@ class ProcessRanks:
         )
 
     def idle(self, until: Callable[[], bool]) -> None:
-        while not until():
-            self._engine.sleep(1e-4)
+        with self._engine.suspend_background():
+            while not until():
+                self._engine.sleep(1e-4)
 
     def look(self) -> None:
         self._engine.ready(())
@@ -221,6 +224,10 @@ class DeviceMessages:
         """
         ops = self._ops
         n = self._ops.size
+        # A collective that NCCL runs in parts, such as one for each node, relies on these groups.
+        if not self.links.has_collectives:
+            self.links = Links(self._session, ProcessRanks(ops), must_connect=True)
+            self._session.links[ops.members] = self.links
         if mean:
             scratch = type(buffers) is Scratch
             buffers = Scratch(x.scaled(1.0, n, out=x if scratch else None) for x in buffers)
@@ -375,6 +382,14 @@ class DeviceMessages:
         arrays = self._session.arrays
         return [arrays.sum(x, plan.weights, column) for x, *column in zip(out, *terms, strict=True)]
 
+    def _get_mailbox(self) -> IpcMailbox:
+        """Return the rank's mailbox, by world rank; groups share it, so its memory is reused."""
+        ops = self._ops
+        if ops.engine.ipc_mailbox is None:
+            world = ProcessRanks(type(ops)(ops.engine, cast("MPIClock", ops.clock), local_size=1))
+            ops.engine.ipc_mailbox = IpcMailbox(self._session.arrays, self._session.sharing, world)
+        return ops.engine.ipc_mailbox
+
     def _by_ipc(
         self, sends: _Addressed, likes: _Addressed, channel: Channel
     ) -> dict[int, MPIReceipt]:
@@ -384,9 +399,11 @@ class DeviceMessages:
         host message announces where it is. ``likes`` has a template of each expected message.
         """
         ops = self._ops
-        mailbox = self.links.mailbox
+        mailbox = self._get_mailbox()
         for message, dests in _by_message(sends).items():
-            announced = announcement(message, mailbox.write(message.buffers, dests))
+            announced = announcement(
+                message, mailbox.write(message.buffers, [*map(ops.world, dests)])
+            )
             for dest in dests:
                 # The device data count as traffic, and their announcement does not.
                 ops.engine.post(announced, ops.world(dest), channel, counted=False)
@@ -400,7 +417,8 @@ class DeviceMessages:
                 )
                 # Both ranks must also be at the same call on this channel (`sequence`).
                 ops.check(Message((), None, like.sequence), announced, source)
-                buffers: Any = mailbox.read(source, announced.buffers[0].tobytes(), like.buffers)
+                handle = announced.buffers[0].tobytes()
+                buffers: Any = mailbox.read(ops.world(source), handle, like.buffers)
                 return Message(buffers, like.layout, like.sequence)
 
             return DerivedReceipt([ops.engine.expect(ops.world(source), channel)], read)

@@ -73,8 +73,8 @@ class MPIOperations(StreamingOperations):
 
     @property
     def has_thread(self) -> bool:
-        """Whether a progress thread transfers messages while the program computes."""
-        return self.engine.progress_thread is not None
+        """Whether a thread transfers messages between nodes while the program computes."""
+        return self.engine.has_thread_between_hosts
 
     def post(self, message: Message, dest: int, channel: Channel) -> None:
         """Send a message without blocking."""
@@ -185,7 +185,8 @@ class MPIOperations(StreamingOperations):
 
     def has_native_collectives(self, buffers: Sequence[Buffer]) -> bool:
         """Return whether collectives on these buffers use NCCL's native implementation."""
-        return are_on_device(buffers) and self.engine.devices.native and self.devices_overlap()
+        is_allowed = are_on_device(buffers) and self.engine.devices.native and self.size > 1
+        return is_allowed and self._devices.links.has_collectives
 
     def native_in_place(self, rows: Sequence[Any], layout: Layout, *, reduces: bool) -> None:
         """Reduce-scatter (sum) into this rank's row, or all-gather into the other rows, by NCCL.

@@ -11,13 +11,16 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from typing import Any, NamedTuple, Protocol, TypeGuard, final
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard, final
 
 import numpy as np
 
 from dectool._device_arrays._placement import is_device_array, note_fallback
 from dectool._utils._types import Array
 from dectool.errors import UnsupportedOperation
+
+if TYPE_CHECKING:
+    from dectool.communicator.arrays._layout import Layout
 
 ON_DEVICE = " on a device"
 """End of the origin of such arrays; before it stands their library, "torch" or "array"."""
@@ -33,6 +36,9 @@ SUMMED = frozenset({"float64", "float32", "float16", "bfloat16", "complex128", "
 
 MOVED = SUMMED | {"bool", *(np.dtype(code).name for code in "bhiqBHIQ")}
 """Dtypes that devices can send."""
+
+Finish = Callable[[Sequence[Any]], Sequence[Any]]
+"""Computes the buffers of a non-blocking operation's result from what it has received."""
 
 _STAGED = "this communication or compression"
 
@@ -108,6 +114,10 @@ class DeviceArrays(abc.ABC):
     @abc.abstractmethod
     def brief_work(self) -> AbstractContextManager[None]:
         """Return the context of :func:`brief_work`."""
+
+    @abc.abstractmethod
+    def finish_on_any_stream(self, finish: Finish) -> Finish:
+        """Return the function of :func:`finish_on_any_stream`."""
 
     @abc.abstractmethod
     def fetch(self, x: OnDevice) -> Array:
@@ -212,6 +222,13 @@ def brief_work() -> AbstractContextManager[None]:
     Elsewhere each window call waits, since the work before it would delay the neighbors.
     """
     return nullcontext() if _installed is None else _installed.brief_work()
+
+
+def finish_on_any_stream(finish: Finish, layout: Layout) -> Finish:
+    """Return a form of a just started operation's ``finish`` that may run on another stream."""
+    if _installed is None or not any(leaf.origin.endswith(ON_DEVICE) for leaf in layout.leaves):
+        return finish
+    return _installed.finish_on_any_stream(finish)
 
 
 def lives_on_device(x: Any) -> bool:

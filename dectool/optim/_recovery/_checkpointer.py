@@ -358,7 +358,7 @@ class Checkpointer:
         try:
             tree, strategy = self._capture(place, is_late=reason == "exit")
             flat = _storage.copy_to_host(_storage.flatten(tree, lenient=True))
-            self._comm._operations.synchronize_devices()  # an aborted transfer leaves bad weights
+            self._comm._operations.synchronize_devices()  # it raises if a transfer has failed
         except Exception as error:
             if warns:  # a program that is done may well load its best weights
                 logger.warning("rank %d %s %d: %s", self._progress.rank, UNSAVED, step, error)

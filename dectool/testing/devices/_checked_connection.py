@@ -197,9 +197,16 @@ class CheckedConnection(DeviceConnection):
             for rank, data in () if device.fault or self._aborted else sends:
                 ranks.tell((label, data()), rank, TRANSFER)
 
+        def has_ended() -> bool:
+            if self._aborted or (not device.fault and ranks.settled(receipts)):
+                return True
+            if device.check is not None:
+                device.check()
+            return False
+
         def receive() -> None:
             self._is_stuck = device.fault is not None
-            ranks.idle(lambda: self._aborted or (not device.fault and ranks.settled(receipts)))
+            ranks.idle(has_ended)
             if self._aborted:
                 return
             received = ranks.hear(receipts)
