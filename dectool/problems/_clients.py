@@ -59,8 +59,8 @@ class Clients:
 
     def select(self, clients: IndexArray, integers: IndexArray) -> IndexArray:
         """Return positions (k, b) of samples of k clients, given large random integers (k, b)."""
-        places: IndexArray = integers % self._sizes[clients, None]
-        return self._first[clients, None] + places
+        positions: IndexArray = self._first[clients, None] + integers % self._sizes[clients, None]
+        return positions
 
     def locate(self, positions: IndexArray) -> tuple[IndexArray, IndexArray]:
         """Return the client (k,) of each row of positions, and the places (k, b) in its shard."""
