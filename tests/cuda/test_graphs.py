@@ -36,3 +36,7 @@ def test_a_changed_temperature_ends_the_graph_of_vmap(gpus):
 
 def test_a_graph_that_has_missed_a_change_raises(gpus):
     run_with_graphs(gpus, graphs.check_hidden_change)
+
+
+def test_a_step_can_change_the_weights_of_the_loss(gpus):
+    run_with_graphs(gpus, graphs.check_changed_loss)

@@ -95,3 +95,7 @@ def test_channels_last_under_autocast():
 
 def test_a_graph_that_has_missed_a_change_raises():
     graphs.check_hidden_change()
+
+
+def test_a_step_can_change_the_weights_of_the_loss():
+    graphs.check_changed_loss()

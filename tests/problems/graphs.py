@@ -142,6 +142,27 @@ def check_temperature_under_vmap():
     assert passes.startswith("vmap, not as CUDA graphs any more")
 
 
+@dataclass(frozen=True)
+class Reweighting(Annealing):
+    """Diffusion, which changes the weight of a class in the fourth step."""
+
+    loss: nn.Module
+
+    def step(self, comm, s, grad):
+        self.loss.weight = torch.tensor([1.0, 2.0, 5.0 if grad.step > 2 else 3.0]).double()
+        return algorithms.State(x=comm.neighbor_allreduce(s.x - 0.2 * grad(s.x)))
+
+
+def check_changed_loss():
+    """The GPU has a copy of a loss with tensors, which must follow the original."""
+    histories = []
+    for device in ("cuda", None):
+        loss = nn.CrossEntropyLoss(torch.tensor([1.0, 2.0, 3.0]).double())
+        problem = create_problem("batch norm", loss=loss)
+        histories.append(solve(problem, Reweighting(loss), device=device))
+    np.testing.assert_allclose(histories[0].x, histories[1].x, atol=1e-12)
+
+
 class HidesTemperature(nn.Module):
     """Reads an attribute of a library, which no search for the user's values follows."""
 

@@ -219,6 +219,9 @@ class Copies:
             return moved
 
         copies: Copies = X.owner.cached(self, "model", move)
+        for loss, moved in zip(self.losses, copies.losses, strict=True):
+            if moved is not loss:
+                _follow_loss(loss, moved, X.owner)
         return copies
 
     def gradients(
@@ -471,6 +474,16 @@ def _move_loss(loss: Any, device: torch.device) -> Any:
     """Return a loss with its tensors, such as class weights, on a device."""
     has_tensors = isinstance(loss, torch.nn.Module) and [*loss.parameters(), *loss.buffers()]
     return copy.deepcopy(loss).to(device) if has_tensors else loss
+
+
+def _follow_loss(loss: Any, moved: Any, device: Any) -> None:
+    """Update the copy of a loss on a device if a step has changed the loss, such as its weights."""
+    snapshots: list[PassInputs] = device.cached(loss, "snapshot", list)
+    if snapshots and not snapshots[0].has_changed():
+        return
+    if snapshots:
+        vars(moved).update(vars(_move_loss(loss, device.place)))
+    snapshots[:] = [PassInputs(torch.nn.Identity(), loss)]
 
 
 @contextmanager
