@@ -226,7 +226,7 @@ class Copies:
 
     def gradients(
         self,
-        X: FloatArray,
+        X: Any,
         columns: Columns,
         chosen: IndexArray,
         weights: FloatArray | None = None,

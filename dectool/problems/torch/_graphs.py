@@ -148,17 +148,20 @@ class GraphedPasses:
         """Write the gradients of a number of jobs."""
         if self._inputs is not None and self._inputs.has_changed():
             self._decline("a value that the model or the loss reads has changed")
-        if not self._is_active:
-            for job in jobs:
-                self._run_ordinary(job)
+        if self._is_active:
+            self._run_with_graphs(jobs, count)
             return
+        for job in jobs:
+            self._run_ordinary(job)
+
+    def _run_with_graphs(self, jobs: Iterable[Job], count: int) -> None:
         main = torch.cuda.current_stream()
         settings = _read_settings()
         turns: Counter[Hashable] = Counter()
         try:
             for job in jobs:
-                key = self._is_active and _describe(job, settings)
-                if key and key in self._seen:
+                key = _describe(job, settings) if self._is_active else None
+                if key is not None and key in self._seen:
                     self._run_recurring(job, key, turns[key], count, main)
                 else:
                     self._run_ordinary(job)
@@ -310,7 +313,7 @@ def _read_settings() -> Hashable:
     """Return the settings by which PyTorch chooses kernels; ``None`` within autocast."""
     if torch.is_autocast_enabled("cuda"):  # its cache of weights outlives a pass
         return None
-    cudnn = torch.backends.cudnn
+    cudnn: Any = torch.backends.cudnn
     precisions = [
         part.fp32_precision for part in (torch.backends.cuda.matmul, cudnn.conv, cudnn.rnn)
     ]
