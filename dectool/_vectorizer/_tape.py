@@ -41,7 +41,7 @@ LONGEST = 1 << 14
 _MOST_BYTES = 1 << 29
 """The values and the bytes of a rank's call, above which it goes unchecked."""
 
-_ABSENT = "", (None, None)
+_ABSENT: Any = "", (None, None)
 _METHOD = object()
 _UNCHANGED = object()
 """The answer of a call that returns its first argument itself."""
