@@ -11,7 +11,7 @@ import math
 import operator
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
-from typing import final
+from typing import Any, final
 
 import torch
 from torch.utils.dlpack import from_dlpack
@@ -138,7 +138,7 @@ class Parameters:
         x = x._like([rearrange(bucket, trained, blocks) for bucket in x])
         # The backend provides the memory, in which it may be able to average in place.
         self.x = x._in(self._room)
-        arrays = dict(zip(trained, self.x.views, strict=True))
+        arrays: dict[Any, torch.Tensor] = dict(zip(trained, self.x.views, strict=True))
         memories = {parameter: _with_own_storage(array) for parameter, array in arrays.items()}
         self._absent_biases = []
         for block in blocks:
