@@ -266,6 +266,7 @@ bench-all: bench etcd  ## those, and all other benchmarks
 gpu:  ## tests and measurements on a GPU, in the current Python environment
 	mkdir -p benchmarks/results
 	$(PYTHON) -m pytest -c tests/gpu/pytest.ini --rootdir . --confcutdir tests/gpu \
+	  $$($(PYTHON) -c 'import xdist; print("-n 6 --dist loadgroup")' 2> /dev/null) \
 	  --import-mode=importlib tests/gpu; status=$$?; \
 	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json && \
 	$(PYTHON) -m benchmarks.gpu_simulation --json benchmarks/results/gpu_simulation.json && \

@@ -8,7 +8,13 @@ from contextlib import contextmanager, nullcontext
 from typing import Any, final
 
 from dectool._utils._text import listing
-from dectool.backends.devices._device import DeviceCollective, DeviceConnection, DeviceInfo, Ranks
+from dectool.backends.devices._device import (
+    Device,
+    DeviceCollective,
+    DeviceConnection,
+    DeviceInfo,
+    Ranks,
+)
 from dectool.backends.devices._saves import guard_torch_save
 from dectool.backends.devices._session import Session
 from dectool.backends.devices._streams import Branch
@@ -29,6 +35,11 @@ Each holds buffers on the GPU until the run ends, and a program may draw new gro
 """
 
 _FIRST = "the first operation on GPU arrays, which all ranks must call,"
+
+
+def identify(device: Device) -> DeviceInfo:
+    """Return what tells ranks whether they share a GPU; tests replace it to use NCCL on one."""
+    return device.identity()
 
 
 def transports(rank: int, everyone: Sequence[tuple[int, DeviceInfo]]) -> dict[int, str]:
@@ -150,7 +161,7 @@ class Links:
         # The session allows direct transfers if all ranks have a device and staging is not forced.
         if not (session.direct and others):
             return
-        info = device.identity()
+        info = identify(device)
         self.by_torch = info.by_torch
         # An all-gather of each rank's node, device and number of connections, between the hosts.
         own_entry = ranks.node, info, session.watchdog.count_connections()

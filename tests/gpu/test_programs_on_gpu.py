@@ -1,8 +1,6 @@
-"""Programs with arrays of a GPU on 1, 2 and 4 processes, against the simulator."""
+"""Programs with arrays of a GPU on each transport, against the simulator."""
 
 from __future__ import annotations
-
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,42 +8,116 @@ import torch
 
 import dectool
 from dectool import algorithms, optim, topology
-from dectool.backends.devices._arrays import Arrays
+from dectool.testing.strategies import builtin_cases
 from tests.devices import programs
+from tests.gpu.transports import NCCL, over
 
 CAPTURED = [optim.AllReduce(), optim.AllReduce(bucket_bytes=100), optim.AWC(), optim.ATC("minmax8")]
+SOME = [*CAPTURED, optim.DiLoCo(3), algorithms.EXTRA(lr=1.0)]
+EVERY = [
+    *(case.strategy for case in builtin_cases().values()),
+    *SOME[1:],
+    optim.AllReduce(compressor="minmax8"),
+    optim.ATC("topk:0.5", overlap=True),
+    optim.Hierarchical(compressor="minmax8"),
+]
+ASYNCHRONOUS = (
+    optim.ADPSGD,
+    optim.AsynchronousLocalSGD,
+    optim.DecoupledDiLoCo,
+    optim.OverlapSGP,
+    optim.WindowAverage,
+)
 
 
-@pytest.fixture(scope="module", params=["1 auto", "2 auto", "4 auto", "2 staged"])
-def both(request):
-    """Return a function that runs a program on GPUs, and another in the simulator."""
-    n, transport = request.param.split()
-    how = {"topology": topology.ring(int(n)), "ranks_per_node": min(2, int(n))}
-    with dectool.Cluster(n=int(n), backend="mpi", env={"DECTOOL_TRANSPORT": transport}) as cluster:
-        yield lambda program, where, *args: (
-            cluster.run(program, args=(where, *args), timeout=90, deterministic=True, **how).values,
-            dectool.run(program, args=("cpu", *args), **how).values,
+def on_ring(n):
+    return {"topology": topology.ring(n), "ranks_per_node": min(2, n)}
+
+
+def use_operations(comm, where):
+    return programs.operations(comm, where), programs.windows(comm, where)
+
+
+def check_operations(ranks, n, where):
+    real = ranks.run(use_operations, where, deterministic=True, **on_ring(n))
+    assert real.values == dectool.run(use_operations, args=["cpu"], **on_ring(n)).values
+
+
+@over(*NCCL, "ipc", "staged")
+@pytest.mark.parametrize("n", [2, 4])
+def test_operations_have_the_bits_of_the_simulator(ranks, n):
+    check_operations(ranks, n, "cuda")
+
+
+@over("nccl", "ipc", "staged")
+def test_operations_on_arrays_of_cupy(ranks):
+    check_operations(ranks, 2, "cupy")
+
+
+@over("staged")
+@pytest.mark.parametrize("where", ["cuda", "cupy"])
+def test_operations_of_a_single_rank(ranks, where):
+    check_operations(ranks, 1, where)
+
+
+@over(*NCCL)
+@pytest.mark.parametrize("n", [2, 4])
+def test_the_collectives_of_nccl(ranks, n):
+    def program(comm, where):
+        pair = comm.split(comm.rank % 2) if n > 2 else None
+        return programs.collectives(comm, where) + (
+            programs.collectives(pair, where) if pair else []
         )
 
+    expected = dectool.run(program, n, args=["cpu"])
+    programs.check_collectives(ranks.run(program, "cuda", n=n), expected)
 
-@pytest.mark.parametrize("where", ["cuda", "cupy"])
-@pytest.mark.parametrize("program", [programs.operations, programs.windows])
-def test_the_bits_are_those_of_the_simulator(both, program, where):
-    real, expected = both(program, where)
-    assert real == expected
+
+def train(comm, where, strategy):
+    """Return the parameters before and after eight steps, and the factor by which the loss fell."""
+    kind = "AdamW" if isinstance(strategy, (optim.OneBitAdam, optim.QAdam)) else "SGD"
+    model, optimizer, x, step = programs.trainer(comm, where, strategy, kind)
+    before = programs.values(model)
+    loss = model(x).square().mean().item()
+    for _ in range(8):
+        step()
+        if isinstance(strategy, ASYNCHRONOUS):
+            comm.barrier()
+    optimizer.state_dict()  # completes a deferred average
+    return before, programs.values(model), loss / model(x).square().mean().item()
+
+
+def check_training(ranks, n, strategies, *, deterministic):
+    """Train with all strategies in one run, since connecting the ranks takes seconds."""
+
+    def program(comm, where):
+        return [train(comm, where, strategy) for strategy in strategies]
+
+    real = ranks.run(program, "cuda", deterministic=deterministic, **on_ring(n))
+    expected = dectool.run(program, args=["cpu"], **on_ring(n))
+    wrong = []
+    for ours, theirs in zip(real.values, expected.values, strict=True):
+        for strategy, (_, x, gain), (start, y, _) in zip(strategies, ours, theirs, strict=True):
+            error = np.abs(x - y).max() / np.abs(y - start).max()
+            # Rounding may change a quantized value by a level, and timing an asynchronous run.
+            tolerance = 0.05 if getattr(strategy, "compressor", None) else 1e-3
+            if not (gain > 1 if isinstance(strategy, ASYNCHRONOUS) else error < tolerance):
+                wrong.append(f"{strategy}: error of {error:.1e} updates, gain {gain:.2f}")
+    assert not wrong, "\n".join(wrong)
+
+
+@over(*NCCL)
+@pytest.mark.parametrize(("n", "deterministic"), [(2, True), (4, False)])
+def test_every_strategy(ranks, n, deterministic):
+    check_training(ranks, n, EVERY, deterministic=deterministic)
 
 
 @pytest.mark.parametrize(
-    "strategy", [*CAPTURED, optim.DiLoCo(3), algorithms.EXTRA(lr=1.0)], ids=repr
+    ("ranks", "n"), [("ipc", 2), ("ipc", 4), ("staged", 2), ("staged", 1)], indirect=["ranks"]
 )
-def test_training(both, strategy):
-    np.testing.assert_allclose(*both(programs.train, "cuda", strategy), rtol=2e-3, atol=2e-4)
-
-
-def test_the_collectives_of_nccl():
-    n = min(4, torch.cuda.device_count())
-    real = dectool.run(programs.collectives, n=n, backend="mpi", args=("cuda",), timeout=90)
-    programs.check_collectives(real, dectool.run(programs.collectives, n=n, args=("cpu",)))
+@pytest.mark.xdist_group("one-gpu")
+def test_training_without_nccl(ranks, n):
+    check_training(ranks, n, SOME, deterministic=True)
 
 
 def replayed(comm):
@@ -65,21 +137,11 @@ def replayed(comm):
     return found
 
 
-def test_a_cuda_graph_repeats_a_step():
-    n = min(2, torch.cuda.device_count())
-    real = dectool.run(replayed, n=n, backend="mpi", timeout=90)
-    expected = dectool.run(lambda comm: [programs.train(comm, "cpu", s) for s in CAPTURED], n=n)
+@over(*NCCL)
+@pytest.mark.parametrize("n", [1, 2, 4])
+def test_a_cuda_graph_repeats_a_step(ranks, n):
+    real = ranks.run(replayed, **on_ring(n))
+    expected = dectool.run(
+        lambda comm: [programs.train(comm, "cpu", s) for s in CAPTURED], **on_ring(n)
+    )
     np.testing.assert_allclose(real.values, expected.values, rtol=2e-3, atol=2e-4)
-
-
-def test_nccl_sends_to_its_own_rank(cuda):
-    """All of NCCL that one GPU can show."""
-    arrays, x = Arrays(cuda), torch.arange(1000.0, device="cuda")
-    y, connection = torch.zeros_like(x), cuda.connect(SimpleNamespace(rank=0), [0])
-    with arrays.streams.on_side_stream("torch") as branch, connection.group():
-        connection.send(cuda.memory(x), 0, branch.stream)
-        connection.receive(cuda.memory(y), 0, branch.stream)
-    branch.join()
-    assert torch.equal(x, y)
-    assert connection.failure() is None
-    connection.close()
