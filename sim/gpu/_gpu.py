@@ -23,11 +23,13 @@ _CODECS = {
     "minmax8": (2.25, 1.25),
     "qsgd": (2.25, 1.25),
     "sign": (1.03, 1.03),
-    "topk": (5.0, 1.0),
+    "topk": (5.0, 1.8),
 }
 """Compressors with a GPU kernel: memory traffic of compression and of decompression, per
 uncompressed byte. It follows from the kernels' passes over the data: one for the casts and "sign",
-two for "qsgd" and "minmax8", and five for "topk"."""
+two for "qsgd" and "minmax8", and five for "topk", which is an upper bound, since four of them skip
+most elements. Decompressing "topk" scatters values, which costs more than their bytes; its factor
+gives the measured time of "topk:0.01" on an H200."""
 
 HOST_CODEC, HOST_COPY = 1e9, 12e9
 """Assumed rates of other compressors, which run on the host, and of the copy to it [byte/s]."""

@@ -145,6 +145,13 @@ def test_a_gpu_times_compressors_and_sums():
     assert compressed.time == pytest.approx(2.5 * 1.5 + 1.5)
 
 
+def test_decompressing_top_k_takes_the_time_measured_on_an_h200():
+    """It moved the vector and 2% more at 0.42 of a copy's 4,141 GB/s."""
+    measured = 1.02 * 2**29 / (0.42 * 4141e9)
+    planned = sim.GPU.preset("h200").codec_time("topk", "decompress", 2**29)
+    assert planned == pytest.approx(measured, rel=0.1)
+
+
 def test_error_feedback_decompresses_and_subtracts_what_it_sends():
     """Each of two ranks compresses 1.5 MB, decompresses 2.5 MB and adds 2.5 MB."""
 
