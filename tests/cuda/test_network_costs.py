@@ -123,6 +123,19 @@ def test_the_launches_of_a_record_do_not_grow_with_the_samples(gpus, options):
     assert run_on_one_gpu(gpus, program, 1) == run_on_one_gpu(gpus, program, 150)
 
 
+def test_a_random_collator_gives_the_objective_of_the_cpu(gpus):
+    def scale_randomly(samples):
+        inputs, labels = default_collate(samples)
+        return torch.rand(()) * inputs, labels
+
+    def program():
+        model = models.create_model("batch norm")
+        problem = problems.Network(model, (INPUTS, LABELS), n=3, collate_fn=scale_randomly)
+        assert_equals_cpu(solve(problem), problem)
+
+    run_on_one_gpu(gpus, program)
+
+
 def test_channels_last_survives(gpus):
     def program():
         model = nn.Sequential(nn.Conv2d(2, 3, 2), nn.BatchNorm2d(3), nn.Flatten()).double()

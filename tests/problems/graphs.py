@@ -1,5 +1,6 @@
 """Checks that passes as CUDA graphs train as ordinary ones; on a GPU, or with a stand-in."""
 
+import functools
 import math
 import time
 from contextlib import contextmanager
@@ -65,6 +66,23 @@ class ReadsClock(nn.Module):
         return x if time.time() > 0 else -x
 
 
+@functools.cache
+def load_settings():
+    return {"temperature": 1.0}
+
+
+class ReadsCache(nn.Module):
+    def forward(self, x):
+        return x / load_settings()["temperature"]
+
+
+class ReadsTable(nn.Module):
+    table = np.ones(1 << 17)
+
+    def forward(self, x):
+        return x / float(self.table[12345])
+
+
 class Prints(nn.Module):
     def forward(self, x):
         print(end=" ")
@@ -79,6 +97,8 @@ DECLINED = {
     HasTemperature: "any more, since a value that the model or the loss reads has changed",
     Iterates: "can read an object of type list_iterator",
     ReadsClock: "can read the module time",
+    ReadsCache: "can read the results that a function has cached",
+    ReadsTable: "can read a large NumPy array",
     Prints: "a pass prints",
 }
 """Layers whose passes a graph cannot repeat, with the reason that the history gives."""

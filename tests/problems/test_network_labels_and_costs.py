@@ -125,6 +125,12 @@ def test_the_layers_of_pytorch_keep_no_state_that_rules_out_a_graph(layer):
     assert (inputs.name_hidden_state(), inputs.has_changed()) == ("", False)
 
 
+def test_a_setting_among_the_builtins_is_an_input_of_a_pass(monkeypatch):
+    inputs = PassInputs(models.create_model(), None)
+    monkeypatch.setattr("builtins.TEMPERATURE", 2.0, raising=False)
+    assert inputs.has_changed()
+
+
 def test_a_trace_with_other_bits_is_not_used(monkeypatch):
     def trace_wrongly(function, given):
         return trace(lambda *own: [part * (1.0 + 1e-15) for part in function(*own)], given)

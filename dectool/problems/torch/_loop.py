@@ -300,8 +300,8 @@ class Loop:
         return self._run_passes(x, read, partial(self._score_passes, x, shards, tested))
 
     def _run_passes(self, x: Any, shards: list[Shard], work: Callable[[int | None], T]) -> T:
-        """Return ``work(size)``, with large passes if a device gathers their batches."""
-        if not (shards and is_device_array(x) and all(shard.source.columns for shard in shards)):
+        """Return ``work(size)``, with the largest passes over some shards that fit a device."""
+        if not (shards and is_device_array(x)):
             return work(None)
         count = max(len(shard.evaluated) for shard in shards)
         return run_evaluation(self._copies, x, lambda size: work(max(4, size)), count)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import builtins
 import weakref
 from collections.abc import Iterator
-from numbers import Number
 from types import ModuleType
 from typing import Any, final
 
+import numpy as np
 import torch
 
 from dectool._user_code._inputs import (
@@ -23,6 +24,9 @@ from dectool.problems.torch._model import list_trained
 from dectool.problems.torch._replica import uses_batch_statistics
 
 _MOST_OBJECTS = 50_000
+_SETTINGS = frozenset({bool, int, float, str, np.float32, np.float64, np.int64})
+_LARGE = 1 << 20
+"""Size of an array from which a call compares only a sample of it [byte]."""
 _STATELESS = frozenset({
     "abc", "builtins", "collections", "contextlib", "copy", "dataclasses", "dectool", "einops",
     "enum", "functools", "inspect", "itertools", "math", "numbers", "numpy", "operator", "random",
@@ -52,7 +56,7 @@ class PassInputs:
         def read(value: Any) -> Contents | None:
             return {} if id(value) in skipped else _read_value(value)
 
-        self._roots = {"model": model, "loss": losses}
+        self._roots = {"model": model, "loss": losses, "builtins": builtins}
         self._inputs = Inputs(self, self._roots, read, most=_MOST_OBJECTS)
 
     def has_changed(self) -> bool:
@@ -70,6 +74,10 @@ class PassInputs:
                     return f"the module {value.__name__}"
             elif names := _LOOKUPS & list_names(value):
                 return f"values through {min(names)}"
+            elif hasattr(kind, "cache_info"):
+                return "the results that a function has cached"
+            elif issubclass(kind, np.ndarray) and value.nbytes >= _LARGE:
+                return "a large NumPy array"
             elif issubclass(kind, Iterator) or not (contents or _is_transparent(kind, contents)):
                 return f"an object of type {kind.__name__}"
         return ""
@@ -94,6 +102,7 @@ def _read_value(value: Any) -> Contents | None:
         return None if value.is_cpu else {CHECKSUM: hash((value.data_ptr(), version(value)))}
     if kind is weakref.ref:
         return {"referent": value()}
-    if kind is ModuleType and is_users_module(value.__name__):  # getattr needs no name in the code
-        return {name: one for name, one in vars(value).items() if isinstance(one, Number | str)}
+    if kind is ModuleType and (value is builtins or is_users_module(value.__name__)):
+        # Code can read a setting there without naming it, as with getattr.
+        return {name: one for name, one in vars(value).items() if type(one) in _SETTINGS}
     return read_structure(value) or None

@@ -78,12 +78,18 @@ class Shard:
         return tuple(columns) if self.source.given_dtypes else columns
 
     def split(self, like: Any, size: int | None = None) -> list[IndexArray]:
-        """Return the batches of an evaluation at a point like this, by default small ones."""
+        """Return the batches of an evaluation at a point like this.
+
+        ``size`` is the number of samples that fit its device; by default, a modest one. Batches
+        that the host makes are no larger than on the CPU, since their random draws depend on that.
+        """
         most = 128 if self.source.given_dtypes else 32
-        if is_device_array(like) and like.owner.batch_size:
+        if size is not None:
+            most = size if self.source.columns else min(most, size)
+        elif is_device_array(like) and like.owner.batch_size:
             # Without gradients, twice the samples of a step fit where it does.
             most = min(most, max(4, 2 * like.owner.batch_size))
-        return split_evenly(self.evaluated, size or most)
+        return split_evenly(self.evaluated, most)
 
     def _list_trials(self, like: Any) -> Iterator[tuple[IndexArray, list[int]]]:
         """Yield the samples of each trial of :meth:`find_weight`, and where to cut them."""
