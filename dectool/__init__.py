@@ -86,7 +86,7 @@ __all__ = [
 ]
 
 # Old pickles of a Result name this module. Importing it would replace the function dectool.run.
-_sys.modules["dectool.run"] = _sys.modules["dectool._runtime._run"]
+_sys.modules["dectool.run"] = _importlib.import_module("dectool._runtime._run")
 _sys.meta_path.append(_MovedModuleFinder())
 
 _LAZY = frozenset(
