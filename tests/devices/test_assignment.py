@@ -184,14 +184,18 @@ def test_the_doctor_notices_tcp_beside_a_fabric(
     assert ("aws-ofi-nccl" in "".join(faults)) == fault
 
 
-def test_open_mpi_passes_on_the_settings_of_nccl_and_dectool(monkeypatch):
+@pytest.mark.parametrize("is_scheduled", [False, True])
+def test_open_mpi_exports_by_name_all_variables_but_those_of_a_host(monkeypatch, is_scheduled):
     monkeypatch.setattr(_command, "mpiexec", lambda: "mpiexec")
     monkeypatch.setattr(_command, "_vendor", lambda launcher: "Open MPI")
-    monkeypatch.setenv("NCCL_DEBUG", "WARN")
-    monkeypatch.setenv("DECTOOL_TRANSPORT", "staged")
-    words = " ".join(_command.command(2, [Host("localhost", 2)], ["env"], {}).words)
-    assert "-x NCCL_DEBUG" in words
-    assert "-x DECTOOL_TRANSPORT" in words
+    monkeypatch.setattr(_command, "allocation", lambda variables: is_scheduled or None)
+    for name in ("NCCL_DEBUG", "API_TOKEN", "HOSTNAME", "SLURM_NODEID", "CUDA_VISIBLE_DEVICES"):
+        monkeypatch.setenv(name, "a-secret")
+    words = _command.command(2, [Host("localhost", 2)], ["env"], {"TMPDIR": "a-secret"}).words
+    assert {"NCCL_DEBUG", "API_TOKEN", "TMPDIR"} <= {*words}
+    assert {"HOSTNAME", "SLURM_NODEID"}.isdisjoint(words)
+    assert ("CUDA_VISIBLE_DEVICES" in words) != is_scheduled
+    assert "a-secret" not in " ".join(words)
 
 
 def test_ranks_with_gpus_unpickle_only_the_values_that_they_read(monkeypatch):
