@@ -8,7 +8,11 @@ from collections.abc import Callable, Collection
 from types import MemberDescriptorType
 from typing import Any
 
-BUILTIN = frozenset({list, tuple, set, frozenset, deque, dict})
+from dectool._utils._types import DICTS, FROZEN_DICT
+
+BUILTIN = frozenset({list, tuple, set, frozenset, deque, *DICTS})
+MUTABLE = (list, dict, set, deque)
+_SCALARS = frozenset({type(None), bool, int, float, str})
 _STANDARD = BUILTIN | {OrderedDict, defaultdict, Counter}
 
 
@@ -21,7 +25,25 @@ def items_of(value: Any) -> Collection[Any]:
     """Return the items of a container, or of a subclass of list or dict; else nothing."""
     if isinstance(value, dict):
         return dict.values(value)
+    if type(value) is FROZEN_DICT:
+        return value.values()
     return value if isinstance(value, list) or is_container(value) else ()
+
+
+def is_flat(container: Any) -> bool:
+    """Return whether all items of a container are numbers, strings or ``None``."""
+    return _SCALARS.issuperset(map(type, items_of(container)))
+
+
+def list_mutable(container: Any) -> list[Any]:
+    """Return the mutable ones among a container and all containers in it."""
+    found = {}
+    parts = [container]
+    while parts:
+        if id(part := parts.pop()) not in found:
+            found[id(part)] = part
+            parts += () if is_flat(part) else filter(is_container, items_of(part))
+    return [part for part in found.values() if isinstance(part, MUTABLE)]
 
 
 def attributes_of(value: Any) -> dict[str, Any]:
@@ -35,18 +57,23 @@ def attributes_of(value: Any) -> dict[str, Any]:
     return found
 
 
-def rebuild(value: Any, copied: Callable[[Any], Any], memo: dict[int, Any]) -> Any:
-    """Return a copy of a container or object with ``copied`` applied to items and attributes."""
+def rebuild(value: Any, copied: Callable[[Any], Any], memo: dict[int, Any], key: int) -> Any:
+    """Return a copy of a container or object with ``copied`` applied to items and attributes.
+
+    References in it that lead back to it find the copy in ``memo``, under ``key``.
+    """
     kind = type(value)
     if kind is deque:
         return deque(map(copied, value), value.maxlen)
+    if kind is FROZEN_DICT and kind is not dict:
+        return kind({name: copied(item) for name, item in value.items()})
     if is_container(value) and not isinstance(value, (list, dict)):
         return kind(map(copied, value)) if kind in BUILTIN else kind(*map(copied, value))
-    made = memo[id(value)] = copy.copy(value)
+    made = memo[key] = copy.copy(value)
     if made is value:
         return made
     if isinstance(value, dict):
-        dict.update(made, {key: copied(item) for key, item in dict.items(value)})
+        dict.update(made, {name: copied(item) for name, item in dict.items(value)})
     elif isinstance(value, list):
         list.__setitem__(made, slice(None), map(copied, value))
     for name, attribute in attributes_of(value).items():
@@ -60,7 +87,7 @@ def rebuild(value: Any, copied: Callable[[Any], Any], memo: dict[int, Any]) -> A
 class LazyCopy:
     """A rank's copy of a list, tuple or dict, for code that only reads its items and its length.
 
-    The arguments are those of :func:`rebuild`.
+    ``copied`` and ``memo`` are those of :func:`rebuild`.
     """
 
     __slots__ = ("_copied", "_memo", "_original")
@@ -82,40 +109,3 @@ class LazyCopy:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self._original), (self._copied(self._original),)
-
-
-class Collected:
-    """A rank's copy of a list or dict; what the rank adds is passed on to the caller's.
-
-    Args:
-        mine: The copy.
-        theirs: The caller's container.
-    """
-
-    __slots__ = ("_first", "_known", "_mine", "_theirs")
-
-    def __init__(self, mine: Any, theirs: Any) -> None:
-        self._first = copy.copy(mine)
-        self._mine = mine
-        self._theirs = theirs
-        self._known = len(mine)
-
-    def hand_over(self) -> None:
-        """Pass the entries added since the last call to the caller's container."""
-        if len(self._mine) <= self._known:
-            return
-        if isinstance(self._mine, list):
-            self._theirs.extend(self._mine[self._known :])
-        else:
-            for name in list(self._mine)[self._known :]:
-                self._theirs[name] = self._mine[name]
-        self._known = len(self._mine)
-
-    def finish(self, rank: int, size: int) -> None:
-        """Write this rank's entry to the caller's container, if that has one per rank."""
-        first, mine = self._first, self._mine
-        numbers = range(len(first)) if isinstance(first, list) else first.keys()
-        if len(first) == size and len(mine) >= size and set(numbers) == set(range(size)):
-            replaced = [number for number in numbers if mine[number] is not first[number]]
-            if replaced == [rank]:
-                self._theirs[rank] = mine[rank]

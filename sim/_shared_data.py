@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
 from dectool._utils._optional import is_tensor
+from dectool._utils._overlaps import Block, View, is_strided
 from dectool.sim._copy_on_write import Pages
 
 _LARGE = 1 << 14
@@ -41,14 +42,23 @@ def list_data(value: Any) -> list[Any]:
 
 
 class SharedData:
-    """Makes the copies of some arrays and tensors for a number of ranks."""
+    """Makes the copies of some arrays and tensors for a number of ranks.
 
-    def __init__(self, values: Iterable[Any], ranks: int) -> None:
+    Args:
+        values: The arrays and tensors.
+        overlaps: By id, the places of those that share memory.
+        ranks: Number of ranks.
+    """
+
+    def __init__(
+        self, values: Iterable[Any], overlaps: Mapping[int, tuple[Block, View]], ranks: int
+    ) -> None:
+        self._overlaps = overlaps
         # By the id of a value, the key of its contents, which the views of one storage share.
         self._keys: dict[int, Hashable] = {}
-        contents: dict[Hashable, Any] = {}
+        contents: dict[Hashable, Any] = {block: block.memory for block, _ in overlaps.values()}
         for value in values:
-            if type(value) is np.ndarray or _can_map(value):
+            if id(value) not in overlaps and (type(value) is np.ndarray or _can_map(value)):
                 key, content = _get_content(value)
                 self._keys[id(value)] = key
                 contents[key] = content
@@ -58,6 +68,8 @@ class SharedData:
 
     def copy(self, value: Any, rank: int, memo: dict[Any, Any]) -> Any:
         """Return a rank's copy of an array or tensor; ``memo`` is the rank's, as in deepcopy."""
+        if id(value) in self._overlaps:
+            return self._copy_view(value, rank, memo)
         key = self._keys.get(id(value))
         if type(value) is np.ndarray:
             return self._pages.copy(key, rank) if key in self._pages else value.copy(order="K")
@@ -74,16 +86,26 @@ class SharedData:
             return torch.nn.Parameter(tensor, requires_grad=value.requires_grad)
         return tensor.requires_grad_(value.requires_grad)
 
+    def _copy_view(self, value: Any, rank: int, memo: dict[Any, Any]) -> Any:
+        block, view = self._overlaps[id(value)]
+        if block not in memo:
+            is_mapped = block in self._pages
+            memo[block] = Block(self._pages.copy(block, rank) if is_mapped else block.memory.copy())
+        if view.kind is np.ndarray:
+            return view.create_in(memo[block], {})
+        tensor = view.create_in(memo[block], copy.deepcopy(vars(value), memo))
+        # As in deepcopy, a parameter starts without a gradient.
+        if value.is_leaf and view.kind is sys.modules["torch"].Tensor:
+            tensor.grad = copy.deepcopy(value.grad, memo)
+        return tensor
+
 
 def _can_map(tensor: Any) -> bool:
     """Return whether a tensor consists of nothing but its values in host memory."""
-    torch = sys.modules["torch"]
     return (
-        (type(tensor) is torch.Tensor or (type(tensor) is torch.nn.Parameter and _is_whole(tensor)))
+        is_strided(tensor)
+        and (type(tensor) is sys.modules["torch"].Tensor or _is_whole(tensor))
         and not tensor.__dict__
-        and tensor.device.type == "cpu"
-        and tensor.layout is torch.strided
-        and not (tensor.is_quantized or tensor.is_nested or tensor.is_conj() or tensor.is_neg())
         and tensor.is_leaf
         and tensor.grad is None
     )
@@ -91,8 +113,7 @@ def _can_map(tensor: Any) -> bool:
 
 def _is_whole(tensor: Any) -> bool:
     """Return whether a tensor is copied by itself, and not together with its storage."""
-    is_dense = tensor.layout is sys.modules["torch"].strided
-    return bool(is_dense and tensor.nbytes >= _LARGE and tensor.is_contiguous())
+    return bool(tensor.nbytes >= _LARGE and tensor.is_contiguous())
 
 
 def _get_content(value: Any) -> tuple[Hashable, np.ndarray[Any, Any]]:

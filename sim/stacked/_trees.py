@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._utils._types import DICTS
 from dectool.communicator._random import entry_for_each
 from dectool.communicator.arrays._arrays import is_array
 from dectool.communicator.arrays._bucket import Bucket
@@ -32,7 +33,7 @@ def fill_scalars(x: Any, size: int) -> Any:
                 "comm.per_rank(function)"
             )
         return x
-    if isinstance(x, dict):
+    if isinstance(x, DICTS):
         return {key: fill_scalars(value, size) for key, value in x.items()}
     if isinstance(x, (list, tuple)):
         items = [fill_scalars(item, size) for item in x]
@@ -49,7 +50,7 @@ def stack_trees(values: Sequence[Any]) -> Any:
     first = values[0]
     if all(is_array(value) for value in values):
         return _stack_arrays(values)
-    if isinstance(first, dict) and first and all(_same_keys(first, value) for value in values):
+    if isinstance(first, DICTS) and first and all(_same_keys(first, value) for value in values):
         return {key: stack_trees([value[key] for value in values]) for key in first}
     if isinstance(first, (list, tuple)) and first and all(_same_length(first, v) for v in values):
         items = [stack_trees([value[i] for value in values]) for i in range(len(first))]
@@ -58,7 +59,7 @@ def stack_trees(values: Sequence[Any]) -> Any:
 
 
 def _same_keys(first: Any, value: Any) -> bool:
-    return isinstance(value, dict) and value.keys() == first.keys()
+    return isinstance(value, DICTS) and value.keys() == first.keys()
 
 
 def _same_length(first: Any, value: Any) -> bool:
@@ -83,7 +84,7 @@ def _stack_arrays(values: Sequence[Any]) -> Any:
 
 def unstack_tree(tree: Any, rank: int, size: int) -> Any:
     """Return one rank's part of a stacked value; values without a rank axis are shared."""
-    if isinstance(tree, dict):
+    if isinstance(tree, DICTS):
         return {key: unstack_tree(value, rank, size) for key, value in tree.items()}
     if isinstance(tree, (Bucket, Buckets)):
         return tree.row(rank)

@@ -2,6 +2,7 @@
 
 import copy
 import random
+from queue import SimpleQueue
 
 import numpy as np
 import pytest
@@ -114,7 +115,7 @@ def test_common_streams_stay_common_and_own_ones_do_not_repeat():
 
 @pytest.mark.parametrize("resumes", ["a step early", "without the optimizer"])
 def test_a_script_that_resumes_elsewhere_rejoins_at_the_line_of_the_others(resumes):
-    saved = {}
+    saved = SimpleQueue()  # ranks share it, as they would a file
 
     def train(comm):
         model, optimizer = create(comm)
@@ -122,12 +123,12 @@ def test_a_script_that_resumes_elsewhere_rejoins_at_the_line_of_the_others(resum
         if comm.restarts:
             start = 4 if resumes == "a step early" else 5
             if resumes == "a step early":
-                optimizer.load_state_dict(saved["optimizer"])
+                optimizer.load_state_dict(saved.get_nowait())
         for count, step in enumerate(range(start, 20)):  # noqa: B007 (counts from the restart)
             take_step(model, optimizer)
             means[step] = comm.allreduce(float(step))
             if (comm.rank, step) == (0, 4):
-                saved["optimizer"] = optimizer.state_dict()
+                saved.put(optimizer.state_dict())
         return means, model.weight.item()
 
     (means, weight), (_, other) = dectool.run(train, n=2, **CRASH).values

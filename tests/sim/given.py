@@ -4,6 +4,7 @@ import numpy as np
 
 START = np.zeros(3)
 MINE = np.zeros(3)
+TOTALS = {"steps": 0}
 
 
 def wander(comm):

@@ -6,6 +6,7 @@ import abc
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from dectool._utils._types import DICTS
 from dectool.communicator.arrays._arrays import open_array
 
 
@@ -45,7 +46,7 @@ def flatten(
     Raises:
         ArgumentTypeError: The container holds something that is not an array.
     """
-    if isinstance(x, dict):
+    if isinstance(x, DICTS):
         # Sorted, so that ranks agree even if they filled their dicts in different orders.
         children = {key: flatten(x[key], leaves, lead, opener) for key in sorted(x, key=repr)}
         return (dict, children, tuple(x))

@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 
 from dectool._utils._scopes import set_attribute
-from dectool._utils._types import T
+from dectool._utils._types import DICTS, T
 from dectool.communicator.compressed._coded import is_payload
 from dectool.errors import UnsupportedOperation
 
@@ -26,8 +26,8 @@ def list_tracked(values: Iterable[Any]) -> list[Any]:
     for x in values if torch is not None and torch.is_grad_enabled() else ():
         if x is None or type(x) is np.ndarray:
             continue
-        if isinstance(x, (list, tuple, dict)):
-            found += list_tracked(x.values() if isinstance(x, dict) else x)
+        if isinstance(x, (list, tuple, *DICTS)):
+            found += list_tracked(x.values() if isinstance(x, DICTS) else x)
         elif isinstance(x, torch.Tensor):  # type: ignore[union-attr]
             found += [x] if x.requires_grad else []
         elif _COMPRESSED and is_payload(x):
