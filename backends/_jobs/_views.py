@@ -43,7 +43,7 @@ def keep_views(base: Any) -> Any:
         def _scan(self) -> list[Any]:
             """List the arrays and tensors that this pickler will meet, and keep them alive."""
             self._found = []
-            scanner = type(self)(SimpleNamespace(write=lambda data: None))
+            scanner: Any = type(self)(SimpleNamespace(write=lambda data: None))
             vars(scanner).update(vars(self), _is_scanning=True)
             scanner.dump(self._root)
             return self._found
