@@ -2,7 +2,8 @@
 
 - ``_pack``: how a user's code reaches a child. What a script defines is pickled by value. The
   worker imports other modules, and receives the values that the script has changed in them.
-- ``_manifest``: checks that the worker has the same code.
+- ``_changes``: decides which values those are. ``_global_settings`` adds those of libraries.
+- ``_manifest``: checks that the worker of a study has the same code.
 - ``_workers``: assigns jobs to worker processes. ``_worker_handles`` starts and ends one, and
   ``_worker_process`` runs in it.
 - ``_probe``: ranks whose step counts differ prove a deadlock by passing a token. The simulator

@@ -10,9 +10,8 @@ import pickle
 import random
 import sys
 import threading
-import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import _lru_cache_wrapper, cache, lru_cache
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
@@ -22,9 +21,13 @@ import numpy as np
 
 from dectool._user_code._annotations import evaluate_annotations
 from dectool._user_code._deferred_imports import read_globals
-from dectool._user_code._modules import QualifiedName, apply
+from dectool._user_code._variables import Changes, read_variable, replace_variable
+from dectool._user_code.hashing._digest import Place, locate
+from dectool._user_code.hashing._hashing import is_users
 from dectool._utils._optional import require
 from dectool._utils._unpickling import Channel, create_unpickler, unpickle
+from dectool.backends._jobs._global_settings import read_global_settings
+from dectool.backends._jobs._views import keep_views
 from dectool.backends.devices._visibility import has_device
 from dectool.communicator import Observer, Settings
 from dectool.errors import ArgumentTypeError, BackendError
@@ -32,43 +35,33 @@ from dectool.errors import ArgumentTypeError, BackendError
 _registry_lock = threading.RLock()
 """Protects cloudpickle's registry of modules sent by value, which all threads share."""
 
+_undo = ExitStack()
+"""Restores what the latest job of this process has changed in its modules and settings."""
+
 _PYTHON_GENERATOR = random._inst
 
 
-def pack_code(value: Any, changes: Mapping[QualifiedName, Any] | None = None) -> bytes:
+def pack_code(value: Any, changes: Changes | None) -> bytes:
     """Pickle a value for another process, with the user's code that it uses.
 
     The definitions of scripts and notebooks go by value. Modules are imported by the receiver,
-    which applies ``changes`` to them; default: those of the modules that the value uses.
+    which applies ``changes`` to them, and takes this process's global settings. With ``None``, it
+    has both as in a new process.
     """
-    return _pack_in_parts([value], changes, is_strict=False)[0]
+    return _pack_in_parts([value], changes)[0]
 
 
-def _pack_in_parts(
-    values: Sequence[Any], changes: Mapping[QualifiedName, Any] | None, *, is_strict: bool = True
-) -> tuple[bytes, int]:
-    """Pickle values that may share objects; also return the length that suffices for the first.
-
-    With ``is_strict``, a change that the values use must be picklable. A study needs no error: it
-    finds such a difference on its workers, and then runs in the caller's process.
-    """
-    from dectool.backends._jobs._manifest import find_used  # ranks need not import it
-
-    if changes is None:
-        changes = find_used(values).changes
-    sent = []
-    for name, change in changes.items():
-        try:
-            sent.append(dumps((name, change)))
-        except Exception as error:
-            text = f"{'.'.join(name)} was changed, but cannot be sent to other processes ({error})"
-            if is_strict and name[:2] in find_used(values).variables:
-                raise ArgumentTypeError(f"{text}; make this change inside the program") from error
-            warnings.warn(f"{text}; they use the value from its source file", stacklevel=2)
+def _pack_in_parts(values: Sequence[Any], changes: Changes | None) -> tuple[bytes, int]:
+    """Pickle values that may share objects; also return the length that suffices for the first."""
+    settings = changes and read_global_settings()
+    changes = changes or Changes({}, [], {}, ())
     file = io.BytesIO()
-    pickler = pickler_class()(file)
+    pickler = _job_pickler_class()(file)
     pickler.files = set()
-    pickler.dump(sent)
+    pickler.kept = changes.kept
+    pickler.modules = changes.modules
+    dump_with_names(pickler, (changes.values, changes.deleted, settings))
+    pickler.modules = ()
     ends = []
     for value in values:
         dump_with_names(pickler, value)
@@ -84,9 +77,17 @@ def unpack_code(packed: bytes, channel: Channel = "parent or child") -> Any:
 
 def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
     unpickler = create_unpickler(io.BytesIO(packed), channel)
-    apply(unpickler.load())
+    _undo.close()
+    values, deleted, settings = load_with_names(unpickler)
+    for place in deleted:
+        _undo.enter_context(replace_variable(place))
+    for place, value in values.items():
+        _undo.enter_context(replace_variable(place, value))
     while True:
         value = load_with_names(unpickler)
+        # After the imports, which may have set others.
+        if settings:
+            settings.apply(_undo)
         # Tracebacks can then show the lines of code that has no file.
         for name, lines in unpickler.load().items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
@@ -97,7 +98,7 @@ def pack_job(
     program: Callable[..., Any],
     args: Sequence[Any],
     settings: Settings,
-    changes: Mapping[QualifiedName, Any] | None = None,
+    changes: Changes | None = None,
 ) -> bytes:
     """Pickle a program with its arguments and settings; see :func:`pack_code`.
 
@@ -111,7 +112,7 @@ def pack_job_and_observer(
     program: Callable[..., Any],
     args: Sequence[Any],
     settings: Settings,
-    changes: Mapping[QualifiedName, Any] | None,
+    changes: Changes | None,
     observer: Observer | None,
 ) -> tuple[bytes, int]:
     """Return :func:`pack_job` followed by an observer, if any, and the length without that."""
@@ -119,6 +120,7 @@ def pack_job_and_observer(
     label = getattr(program, "__name__", type(program).__name__)
     parts: list[tuple[str, Any]] = [(f"program {label}", program)]
     parts += [(f"args[{index}]", argument) for index, argument in enumerate(args)]
+    parts += [(".".join(place), one) for place, one in (changes.values if changes else {}).items()]
     parts += [("an argument of run or solve", (settings, observer))]
     with _pickle_module_by_value(program):
         try:
@@ -304,7 +306,47 @@ def pickler_class() -> Any:
                 with evaluate_annotations(value):
                     return super().reducer_override(value)
 
+    return keep_views(Pickler)
+
+
+@cache
+def _job_pickler_class() -> Any:
+    """Return the pickler of a job, and of the changes to the user's modules that go with it."""
+
+    class Pickler(pickler_class()):  # type: ignore[misc]
+        """Refers to the receiver's own objects in ``kept``, and to the globals of ``modules``."""
+
+        kept: Mapping[int, Place]
+        modules: Container[str]
+
+        def reducer_override(self, value: Any) -> Any:
+            """Send a function by value if its name does not stand for it on the receiver."""
+            if id(value) in self.kept:
+                return read_variable, (self.kept[id(value)],)
+            is_function = isinstance(value, FunctionType | _lru_cache_wrapper)
+            is_own = is_function and value.__module__ in self.modules
+            if not is_own or locate(value, self.modules):
+                return super().reducer_override(value)
+            if not isinstance(value, FunctionType):
+                return _wrap_in_cache, (value.__wrapped__, value.cache_parameters())
+            with evaluate_annotations(value):
+                create, arguments, state, *rest = self._dynamic_function_reduce(value)
+            module = value.__globals__["__name__"]
+            if module in self.modules or not is_users(sys.modules.get(module, value)):
+                arguments = (arguments[0], _Globals(module), *arguments[2:])
+                state[1]["__globals__"] = {}
+            return create, arguments, state, *rest
+
     return Pickler
+
+
+class _Globals(str):
+    """The name of a module, which is unpickled as the receiver's dict of its variables."""
+
+    __slots__ = ()
+
+    def __reduce__(self) -> Any:
+        return read_variable, ((str(self), "__dict__"),)
 
 
 def _goes_by_value(function: Any) -> bool:

@@ -20,6 +20,8 @@ def run_simulated(program: Callable[..., Any], args: Sequence[Any], settings: Se
     if start_method() == "fork":
         return run_processes(program, args, settings)
     from dectool.backends._jobs._pack import pack_job, unpack_job
+    from dectool.backends._jobs._workers import find_changes
 
-    load = functools.partial(unpack_job, pack_job(program, args, settings))
+    job = (program, args, settings)
+    load = functools.partial(unpack_job, pack_job(*job, find_changes(job)))
     return run_processes(program, args, settings, load)

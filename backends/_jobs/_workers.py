@@ -20,11 +20,13 @@ from functools import partial
 from multiprocessing.connection import wait
 from typing import Any, final
 
+from dectool._user_code._variables import Changes
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes
 from dectool._utils._system import IS_WINDOWS, MOST_CONNECTIONS
 from dectool._utils._types import T
 from dectool._utils._warnings import advise
+from dectool.backends._jobs._changes import Imports
 from dectool.backends._jobs._forkserver import ForkServer, Preload
 from dectool.backends._jobs._output import forward_output
 from dectool.backends._jobs._pack import pack_code
@@ -49,10 +51,16 @@ class WorkerPool:
         owner: What the jobs belong to, for messages.
         preload: What the server does once, so that no worker has to.
         is_single_use: Whether a job leaves its process unfit for another.
+        server: A running server; default: a new one.
     """
 
     def __init__(
-        self, owner: str, preload: Preload | None = None, *, is_single_use: bool = False
+        self,
+        owner: str,
+        preload: Preload | None = None,
+        *,
+        is_single_use: bool = False,
+        server: ForkServer | None = None,
     ) -> None:
         """Create a pool of worker processes for jobs; nothing starts before the first batch.
 
@@ -62,7 +70,7 @@ class WorkerPool:
         self._owner = owner
         self._preload = preload
         self.is_single_use = is_single_use
-        self._server: ForkServer | None = None
+        self._server = server
         # The worker that was started last, to which signals are passed on.
         self._latest: _ForkedWorker | None = None
 
@@ -72,7 +80,7 @@ class WorkerPool:
             self._server.close()
 
     def run(
-        self, jobs: Sequence[Job], count: int, pack: Callable[[Any], bytes] = pack_code
+        self, jobs: Sequence[Job], count: int, pack: Callable[[Any], bytes] | None = None
     ) -> Results:
         """Yield the results of jobs as they finish; closing the generator interrupts the rest.
 
@@ -86,10 +94,10 @@ class WorkerPool:
         Args:
             jobs: What to do.
             count: Most jobs at a time, which share the cores of simulations.
-            pack: Pickles the list of jobs, with :func:`pack_code`.
+            pack: Pickles the list of jobs, with :func:`pack_code`; default: with all changes.
         """
         count = min(count, MOST_CONNECTIONS)
-        packed = pack(list(jobs))
+        packed = pack(list(jobs)) if pack else pack_code(list(jobs), self.find_changes(list(jobs)))
         waiting = deque(range(len(jobs)))
         idle = list[_WorkerHandle]()
         running = dict[_WorkerHandle, int]()
@@ -138,6 +146,15 @@ class WorkerPool:
                         idle.append(worker)
                     yield running.pop(worker), outcome.unwrap
 
+    def call(self, job: Job) -> Any:
+        """Return the result of a job in a new worker, which has the user's modules as on disk."""
+        [(_, result)] = self.run([job], 1, partial(pack_code, changes=None))
+        return result()
+
+    def find_changes(self, job: Any) -> Changes:
+        """Return what a worker must change in the user's modules for a job."""
+        return Imports(self.call).find_changes(job)
+
     def _start(self, jobs: bytes, output: Sequence[int]) -> _WorkerHandle:
         """Return a new worker, after starting the server if it is not running."""
         if IS_WINDOWS:
@@ -174,7 +191,7 @@ class ResidentWorker:
         if self._worker is None or self._worker.has_ended.is_set():
             self.close()
             self._worker = self._pool._start(b"", [1, 2])
-        self._worker.unsent_jobs = pack_code([job], {})
+        self._worker.unsent_jobs = pack_code([job], None)
         self._worker.submit(0, simulation_cores())
         while isinstance(result := self._worker.receive(self._pool._owner), str):
             advise(result)
@@ -187,6 +204,17 @@ class ResidentWorker:
             self._worker.close()
             self._pool.close()
             self._worker = None
+
+
+def call_afresh(job: Job) -> Any:
+    """Return the result of a job in a new interpreter, which has the user's modules as on disk."""
+    with closing(WorkerPool("the import of your modules")) as workers:
+        return workers.call(job)
+
+
+def find_changes(job: Any) -> Changes:
+    """Return what a new process on this machine must change in the user's modules for a job."""
+    return Imports(call_afresh).find_changes(job)
 
 
 def call_in_new_process(function: Callable[..., T], *args: Any) -> T:

@@ -23,7 +23,6 @@ from typing import Literal, NamedTuple, NoReturn, final
 from dectool._utils._processes import finalize_process
 from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._failure import Failure, failure_of
-from dectool.backends._jobs._manifest import Manifest, name_variables
 from dectool.backends._jobs._pack import dumps, pack_value, unpack_job
 from dectool.backends._jobs._trace import TraceRecorder
 from dectool.backends.devices._choice import assign_gpu
@@ -66,7 +65,6 @@ class Assignment(NamedTuple):
         job: The pickled program, arguments and settings.
         observes: ``None`` without an observer; else whether that may end the run.
         directory: The launcher's private directory.
-        manifest: What the job uses of the user's modules.
     """
 
     rank: int
@@ -79,7 +77,6 @@ class Assignment(NamedTuple):
     cwd: str
     path: list[str]
     env: dict[str, str]
-    manifest: Manifest
 
 
 class RankResult(NamedTuple):
@@ -199,12 +196,6 @@ def run_child(connection: Connection, progress: int, keys: int | None = None) ->
         assign_gpu(assignment.local_rank)
         launcher.inputs.watch()  # before the job imports the user's modules
         program, args, settings = unpack_job(assignment.job)
-        if assignment.local_rank == 0 and (other := assignment.manifest.find_differences()):
-            logging.getLogger("dectool").warning(
-                "the workers have another %s than their launcher, since they import your modules "
-                "from their files; pass such a value with args=, or compute it inside the program",
-                name_variables(other),
-            )
         worker = Worker(
             rank=assignment.rank,
             local_rank=assignment.local_rank,

@@ -16,10 +16,10 @@ from typing import Any
 from dectool._io._run_directory import RunDirectory
 from dectool._utils._processes import ONE_THREAD
 from dectool.backends._jobs._endings import GRACE
-from dectool.backends._jobs._forkserver import ForkServer
-from dectool.backends._jobs._manifest import create_manifest, find_used
+from dectool.backends._jobs._forkserver import ForkServer, preload_libraries
 from dectool.backends._jobs._output import forward_output
 from dectool.backends._jobs._pack import dumps, pack_job
+from dectool.backends._jobs._workers import WorkerPool
 from dectool.backends.elastic._checkpoint_site import find_run_directory
 from dectool.backends.elastic._child import Assignment
 from dectool.backends.elastic._completion import check_incomplete
@@ -70,13 +70,15 @@ def run_site(
     _check_slots(slots, settings, options)
     # The observer stays in this process; workers send it their records.
     sent = program, args, settings._replace(observer=None)
-    used = find_used(sent)
-    job = pack_job(*sent, used.changes)
-    # Checkpoints of format 1 are named after this hash of the program and its arguments.
-    if options.command is not None:
-        key = hashlib.sha256(dumps((program, args))).hexdigest()
-        options = options._replace(command=options.command._replace(format1_key=key))
     with ExitStack() as stack:
+        if server is None:
+            stack.callback((server := ForkServer(settings.env)).close)
+        importer = WorkerPool("the import of your modules", preload_libraries(), server=server)
+        job = pack_job(*sent, importer.find_changes(sent))
+        # Checkpoints of format 1 are named after this hash of the program and its arguments.
+        if options.command is not None:
+            key = hashlib.sha256(dumps((program, args))).hexdigest()
+            options = options._replace(command=options.command._replace(format1_key=key))
         # Ask a shared store first: a run that is already complete needs none of the setup below.
         if options.join:
             location = parse_join(options.join)
@@ -94,8 +96,6 @@ def run_site(
             stack.callback(os.close, descriptor := open_key_file(directory))
             location = Location("directory", (), directory, descriptor=descriptor)
             keys, hosted = _open_store(location, settings, options)
-        if server is None:
-            stack.callback((server := ForkServer(settings.env)).close)
         # `None` without an observer; true if workers must wait for its answer whether to stop.
         observes = None if settings.observer is None else settings.observer.live
         template = Assignment(
@@ -109,7 +109,6 @@ def run_site(
             cwd=os.getcwd(),
             path=sys.path,
             env={**ONE_THREAD, **os.environ, **settings.env},
-            manifest=create_manifest(used),
         )
         output = stack.enter_context(forward_output())
         # Each slot's worker records its progress in a file, which the launcher reads if it dies.

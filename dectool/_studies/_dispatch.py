@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import queue
-import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
@@ -16,14 +15,20 @@ from dectool._studies._claims import has_other_code
 from dectool._studies._executor import check_executor, find_folder, on_executor, reraise
 from dectool._studies._payloads import Payload, PayloadFiles
 from dectool._studies._storage import DOUBT
-from dectool._user_code._modules import prepare_to_send
+from dectool._user_code._variables import Changes, Variables
 from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._one_thread import one_thread
 from dectool._utils._warnings import warn
 from dectool.backends._jobs._manifest import Manifest, create_manifest, find_used, name_variables
 from dectool.backends._jobs._pack import dumps, pack_code, unpack_code
 from dectool.backends._jobs._worker_messages import Job, Part
-from dectool.backends._jobs._workers import ResidentWorker, Results, WorkerPool, can_send
+from dectool.backends._jobs._workers import (
+    ResidentWorker,
+    Results,
+    WorkerPool,
+    can_send,
+    find_changes,
+)
 from dectool.errors import ArgumentError
 
 _submitted: dict[str, tuple[int, Sequence[Job]]] = {}
@@ -49,9 +54,8 @@ class Dispatcher:
     def __init__(self, jobs: Sequence[Job], parts: Mapping[str, Any]) -> None:
         self._jobs = jobs
         self._parts = parts
-        used = find_used(jobs)
-        self._manifest = create_manifest(used)
-        self._changes = dict(used.changes)
+        self._manifest = create_manifest(find_used(jobs))
+        self._changes: Changes | None = None
 
     def run_on_workers(self, workers: WorkerPool, count: int) -> Results:
         """Yield the results from ``count`` workers on this machine.
@@ -61,6 +65,10 @@ class Dispatcher:
         """
         # A script needs a process of its own, so its worker cannot decline.
         run = _run_with_doubt if workers.is_single_use else _run_or_decline
+        variables = Variables(self._jobs)
+        sent = {place for place in variables.edited if variables.can_send(place)}
+        is_final = workers.is_single_use
+        self._changes = workers.find_changes(self._jobs) if is_final else variables.select(sent)
         remaining = list(range(len(self._jobs)))
         while remaining:
             numbers = list(remaining)
@@ -81,7 +89,7 @@ class Dispatcher:
                         answer = partial(reraise, error)
                     remaining.remove(numbers[index])
                     yield numbers[index], answer
-            if differences and not self._add_changes(differences):
+            if differences and not self._add_changes(variables, differences):
                 warn(
                     f"{name_variables(differences)} differs from what its file defines, and cannot "
                     "be sent to other processes, so the study runs in this one. After an edit, "
@@ -90,14 +98,14 @@ class Dispatcher:
                 yield from ((number, self._jobs[number]) for number in remaining)
                 return
 
-    def _add_changes(self, variables: Sequence[Variable]) -> bool:
+    def _add_changes(self, variables: Variables, roots: Sequence[Variable]) -> bool:
         """Send the values of some variables from now on; return whether any of them is new."""
-        count = len(self._changes)
-        for module, name in variables:
-            value = prepare_to_send(getattr(sys.modules[module], name), module)
-            if can_send(value, dumps):
-                self._changes[module, name] = value
-        return len(self._changes) > count
+        assert self._changes is not None
+        variables.add(roots)
+        sent = self._changes.values.keys()
+        new = {one for one in variables.values if one[:2] in roots and variables.can_send(one)}
+        self._changes = variables.select(sent | new)
+        return not new <= sent
 
     def run_on_executor(self, executor: Any, root: Path | None) -> Results:
         """Yield the results from an executor, where a value such as a device may rightly differ.
@@ -105,6 +113,7 @@ class Dispatcher:
         ``root`` is the directory of the runs, if any.
         """
         check_executor(executor)
+        self._changes = find_changes(self._jobs)
 
         def create_call(number: int, payload: Payload | None = None) -> Job:
             payload = payload or Payload(self._pack([self._jobs[number]]))

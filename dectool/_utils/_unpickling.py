@@ -8,10 +8,8 @@ does not authenticate, such as that of a ``TCPStore``. The linter (rules S301 an
 from __future__ import annotations
 
 import io
-import marshal
 import pickle
 from collections.abc import Iterable
-from types import CodeType
 from typing import IO, TYPE_CHECKING, Any, Literal
 
 from dectool._utils._optional import require
@@ -70,9 +68,3 @@ def unpickle_tensors(data: bytes, channel: Channel, device: str | None = "cpu") 
     """Return the object that ``torch.save`` has written; ``device=None`` keeps its tensors' own."""
     torch = require("torch", extra="torch", purpose="a broadcast of objects")
     return torch.load(io.BytesIO(data), map_location=device, weights_only=False)
-
-
-def unmarshal_code(data: bytes, channel: Channel) -> CodeType:
-    """Return the code object that ``marshal.dumps`` has written."""
-    code: CodeType = marshal.loads(data)
-    return code

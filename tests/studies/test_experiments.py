@@ -196,8 +196,7 @@ def test_workers_run_the_callers_version_of_a_module():
             session.edit(kind)
         session.check("stored", **SMALL, processes=2)
         session.edit("decorated")
-        with pytest.warns(RuntimeWarning, match="Mine differs from what its file defines"):
-            session.check("stored", **SMALL, processes=2)
+        session.check("stored", **SMALL, processes=2)
 
 
 @pytest.mark.slow
@@ -209,8 +208,7 @@ def test_an_executor_that_outlives_an_edit():
                 session.edit(kind)
             session.check("stored", **SMALL, executor=executor)
         session.edit("WEIGHTS")
-        with pytest.warns(RuntimeWarning, match="another .*WEIGHTS"), pytest.raises(AssertionError):
-            session.check("stored", **SMALL, executor=executor)
+        session.check("stored", **SMALL, executor=executor)
         with ThreadPoolExecutor(1) as threads:
             session.check("stored", **SMALL, executor=threads)
 
@@ -298,5 +296,5 @@ def test_a_ufunc_of_scipy_is_not_sent_as_a_name_of_the_script(monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(sys.modules["__mp_main__"], "expit", expit, raising=False)
-        packed = pack_code(expit)
+        packed = pack_code(expit, None)
     assert unpack_code(packed) is expit

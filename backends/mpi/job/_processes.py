@@ -15,18 +15,16 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from dectool._user_code._modules import (
-    QualifiedName,
-    changes,
-    find_loaded,
-    warn_of_differences,
-)
+from dectool._user_code._modules import find_loaded
+from dectool._user_code._variables import Changes
 from dectool._utils._processes import kill_group
 from dectool._utils._unpickling import unpickle, unpickle_result
 from dectool.backends._hosts import Host
+from dectool.backends._jobs._changes import Imports
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of, line_of_stack, unpack_history
 from dectool.backends._jobs._pack import pack_job_and_observer, unpack_values
+from dectool.backends._jobs._workers import call_afresh
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
 from dectool.backends.mpi.job._execute import JobSpec, RankOptions
 from dectool.backends.mpi.job._handover import map_result
@@ -107,7 +105,7 @@ class Processes:
         self._is_overdue = False  # whether to stop waiting for the ranks to stop, and kill them
         self._exited: set[int] = set()  # ranks whose processes have exited
         self._loaded = find_loaded()  # the user's modules, to detect a reload
-        self._changed: set[QualifiedName] = set()  # module-level names whose values were sent
+        self._imports = Imports(call_afresh)
         self.alive = True
 
     def run(self, program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
@@ -117,18 +115,34 @@ class Processes:
             BackendError: A process died, or the job did not start.
             Exception: The program's exception on the lowest rank that failed.
         """
-        # Ranks import the user's modules from their files, so changes made since are sent along.
-        changed = changes(self._changed)
+        # An import may take long, and its ranks wait for no message.
+        plain = Settings(settings.size, stall_timeout=settings.timeout, timeout=settings.timeout)
+
+        def call_on_ranks(function: Callable[[], Any]) -> Sequence[Any]:
+            return self._send(_call, [function], plain, None).values
+
+        job = (program, args, settings)
+        changes = self._imports.find_changes(job, call_on_ranks, settings.size)
+        return self._send(program, args, settings, changes)
+
+    def _send(
+        self,
+        program: Callable[..., Any],
+        args: Sequence[Any],
+        settings: Settings,
+        changes: Changes | None,
+    ) -> Outcome:
+        """Run a program, after the ranks have made some changes to the user's modules."""
         # An observer may hold the values of all ranks, so only rank 0 gets it.
         observer = settings.observer
         remote: Any = observer and RemoteObserver.of(observer)
         for_all = settings._replace(observer=remote)
-        job, common = pack_job_and_observer(program, args, for_all, changed, observer)
+        job, common = pack_job_and_observer(program, args, for_all, changes, observer)
         options = RankOptions(settings.stall_timeout, settings.timeout, settings.local_size)
         spec = JobSpec(
             paths=list(sys.path),
+            argv=list(sys.argv),
             options=options,
-            modules=set(find_loaded()),
             job=job,
             common=common,
         )
@@ -278,9 +292,6 @@ class Processes:
                     self._streams.allow(min(about["room"], self._max_in_flight))
             elif kind == "ready":  # a rank has initialized MPI
                 self._ready.add(rank)
-            elif kind == "settings":
-                # Rank 0 has sent summaries of the module-level values in the user's modules.
-                warn_of_differences(unpickle(content, "parent or child"), self._changed)
             elif kind == "read":  # rank 0's guard has consumed this many bytes
                 self._streams.allow(int(content))
             elif run is not None and kind == "shared":
@@ -467,6 +478,10 @@ class _ActiveRun:
                 self.failures[rank] = Failure("ended", None, content.decode())
             # Another rank's death may be the cause; wait briefly for its report.
             self.limit = min(self.limit, time.monotonic() + _REPORT_DELAY)
+
+
+def _call(comm: object, function: Callable[[], Any]) -> Any:
+    return function()
 
 
 def _await_end(pids: Iterable[int]) -> None:

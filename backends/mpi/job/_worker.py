@@ -18,7 +18,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
-from dectool._user_code._modules import summarize_modules
 from dectool._utils._processes import end_with_parent
 from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._definitions import send_definitions_to_children
@@ -196,16 +195,7 @@ class _RankProcess:
         """Run a job on ``world``, and report the outcome or the failure."""
         # The ranks must find the modules that the driver can import.
         sys.path[:] = [path for path in spec.paths if path not in sys.path] + sys.path
-        # Only rank 0 reports its module-level values, which the driver compares with its own.
-        unreported = set(spec.modules if self._rank == 0 else ())
-
-        def report_settings() -> None:
-            """Send the summaries of the user's modules that were imported meanwhile."""
-            if imported := unreported & sys.modules.keys():
-                unreported.difference_update(imported)
-                self._send_frame(
-                    "settings", pickle.dumps(summarize_modules(imported, spec.modules))
-                )
+        sys.argv[:] = spec.argv  # a module may parse it
 
         def unpack() -> Any:
             """Apply the driver's changes to modules, and load program, arguments and settings."""
@@ -214,7 +204,6 @@ class _RankProcess:
             observer: Any = unpacked[2].observer
             if getattr(observer, "monitor", None) is not None:
                 observer.monitor = self._call_monitor
-            report_settings()
             return unpacked
 
         try:
@@ -227,7 +216,6 @@ class _RankProcess:
                 reached=self._report_step,
                 interrupted=lambda observer: self._send_frame("history", pack_history(observer)),
             )
-            report_settings()  # for modules that the program imported
             # Only rank 0 has an outcome, and only if all ranks have returned.
             if outcome is not None:
                 self._send_outcome(dumps(outcome))

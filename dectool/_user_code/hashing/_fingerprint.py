@@ -115,7 +115,7 @@ class Fingerprint:
             self._hidden += [part for _, attribute in new for part in list_hidden(attribute)]
         extras |= {(name,): hasher.digest(source) for name, source in self.imports.items()}
         # Whether these modules are loaded yet must not change the key, so only their changes count.
-        for name, change in changes(set(), among=self.imports).items():
+        for name, change in changes(among=self.imports).items():
             extras[name] = hasher.digest(change)
         self.hidden = list(self._hidden)  # without those of the modules below
         self.key = self.earlier_key
@@ -124,7 +124,7 @@ class Fingerprint:
         for module in sorted(self.imports.keys() & sys.modules.keys()):
             hasher.digest(sys.modules[module])
         self.variables |= self._find_named()
-        self.changes = changes(set(), among=self.list_modules())
+        self.changes = changes(among=self.list_modules())
         # What the user's code adds to a key depends on the rest of the value.
         if not (self.functions or self._modules or hasher.has_cycle):
             self._reusable[id(value)] = value, hasher.digest(value)
@@ -140,7 +140,7 @@ class Fingerprint:
                 self.trainable += str(int(value.requires_grad))
             if not self._reads_arrays:
                 return
-        if not self._reads_generators and _is_generator(value):
+        if not self._reads_generators and is_generator(value):
             self.generators.append(value)
             return
         if isinstance(value, ModuleType):
@@ -231,7 +231,8 @@ def _may_read_annotations(function: FunctionType) -> bool:
     )
 
 
-def _is_generator(value: Any) -> bool:
+def is_generator(value: Any) -> bool:
+    """Return whether a value is a random generator of Python, NumPy or PyTorch."""
     if isinstance(value, np.random.Generator | np.random.RandomState | random.Random):
         return True
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)

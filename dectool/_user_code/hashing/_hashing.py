@@ -228,12 +228,7 @@ def _describe_class(kind: type) -> Iterator[Any]:
     if not is_users(kind):
         yield from (_name_package(kind.__module__), kind.__qualname__)
         return
-    members = {
-        name: member
-        for name, member in sorted(read_members(kind).items())
-        if name not in _BOOKKEEPING and not _is_generated(kind, name, member)
-    }
-    yield from (kind.__qualname__, kind.__bases__, members)
+    yield from (kind.__qualname__, kind.__bases__, list_members(kind))
     if issubclass(kind, Enum):
         yield {name: member.value for name, member in kind.__members__.items()}
     if dataclasses.is_dataclass(kind):
@@ -243,6 +238,15 @@ def _describe_class(kind: type) -> Iterator[Any]:
             defaults = (field.default, field.default_factory)
             stable = (_MISSING if value is dataclasses.MISSING else value for value in defaults)
             yield field.name, *stable, field.init, field.compare
+
+
+def list_members(kind: type) -> dict[str, Any]:
+    """Return the attributes that the user's code has given a class, by name."""
+    return {
+        name: member
+        for name, member in sorted(read_members(kind).items())
+        if name not in _BOOKKEEPING and not _is_generated(kind, name, member)
+    }
 
 
 def _is_generated(kind: type, name: str, member: Any) -> bool:

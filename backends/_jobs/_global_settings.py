@@ -1,0 +1,82 @@
+"""The global settings of NumPy and PyTorch that decide results, and so go with a job."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from functools import partial
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from dectool._utils._process_seeds import when_imported
+
+_FUNCTIONS = ("default_dtype", "deterministic_debug_mode", "float32_matmul_precision")
+"""PyTorch has a ``get_`` and a ``set_`` function for each."""
+_FLAGS = (
+    "cudnn.enabled", "cudnn.benchmark", "cudnn.deterministic", "cudnn.allow_tf32",
+    "mkldnn.enabled", "mkldnn.deterministic",
+    "cuda.matmul.allow_bf16_reduced_precision_reduction",
+    "cuda.matmul.allow_fp16_reduced_precision_reduction", "cuda.matmul.allow_fp16_accumulation",
+    # A precision also sets the more specific ones, so these come last.
+    "fp32_precision", "cudnn.fp32_precision", "mkldnn.fp32_precision",
+    "cuda.matmul.fp32_precision", "cudnn.conv.fp32_precision", "cudnn.rnn.fp32_precision",
+    "mkldnn.matmul.fp32_precision", "mkldnn.conv.fp32_precision", "mkldnn.rnn.fp32_precision",
+)  # fmt: skip
+"""The attributes of ``torch.backends``."""
+
+
+class GlobalSettings(NamedTuple):
+    """NumPy's error state, and PyTorch's settings by name, as text if they are dtypes."""
+
+    errors: dict[str, Any]
+    torch: dict[str, Any]
+
+    def apply(self, undo: ExitStack) -> None:
+        """Give this process the settings until ``undo`` is closed; PyTorch is not imported."""
+        undo.callback(np.seterrcall, np.seterrcall(self.errors["call"]))
+        undo.callback(np.seterr, **np.seterr(**self.errors["modes"]))
+
+        def set_in_torch(torch: Any) -> None:
+            undo.callback(_write_torch, torch, _read_torch(torch))
+            _write_torch(torch, self.torch)
+
+        if self.torch:
+            undo.callback(when_imported("torch", set_in_torch).cancel)
+
+
+def read_global_settings() -> GlobalSettings:
+    """Return the settings of this process."""
+    torch = sys.modules.get("torch")
+    errors = {"modes": np.geterr(), "call": np.geterrcall()}
+    return GlobalSettings(errors, _read_torch(torch) if torch else {})
+
+
+def _list_accessors(torch: Any) -> Iterator[tuple[str, Callable[[], Any], Callable[[Any], Any]]]:
+    """Yield the name of each setting, and the functions that read and write it."""
+    for name in _FUNCTIONS:
+        yield name, getattr(torch, f"get_{name}"), getattr(torch, f"set_{name}")
+    for name in _FLAGS:
+        path, _, last = f"backends.{name}".rpartition(".")
+        owner = attrgetter(path)(torch)
+        yield name, partial(getattr, owner, last), partial(setattr, owner, last)
+
+
+def _read(getter: Callable[[], Any]) -> Any:
+    # PyTorch refuses to read an older flag for TF32 once a newer one has been set.
+    with suppress(AttributeError, RuntimeError):
+        value = getter()
+        return value if isinstance(value, int) else str(value)
+    return None
+
+
+def _read_torch(torch: Any) -> dict[str, Any]:
+    return {name: _read(getter) for name, getter, _ in _list_accessors(torch)}
+
+
+def _write_torch(torch: Any, settings: dict[str, Any]) -> None:
+    for name, getter, setter in _list_accessors(torch):
+        if (value := settings[name]) not in (None, _read(getter)):
+            setter(getattr(torch, value.partition(".")[2]) if name == "default_dtype" else value)

@@ -1,0 +1,267 @@
+"""The variables of the user's modules that a job reaches, and their hashes in any process.
+
+Ranks import these modules from their files: modules that are sent by value would define every class
+twice. So each variable is compared with the rank's own. A function or class that a module defines
+counts by name, and its code, defaults and members are variables of their own. They can thus be
+changed in place, and the definition keeps its identity.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import types
+from collections.abc import Collection, Container, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import _lru_cache_wrapper, reduce
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple, final
+
+from dectool._user_code._code import globals_in, list_codes, names_in
+from dectool._user_code._deferred_imports import read_globals
+from dectool._user_code._inputs import ABSENT
+from dectool._user_code._modules import changes, find_loaded, list_mentioned
+from dectool._user_code.hashing._digest import Digest, Place, locate
+from dectool._user_code.hashing._hashing import list_members
+from dectool._user_code.hashing._imports import (
+    add_imported_files,
+    compile_source,
+    list_with_parents,
+)
+
+_REFLECTIVE = frozenset({"getattr", "vars", "__dict__", "getmembers", "attrgetter"})
+"""With these, code can read any variable of a module that it refers to."""
+_OWN_SCOPE = frozenset({"globals", "eval", "exec"})
+"""With these, it can read any variable of its own module."""
+_OF_FUNCTIONS = ("__code__", "__defaults__", "__kwdefaults__")
+_UNRESOLVED = getattr(types, "LazyImportType", None)
+
+
+class Changes(NamedTuple):
+    """What a process must change in the user's modules before it runs a job.
+
+    Attributes:
+        values: The new values.
+        deleted: The places that must be empty.
+        kept: By id, the places of objects of which the process must use its own, such as a lock.
+        modules: The names of the user's modules.
+    """
+
+    values: dict[Place, Any]
+    deleted: list[Place]
+    kept: dict[int, Place]
+    modules: Container[str]
+
+
+@final
+class Variables:
+    """The variables that a job reaches in this process; every doubt counts as a use.
+
+    Args:
+        job: A program with its arguments, or any other value.
+        everywhere: Whether to include the edited settings of modules that the job does not name.
+
+    Attributes:
+        modules: The names of the user's modules that another process can import.
+        roots: The names of module-level variables, of which some may have been deleted.
+        values: The value in each of those places, and in the places below them.
+        digests: Likewise, the hashes.
+        used: The roots that the code of the job may read.
+        edited: The places whose values differ from the constants in their source files.
+    """
+
+    def __init__(self, job: Any, *, everywhere: bool = False) -> None:
+        loaded = find_loaded()
+        packages = set(filter(_can_import, {name.partition(".")[0] for name in loaded}))
+        self.modules = frozenset(name for name in loaded if name.partition(".")[0] in packages)
+        self.roots: set[Place] = set()
+        self.values: dict[Place, Any] = {}
+        self.digests: dict[Place, Digest] = {}
+        self._names: set[str] = set()
+        self._held: set[str] = set()
+        self._seen: dict[int, Any] = {}
+        self._sources: dict[str, bytes] = {}
+        self._pending: list[Any] = []
+        if self.modules:
+            self._follow(job)
+            self.add([])
+        self.used = set(self.roots)
+        named = self._held | {module for module, _ in self.roots}
+        self.edited = set(changes(self.modules if everywhere else self.modules & named))
+        self.add(place[:2] for place in self.edited)
+
+    def add(self, roots: Iterable[Place]) -> None:
+        """Include some module-level variables, and all that they reach."""
+        new = set(roots)
+        while True:
+            while self._pending:
+                new.update(self._list_named(self._pending.pop()))
+            new.update(self._list_attributes())
+            new = {root for root in new - self.roots if root[0] in self.modules}
+            if not new:
+                return
+            self.roots |= new
+            for place, value in _list_places(new, self.modules):
+                self.values[place] = value
+                self.digests[place] = Digest(value, self.modules)
+                self._pending += self.digests[place].code
+
+    def can_send(self, place: Place, kept: Container[int] = ()) -> bool:
+        """Return whether a value has nothing that belongs to this process, except for ``kept``."""
+        return all(id(one) in kept for one in self.digests[place].local)
+
+    def find_kept(self, changed: Container[Place]) -> dict[int, Place]:
+        """Return the places of the unchanged objects of which a copy would not do, by id."""
+        return {
+            id(value): place
+            for place, value in self.values.items()
+            if len(place) == 2 and place not in changed
+            if type(value) in (object, FunctionType, _lru_cache_wrapper) or not self.can_send(place)
+        }
+
+    def select(self, changed: Collection[Place], own: Container[Place] = ()) -> Changes:
+        """Return the changes of some places; those in ``own`` differ between processes, and stay.
+
+        Variables that share objects with a changed one are sent too, so that they still do.
+        """
+        sent = self.values.keys() & changed
+        others = {place for place in self.values if place not in own and self.can_send(place)}
+        new = set(sent)
+        while new:
+            shared = {identity for place in new for identity in self.digests[place].mutable}
+            new = {one for one in others - sent if not shared.isdisjoint(self.digests[one].mutable)}
+            sent |= new
+        values = {place: self.values[place] for place in sorted(sent)}
+        return Changes(values, sorted({*changed} - sent), self.find_kept(sent), self.modules)
+
+    def _follow(self, value: Any) -> None:
+        """Note the code in a value that is sent with the job."""
+        self._pending += Digest(value, self.modules, reads_arrays=False).code
+
+    def _list_named(self, value: Any) -> Iterator[Place]:
+        """Yield the variables that a function or a class of the user's names, and its own."""
+        if id(value) in self._seen:
+            return
+        self._seen[id(value)] = value
+        if place := locate(value, self.modules):
+            yield place[:2]
+        if isinstance(value, ModuleType):
+            self._held.add(value.__name__)
+        elif isinstance(value, FunctionType):
+            scope = read_globals(value)
+            module = str(scope.get("__name__"))
+            self._note_code(value.__code__, scope.get("__package__"))
+            names = set(globals_in(value.__code__))
+            if names & _OWN_SCOPE:
+                names |= _list_resolved(scope)
+            if module in self.modules:
+                yield from ((module, name) for name in names & _list_names(module))
+            else:
+                self._follow([scope[name] for name in names & scope.keys() if name[:2] != "__"])
+
+    def _note_code(self, code: CodeType, package: str | None) -> None:
+        """Note the names in some code, and in the modules that it imports as it runs."""
+        known = set(self._sources)
+        add_imported_files(code, package, self._sources)
+        self._held.update(self._sources)
+        codes = [code]
+        for module in self._sources.keys() - known - self.modules:
+            with suppress(SyntaxError, ValueError):  # the import reports it
+                codes.append(compile_source(self._sources[module]))
+        for whole in codes:
+            self._names.update(names_in(whole))
+            constants = (one for part in list_codes(whole) for one in part.co_consts)
+            self._names.update(one for one in constants if type(one) is str)
+
+    def _list_attributes(self) -> Iterator[Place]:
+        """Yield the variables that the code may read as attributes of modules."""
+        # A string may be an argument of import_module.
+        self._held |= self._names & self.modules
+        for module in sorted(self.modules):  # packages come first
+            package, _, name = module.rpartition(".")
+            if name in self._names and self._held.intersection(list_with_parents(package)):
+                self._held.add(module)
+            if module in self._held:
+                names = self._names & _list_names(module)
+                if self._names & _REFLECTIVE:
+                    names |= _list_resolved(vars(sys.modules[module]))
+                yield from ((module, one) for one in names if f"{module}.{one}" not in sys.modules)
+
+
+def digest_roots(roots: Collection[Place], modules: Container[str]) -> dict[Place, str]:
+    """Import some of the user's ``modules``, and return the hashes of their variables.
+
+    The result has the place ``(name,)`` for each module that could be imported.
+    """
+    texts: dict[Place, str] = {}
+    for module in sorted({root[0] for root in roots}):
+        with suppress(Exception, SystemExit):  # the job reports it, if it needs the module
+            importlib.import_module(module)
+            texts[module,] = ""
+    places = _list_places([root for root in roots if root[:1] in texts], modules)
+    return texts | {place: Digest(value, modules).text for place, value in places}
+
+
+def read_variable(place: Place) -> Any:
+    """Return the value in a place, after importing its module."""
+    return reduce(getattr, place[1:], importlib.import_module(place[0]))
+
+
+@contextmanager
+def replace_variable(place: Place, value: Any = ABSENT) -> Iterator[None]:
+    """Assign to a place for a block; without a value, delete it."""
+    owner = read_variable(place[:-1])
+    name = place[-1]
+    is_special = name in (*_OF_FUNCTIONS, "__bases__")
+    before = getattr(owner, name) if is_special else vars(owner).get(name, ABSENT)
+
+    def assign(new: Any) -> None:
+        if new is not ABSENT:
+            setattr(owner, name, new)
+        elif name in vars(owner):
+            delattr(owner, name)
+
+    assign(value)
+    yield
+    assign(before)
+
+
+def _can_import(package: str) -> bool:
+    """Return whether a top-level module is found by its name, unlike one loaded from a path."""
+    return any(finder.find_spec(package, None) for finder in sys.meta_path)
+
+
+def _list_names(module: str) -> set[str]:
+    """Return the variables that a module has, or may have had."""
+    names = vars(sys.modules[module]).keys() | list_mentioned(sys.modules[module])
+    return {name for name in names if name[:2] != "__"}
+
+
+def _list_resolved(scope: dict[str, Any]) -> set[str]:
+    """Return the variables of a module, without the lazy imports that have not run."""
+    return {name for name in scope if name[:2] != "__" and type(scope[name]) is not _UNRESOLVED}
+
+
+def _list_places(roots: Iterable[Place], modules: Container[str]) -> Iterator[tuple[Place, Any]]:
+    """Yield the place and value of some module-level variables, and of their parts."""
+    found = [
+        ((module, name), getattr(sys.modules[module], name))  # it resolves a lazy import
+        for module, name in sorted(roots)
+        if name in vars(sys.modules[module])
+    ]
+    for place, value in found:
+        yield place, value
+        if locate(value, modules) == place:
+            found += [((*place, name), part) for name, part in _list_parts(value).items()]
+
+
+def _list_parts(definition: Any) -> dict[str, Any]:
+    """Return the attributes of a function or a class that a script can change."""
+    if isinstance(definition, FunctionType):
+        parts = {name: getattr(definition, name) for name in _OF_FUNCTIONS}
+        return parts | {name: one for name, one in vars(definition).items() if name[:2] != "__"}
+    # The constructor that a dataclass generates has the defaults of its fields.
+    members = {"__init__": vars(definition).get("__init__"), **list_members(definition)}
+    methods = {name: one for name, one in members.items() if isinstance(one, FunctionType)}
+    public = {name: one for name, one in members.items() if name[:2] != "__"}
+    return methods | public | {"__bases__": definition.__bases__}
