@@ -62,6 +62,8 @@ OLDEST_TESTS := dectool/topology dectool/problems dectool/cli dectool/*.py decto
   tests/cli/test_app.py tests/cli/test_run.py tests/results/test_history.py tests/plotting/test_plotting.py
 # NEWEST_PYTHON=/path/to/python3 selects the interpreter that make newest tests.
 NEWEST := .venv-newest
+# The tests of the features that only the newest Python has.
+NEWEST_TESTS = $(shell grep -rlE --include='test_*.py' '3, 15|frozendict' tests | sort)
 # The CUDA build of the PyTorch that the extra all installs. It runs the tests on the CUDA stub, the
 # quick start, and the tests that depend most on the version and build of PyTorch.
 CUDA := .venv-cuda
@@ -133,7 +135,7 @@ test-windows: $(WINE_ENV)/.tests $(VENV)/.dev  ## the research tests on Python f
 	bash -o pipefail -c '$(WINE_ENV)/python .ci/windows.py "$$@" < /dev/null 2>&1 | cat' - $(TESTS)
 	$(BIN)/python -m tests.windows.exchange resume build/windows
 
-tiers: $(VENV)/.dev  ## measure which tests the fast tier needs, and write the others to tests/costly.txt
+tiers: $(VENV)/.dev  ## measure the tests, and choose their tiers in tests/costly.txt and tests/nightly.txt
 	$(STARTUP) OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 $(BIN)/python -m tests.tiers $(PARALLEL)
 
 # Caches the bytecode of the largest dependencies. Otherwise each pytest worker and Sphinx, which
@@ -155,8 +157,8 @@ resolve: $(VENV)/.dev  ## check that the pins and each extra install on every cl
 oldest: $(OLDEST)/.tests  ## some tests with the oldest supported core, plotting and scikit-learn versions
 	$(OLDEST)/bin/python -m pytest -q --sample=$(SAMPLE) -W ignore::DeprecationWarning $(OLDEST_TESTS)
 
-newest: $(UV_ENV)/.uv  ## the README on a wheel, and the fast tests, with the newest Python, libraries and PyTorch
-	SAMPLE=$(SAMPLE) $(UV_ENV)/bin/python .ci/newest.py $(NEWEST) $(TESTS)
+newest: $(UV_ENV)/.uv  ## the README on a wheel, and some fast tests, with the newest Python and libraries; NIGHTLY=1 runs all
+	SAMPLE=$(SAMPLE) $(UV_ENV)/bin/python .ci/newest.py $(NEWEST) $(or $(TESTS),$(if $(NIGHTLY),,$(NEWEST_TESTS)))
 
 # Downgrades PyTorch in the environment, for the targets that follow; make clean undoes it.
 oldest-torch: $(VENV)/.dev

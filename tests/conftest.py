@@ -20,7 +20,7 @@ from hypothesis import settings
 import dectool
 from tests.clusters import import_module, shared_cluster, stop_shared_clusters
 from tests.profiles import PROFILES
-from tests.tiers import COSTLY, read_costly
+from tests.tiers import COSTLY, NIGHTLY, read_costly
 
 for name, percent in PROFILES.items():
     settings.register_profile(name, derandomize=True, deadline=None, max_examples=percent)
@@ -69,6 +69,7 @@ def pytest_collection() -> Iterator[None]:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Add the implied markers, before ``-m`` selects tests."""
     costly = {} if config.getoption("with_costly") else read_costly(COSTLY.read_text("utf-8"))
+    nightly = {} if config.getoption("with_nightly") else read_costly(NIGHTLY.read_text("utf-8"))
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
         fixtures = getattr(item, "fixturenames", ())
@@ -80,6 +81,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_costly = test in costly and case.removesuffix("]") not in costly[test]
         if has_processes or compiles or is_costly or not markers.isdisjoint(_IMPLY_SLOW):
             item.add_marker(pytest.mark.slow)
+        is_listed = test in nightly and case.removesuffix("]") not in nightly[test]
+        if is_listed and item.get_closest_marker("slow"):
+            item.add_marker(pytest.mark.nightly)
     if path := getattr(config, "workerinput", {}).get("process_tests"):
         groups = {item.nodeid: group for item in items if (group := _process_group(item))}
         Path(path).write_text(json.dumps(groups), encoding="utf-8")
@@ -147,7 +151,10 @@ def no_torch_in_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     def preload_libraries(*modules: str) -> object:
         return functools.partial(_import_modules, [*modules, "dectool.algorithms", "dectool.sim"])
 
-    monkeypatch.setattr("dectool.backends.elastic._launcher.preload_libraries", preload_libraries)
+    for module in ("_launcher", "_site"):
+        monkeypatch.setattr(
+            f"dectool.backends.elastic.{module}.preload_libraries", preload_libraries
+        )
 
 
 @pytest.fixture(scope="session")

@@ -85,6 +85,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--with-costly", action="store_true", help="leave tests/costly.txt in the fast tier"
     )
+    parser.addoption(
+        "--with-nightly", action="store_true", help="leave tests/nightly.txt in the slow tier"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,9 +1,10 @@
-"""Choose the fast tier by measurement, and write the other tests to ``tests/costly.txt``.
+"""Choose the tiers by measurement, and write ``tests/costly.txt`` and ``tests/nightly.txt``.
 
-Usage: python -m tests.tiers [PYTEST ARGUMENTS], or ``make tiers``. The candidates are the tests
-that no marker makes slow. They run twice, for their times and for the lines of the source that they
-run. The fast tier gets the tests that are cheap anyway, and then, as in the greedy algorithm for
-weighted set cover, the case with the most new lines per second, until it has all lines.
+Usage: python -m tests.tiers [PYTEST ARGUMENTS], or ``make tiers``. The candidates for the fast tier
+are the tests that no marker makes slow. They run twice, for their times and for the lines of the
+source that they run. The fast tier gets the tests that are cheap anyway, and then, as in the greedy
+algorithm for weighted set cover, the case with the most new lines per second, until it has all
+lines. The slow tier keeps its brief cases and those in ``tests/promises.txt``; others are nightly.
 """
 
 from __future__ import annotations
@@ -11,34 +12,39 @@ from __future__ import annotations
 import heapq
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[1]
 COSTLY = ROOT / "tests/costly.txt"
+NIGHTLY = ROOT / "tests/nightly.txt"
+PROMISES = ROOT / "tests/promises.txt"
 HEADER = """\
-# Written by make tiers. These tests are slow, except for the cases that are indented below them.
+# Written by make tiers. These tests are {}, except for the cases that are indented below them.
 """
 ALWAYS_FAST = "tests/backends/test_smoke.py"
 """Its lines run in other processes, which are not traced."""
 CHEAP = 0.1
 """A test is always fast if its cases together take less [s]."""
+BRIEF = 0.3
+"""A slow case runs in every CI run if it takes less [s]."""
 
 _QUANTITY = os.environ.get("TIERS_QUANTITY")  # read once, since tests replace the environment
 _measured: dict[str, object] = {}
 
 
 def read_costly(text: str) -> dict[str, set[str]]:
-    """Return the costly tests by their ids, each with the ids of the cases that stay fast."""
+    """Return the tests of a list by their ids, each with the ids of the cases that stay."""
     costly: dict[str, set[str]] = {}
-    for line in text.removeprefix(HEADER).splitlines():
+    for line in text.splitlines()[1:]:
         if line.startswith("  ["):
             costly[next(reversed(costly))].add(line[3:-1])
         else:
@@ -46,12 +52,12 @@ def read_costly(text: str) -> dict[str, set[str]]:
     return costly
 
 
-def format_costly(costly: dict[str, set[str]]) -> str:
+def format_costly(costly: dict[str, set[str]], tier: str = "slow") -> str:
     """Return the text that :func:`read_costly` reads."""
     lines = []
     for test, cases in sorted(costly.items()):
         lines += [f"{test}\n", *(f"  [{case}]\n" for case in sorted(cases))]
-    return HEADER + "".join(lines)
+    return HEADER.format(tier) + "".join(lines)
 
 
 def choose_costly(seconds: dict[str, float], lines: dict[str, set]) -> dict[str, set[str]]:
@@ -79,17 +85,39 @@ def choose_costly(seconds: dict[str, float], lines: dict[str, set]) -> dict[str,
         elif lines[case]:
             fast.add(case)
             covered |= lines[case]
-    return {
-        test: {case[len(test) + 1 : -1] for case in fast.intersection(of_test)}
-        for test, of_test in cases.items()
-        if not fast.issuperset(of_test)
-    }
+    return _list_others(seconds, fast)
+
+
+def read_promises() -> list[str]:
+    """Return the patterns of the ids of the cases that run in every CI run."""
+    lines = PROMISES.read_text("utf-8").splitlines()
+    return [line for line in lines if line and not line.startswith("#")]
+
+
+def is_promised(case: str, patterns: Iterable[str]) -> bool:
+    """Return whether a case's id begins with one of some patterns, in which * is any text."""
+    return any(re.match(re.escape(one).replace(r"\*", ".*"), case) for one in patterns)
+
+
+def choose_nightly(seconds: dict[str, float], promises: list[str]) -> dict[str, set[str]]:
+    """Return the nightly tests and their cases that stay, from the time of each slow case."""
+    staying = {case for case in seconds if seconds[case] < BRIEF or is_promised(case, promises)}
+    return _list_others(seconds, staying)
+
+
+def _list_others(cases: Iterable[str], staying: set[str]) -> dict[str, set[str]]:
+    """Return the tests with a case that does not stay, each with the cases that do."""
+    others = {case.partition("[")[0]: set() for case in cases if case not in staying}
+    for case in staying:
+        test, _, name = case.partition("[")
+        others.get(test, set()).add(name[:-1])
+    return others
 
 
 def measure(quantity: str, arguments: list[str]) -> dict:
-    """Run the candidates with this module as a plugin; return each case's "seconds" or "lines"."""
+    """Run some tests with this module as a plugin; return each case's "seconds" or "lines"."""
     command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.tiers", "--sample=0"]
-    command += ["--with-costly", "-m", "not slow and not large", *arguments]
+    command += arguments
     with tempfile.TemporaryDirectory() as folder:
         variables = {"TIERS_QUANTITY": quantity, "TIERS_FOLDER": folder}
         # Tracing disturbs the tests that count calls or memory, so only the timed run must pass.
@@ -143,9 +171,10 @@ def pytest_runtestloop(session: pytest.Session) -> Iterator[None]:
 
 
 def main(arguments: list[str]) -> None:
-    """Measure the candidates, and write the list."""
-    seconds = measure("seconds", arguments)
-    traced = measure("lines", arguments)
+    """Measure the tests, and write the lists."""
+    candidates = ["--with-costly", "-m", "not slow and not large", *arguments]
+    seconds = measure("seconds", candidates)
+    traced = measure("lines", candidates)
     numbers: dict[tuple[str, int], int] = {}  # sets of shared integers take little memory
     # A worker that tracing has crashed reports nothing, so its cases stay fast.
     seconds = {case: seconds[case] for case in seconds.keys() & traced if ALWAYS_FAST not in case}
@@ -156,6 +185,10 @@ def main(arguments: list[str]) -> None:
     costly = choose_costly(seconds, lines)
     COSTLY.write_text(format_costly(costly), "utf-8")
     print(f"{len(costly)} tests are costly; the fast tier runs all {len(numbers)} lines")
+    slow = ["--with-nightly", "-m", "slow and not timed and not nightly and not large", *arguments]
+    nightly = choose_nightly(measure("seconds", slow), read_promises())
+    NIGHTLY.write_text(format_costly(nightly, "nightly"), "utf-8")
+    print(f"{len(nightly)} slow tests are nightly")
 
 
 if __name__ == "__main__":

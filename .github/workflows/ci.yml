@@ -1,4 +1,4 @@
-# The checks of .ci/run, as parallel jobs.
+# The checks of .ci/run and of .ci/run --all checks, as parallel jobs.
 name: CI
 
 on:
@@ -23,7 +23,7 @@ jobs:
       matrix:
         include:
           - { name: lint, make: resolve lint oldest }
-          - { name: newest, make: newest }
+          - { name: newest, make: newest NIGHTLY=1 }
           - { name: manual, make: .venv/.ci test-manual }
           - { name: cuda, make: test-cuda }
           - { name: fast, make: etcd test }

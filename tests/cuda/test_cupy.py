@@ -27,7 +27,7 @@ from tests.cuda.checks import (
 )
 from tests.devices import hazards, programs
 
-pytestmark = [pytest.mark.cuda_build, pytest.mark.slow]
+pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
 
 WAYS = {"nccl": {"nccl"}, "ipc": {"ipc"}, "mixed": {"nccl", "ipc", "staged"}}
 """The transports of two ranks, of the pairs that share a GPU, and of all four ranks."""
@@ -101,7 +101,6 @@ def use_cupy_arrays(comm, where):
     return programs.bits(found, where)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("program", [use_tensors, use_cupy_arrays])
 def test_all_transports_together(cupy_gpus, program):
     assert check_bits(cupy_gpus, "mixed", program) == WAYS["mixed"]

@@ -14,7 +14,7 @@ from tests.cuda.checks import read_counters
 from tests.cuda.test_networks import run_on_one_gpu
 from tests.problems import shared_gpu, test_clients
 
-pytestmark = pytest.mark.cuda_build
+pytestmark = [pytest.mark.cuda_build, pytest.mark.nightly]
 
 
 def count_one_more(algorithm, problem, *, has_record=False, **options):

@@ -4,6 +4,7 @@ import functools
 import itertools
 import os
 import random
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -12,7 +13,17 @@ from pathlib import Path
 import pytest
 
 from tests.selection import choose_cases, pytest_make_parametrize_id
-from tests.tiers import COSTLY, ROOT, choose_costly, format_costly, read_costly
+from tests.tiers import (
+    COSTLY,
+    NIGHTLY,
+    ROOT,
+    choose_costly,
+    choose_nightly,
+    format_costly,
+    is_promised,
+    read_costly,
+    read_promises,
+)
 
 PROJECT = '''
 import pytest
@@ -117,14 +128,41 @@ def test_costly_cases_are_slow_unless_they_are_listed_as_fast():
     assert select("--with-costly") > fast
 
 
-def test_every_costly_test_exists():
-    text = COSTLY.read_text("utf-8")
-    assert format_costly(read_costly(text)) == text
+@pytest.mark.parametrize(
+    ("listed", "tier"), [(COSTLY, "slow"), (NIGHTLY, "nightly")], ids=["costly", "nightly"]
+)
+def test_every_listed_test_exists(listed, tier):
+    text = listed.read_text("utf-8")
+    assert format_costly(read_costly(text), tier) == text
     for test in read_costly(text):
         file, _, name = test.partition("::")
         source = (ROOT / file).read_text("utf-8")
         is_doctest = not file.startswith("tests/")
         assert is_doctest or f"def {name}(" in source, f"remove {test}, or run make tiers"
+
+
+def test_each_promise_names_tests_that_are_not_nightly():
+    promises = read_promises()
+    for pattern in promises:
+        file, _, name = pattern.partition("::")
+        function = re.match(r"\w*", name)[0]
+        assert f"def {function}" in (ROOT / file).read_text("utf-8"), pattern
+    for test, staying in read_costly(NIGHTLY.read_text("utf-8")).items():
+        assert staying or not any(one.startswith(f"{test}[") for one in promises), test
+        assert not is_promised(test, promises), f"{test} guards a promise; run make tiers"
+
+
+def test_the_slow_tier_keeps_brief_cases_and_promises():
+    seconds = {
+        "brief": 0.1,
+        "grid[a]": 0.1,
+        "grid[b]": 9,
+        "long": 9,
+        "bits[x-1]": 9,
+        "bits[y-2]": 9,
+    }
+    expected = {"grid": {"a"}, "long": set(), "bits": {"y-2"}}
+    assert choose_nightly(seconds, ["bits[*-2]"]) == expected
 
 
 def test_the_fast_tier_has_the_cheapest_cases_that_run_all_lines():
