@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import sys
 import tracemalloc
 
@@ -106,10 +107,10 @@ def test_an_answer_does_not_hide_what_came_while_it_was_on_its_way():
 
 def lines_of(program, k, **options):
     """Return how many lines of Python all ranks run together."""
-    lines = [0]  # a list is the caller's, where a number would be each rank's own
+    lines = itertools.count()  # it is shared, where a list would be each rank's own
 
     def count(frame, event, argument):
-        lines[0] += 1
+        next(lines)
         return count
 
     def traced(comm):
@@ -121,7 +122,7 @@ def lines_of(program, k, **options):
             sys.settrace(before)
 
     dectool.run(traced, topology=PAIR, backend="sim", **options)
-    return lines[0]
+    return next(lines)
 
 
 def unread_shares(comm, k):
