@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 from dectool._user_code._files import WRITES
 from dectool._user_code._variables import Changes, Variables, digest_roots
@@ -36,6 +36,14 @@ Hashes = dict[Place, str]
 _OF_A_RANK = re.compile("rank|procid|comm_world", re.IGNORECASE)
 
 
+class _Process(NamedTuple):
+    """The script's process, as it was when the ranks started."""
+
+    pid: int
+    directory: str
+    environment: Mapping[str, str]
+
+
 @final
 class Imports:
     """What other processes have after their own import of the user's modules.
@@ -46,7 +54,7 @@ class Imports:
 
     def __init__(self, call_afresh: Callable[[Call], Any]) -> None:
         self._call_afresh = call_afresh
-        self._environment = dict(os.environ)
+        self._process = _Process(os.getpid(), os.getcwd(), dict(os.environ))
         # A rank's program may change its variables, so only the first hash of a root counts.
         self._ranks: list[Hashes] = []
         self._asked: list[set[Place]] = []
@@ -103,14 +111,15 @@ class Imports:
             one for one in changed & variables.values.keys() if not variables.can_send(one, kept)
         }
         names = {place for place in changed if _may_be_name(place, variables, first)}
-        unclear = (changed & own) | local | names
+        generators = {place for place in changed if is_generator(variables.values.get(place))}
+        unclear = (changed & own) | local | names | generators
         staying = {place for place in unclear if place[:2] not in variables.used}
-        staying |= {place for place in unclear if is_generator(variables.values.get(place))}
+        staying |= generators & own
         second = self._find_reference(1, unclear - staying, variables)
         for place in sorted(unclear - staying):
             is_random = second.get(place) != first.get(place)
             is_handle = place in local and not variables.digests[place].has_arrays
-            if is_random and (is_handle or place in names):
+            if is_random and (is_handle or place in names | generators):
                 staying.add(place)
             else:
                 _check(place, variables, is_random, place in own, place in local)
@@ -137,7 +146,7 @@ class Imports:
         if {place[:2] for place in places} - self._imported[index]:
             # All modules are imported as on the ranks, since one may change another.
             roots = variables.roots
-            call = partial(_import_as, os.getpid(), self._environment, roots, variables.modules)
+            call = partial(_import_as, self._process, roots, variables.modules)
             hashes, files = self._call_afresh(call)
             self._references[index].update(hashes)
             self._imported[index].update(roots)
@@ -221,11 +230,11 @@ def _reads_rank(module: str) -> bool:
 
 
 def _import_as(
-    pid: int, environment: Mapping[str, str], roots: Collection[Place], modules: Container[str]
+    script: _Process, roots: Collection[Place], modules: Container[str]
 ) -> tuple[Hashes, set[str]]:
     """Pose as the script; return the hashes of some roots, and the files that the import reads.
 
-    It prints nothing, and overwrites no file with ``open``, since a log may be named after ``pid``.
+    It prints nothing, and overwrites no file with ``open``, since a log may be named after its id.
     """
     files = set()
 
@@ -237,8 +246,9 @@ def _import_as(
         return os.open(path, flags, 0o666)
 
     os.environ.clear()
-    os.environ.update(environment)
-    vars(os)["getpid"] = lambda: pid
+    os.environ.update(script.environment)
+    os.chdir(script.directory)
+    vars(os)["getpid"] = lambda: script.pid
     vars(builtins)["open"] = vars(io)["open"] = staticmethod(partial(open, opener=open_descriptor))
     for stream in (1, 2):
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream)

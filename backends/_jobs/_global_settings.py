@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -27,6 +27,9 @@ _FLAGS = (
 )  # fmt: skip
 """The attributes of ``torch.backends``."""
 
+_latest: dict[str, dict[str, Any]] = {}
+"""The settings that came with the latest job; before that, those of this process."""
+
 
 class GlobalSettings(NamedTuple):
     """NumPy's error state, and PyTorch's settings by name, as text if they are dtypes."""
@@ -34,24 +37,34 @@ class GlobalSettings(NamedTuple):
     errors: dict[str, Any]
     torch: dict[str, Any]
 
-    def apply(self, undo: ExitStack) -> None:
-        """Give this process the settings until ``undo`` is closed; PyTorch is not imported."""
-        undo.callback(np.seterrcall, np.seterrcall(self.errors["call"]))
-        undo.callback(np.seterr, **np.seterr(**self.errors["modes"]))
+    def apply(self) -> when_imported:
+        """Make the changes that the caller has made since its latest job; return the pending part.
 
-        def set_in_torch(torch: Any) -> None:
-            undo.callback(_write_torch, torch, _read_torch(torch))
-            _write_torch(torch, self.torch)
+        What an earlier program has set otherwise stays, since it may have imported a module that
+        sets it. PyTorch gets its settings once it is imported.
+        """
+        if self.errors != _latest.setdefault("errors", _read_errors()):
+            np.seterrcall(self.errors["call"])
+            np.seterr(**self.errors["modes"])
+            _latest["errors"] = self.errors
+        return when_imported("torch", self._apply_to_torch)
 
-        if self.torch:
-            undo.callback(when_imported("torch", set_in_torch).cancel)
+    def _apply_to_torch(self, torch: Any) -> None:
+        latest = _latest.setdefault("torch", _read_torch(torch))
+        for name, getter, setter in _list_accessors(torch):
+            if (value := self.torch.get(name)) not in (None, latest[name], _read(getter)):
+                setter(getattr(torch, value.split(".")[1]) if name == "default_dtype" else value)
+        latest.update(self.torch)
 
 
 def read_global_settings() -> GlobalSettings:
     """Return the settings of this process."""
     torch = sys.modules.get("torch")
-    errors = {"modes": np.geterr(), "call": np.geterrcall()}
-    return GlobalSettings(errors, _read_torch(torch) if torch else {})
+    return GlobalSettings(_read_errors(), _read_torch(torch) if torch else {})
+
+
+def _read_errors() -> dict[str, Any]:
+    return {"modes": np.geterr(), "call": np.geterrcall()}
 
 
 def _list_accessors(torch: Any) -> Iterator[tuple[str, Callable[[], Any], Callable[[Any], Any]]]:
@@ -74,9 +87,3 @@ def _read(getter: Callable[[], Any]) -> Any:
 
 def _read_torch(torch: Any) -> dict[str, Any]:
     return {name: _read(getter) for name, getter, _ in _list_accessors(torch)}
-
-
-def _write_torch(torch: Any, settings: dict[str, Any]) -> None:
-    for name, getter, setter in _list_accessors(torch):
-        if (value := settings[name]) not in (None, _read(getter)):
-            setter(getattr(torch, value.partition(".")[2]) if name == "default_dtype" else value)

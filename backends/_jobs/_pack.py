@@ -36,7 +36,7 @@ _registry_lock = threading.RLock()
 """Protects cloudpickle's registry of modules sent by value, which all threads share."""
 
 _undo = ExitStack()
-"""Restores what the latest job of this process has changed in its modules and settings."""
+"""Restores what the latest job of this process has changed in its modules."""
 
 _PYTHON_GENERATOR = random._inst
 
@@ -46,7 +46,7 @@ def pack_code(value: Any, changes: Changes | None) -> bytes:
 
     The definitions of scripts and notebooks go by value. Modules are imported by the receiver,
     which applies ``changes`` to them, and takes this process's global settings. With ``None``, it
-    has both as in a new process.
+    has its modules as on disk, and keeps its settings.
     """
     return _pack_in_parts([value], changes)[0]
 
@@ -87,7 +87,7 @@ def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
         value = load_with_names(unpickler)
         # After the imports, which may have set others.
         if settings:
-            settings.apply(_undo)
+            _undo.callback(settings.apply().cancel)
         # Tracebacks can then show the lines of code that has no file.
         for name, lines in unpickler.load().items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)

@@ -182,10 +182,14 @@ class Variables:
             if name in self._names and self._held.intersection(list_with_parents(package)):
                 self._held.add(module)
             if module in self._held:
+                scope = vars(sys.modules[module])
                 names = self._names & _list_names(module)
                 if self._names & _REFLECTIVE:
-                    names |= _list_resolved(vars(sys.modules[module]))
-                yield from ((module, one) for one in names if f"{module}.{one}" not in sys.modules)
+                    names |= _list_resolved(scope)
+                # A package has only those submodules that its process has imported.
+                for one in names:
+                    if scope.get(one) is not sys.modules.get(f"{module}.{one}", ABSENT):
+                        yield module, one
 
 
 def digest_roots(roots: Collection[Place], modules: Container[str]) -> dict[Place, str]:
@@ -244,7 +248,7 @@ def _list_resolved(scope: dict[str, Any]) -> set[str]:
 
 def _list_places(roots: Iterable[Place], modules: Container[str]) -> Iterator[tuple[Place, Any]]:
     """Yield the place and value of some module-level variables, and of their parts."""
-    found = [
+    found: list[tuple[Place, Any]] = [
         ((module, name), getattr(sys.modules[module], name))  # it resolves a lazy import
         for module, name in sorted(roots)
         if name in vars(sys.modules[module])

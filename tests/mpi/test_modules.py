@@ -22,7 +22,6 @@ import dectool
 from dectool._user_code import _modules
 from dectool._user_code._variables import digest_roots
 from dectool.backends._jobs._changes import Imports
-from dectool.backends._jobs._global_settings import read_global_settings
 from dectool.backends._jobs._workers import call_afresh
 from dectool.errors import ArgumentError, ArgumentTypeError
 
@@ -438,6 +437,23 @@ def test_data_without_a_seed_are_the_scripts(load: Load, cluster: dectool.Cluste
         cluster.run(lambda comm: sharded.A, 2)
 
 
+def test_workers_get_changes_and_keep_their_generators(load: Load, tmp_path: Path) -> None:
+    (package := tmp_path / "package_here").mkdir()
+    (package / "data.py").write_text("import numpy as np\ndata = np.zeros(2000)")
+    text = "import numpy as np\nfrom .data import data\nrng = np.random.default_rng()"
+    (package / "__init__.py").write_text(text)
+    module: Any = load("script_here", "import package_here").package_here
+    module.data = module.data + 1  # it hides a submodule
+
+    def program(comm: Any) -> Any:
+        return module.data.sum(), module.rng.random()
+
+    first, second = dectool.run(program, 2, backend="elastic").values
+    del sys.modules["package_here"], sys.modules["package_here.data"]
+    assert first[0] == second[0] == 2000
+    assert first[1] != second[1]
+
+
 def test_a_memory_map_stays_one_and_cannot_be_replaced(
     load: Load, cluster: dectool.Cluster, tmp_path: Path
 ) -> None:
@@ -491,17 +507,28 @@ def read_settings(comm: Any = None) -> Any:
 def test_global_settings_go_with_a_job(cluster: dectool.Cluster) -> None:
     torch = pytest.importorskip("torch")
     before = read_settings()
+    backends = torch.backends
     with ExitStack() as undo:
-        read_global_settings().apply(undo)
+        undo.enter_context(np.errstate(divide="raise", over="ignore"))
+        undo.callback(torch.set_default_dtype, torch.get_default_dtype())
+        undo.callback(torch.set_deterministic_debug_mode, torch.get_deterministic_debug_mode())
         torch.set_default_dtype(torch.float64)
         torch.set_deterministic_debug_mode("warn")
-        torch.backends.cuda.matmul.allow_tf32 = True
-        torch.backends.cudnn.conv.fp32_precision = "ieee"
-        torch.backends.cudnn.deterministic = True
-        np.seterr(divide="raise", over="ignore")
+        for owner, name, value in (
+            (backends.cuda.matmul, "fp32_precision", "tf32"),
+            (backends.cudnn.conv, "fp32_precision", "ieee"),
+            (backends.cudnn, "deterministic", True),
+        ):
+            undo.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
         assert all(now != old for now, old in zip(read_settings(), before, strict=True))
         assert both(read_settings, cluster) == (read_settings(),) * 2
     assert both(read_settings, cluster) == (before,) * 2
+
+
+def test_a_setting_of_an_earlier_program_stays_on_a_cluster(cluster: dectool.Cluster) -> None:
+    before = cluster.run(lambda comm: np.seterr(under="raise"), 1).values[0]
+    assert cluster.run(lambda comm: np.seterr(**before), 1).values[0]["under"] == "raise"
 
 
 def test_a_change_that_cannot_be_sent_raises_if_the_program_uses_it(

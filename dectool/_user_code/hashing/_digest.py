@@ -183,7 +183,8 @@ class Digest:
         self.mutable[id(owner)] = owner
         if self._reads_arrays:
             flags: Any = ["buffered", "external_loop", "grow_inner", "zerosize_ok"]
-            for piece in np.nditer(array, flags, [["readonly", "contig"]], buffersize=1 << 16):
+            access: Any = [["readonly", "contig"]]
+            for piece in np.nditer(array, flags, access, buffersize=1 << 16):
                 self._hash.update(np.asarray(piece).view(np.uint8).data)
         return layout
 
