@@ -76,6 +76,12 @@ class TorchModes:
                 torch.is_deterministic_algorithms_warn_only_enabled(),
             )
 
+        def matmul_precision() -> str | None:
+            try:
+                return str(torch.get_float32_matmul_precision())
+            except RuntimeError:  # the newer setting, fp32_precision, contradicts it
+                return None
+
         return [
             (torch.get_num_threads, torch.set_num_threads),
             (
@@ -83,7 +89,7 @@ class TorchModes:
                 lambda both: torch.use_deterministic_algorithms(both[0], warn_only=both[1]),
             ),
             (torch.is_anomaly_enabled, torch.autograd.set_detect_anomaly),
-            (torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
+            (matmul_precision, torch.set_float32_matmul_precision),
         ]
 
     # -- modes ---------------------------------------------------------------------------------
@@ -213,5 +219,5 @@ class TorchModes:
                 note_seed_use()
         self._generator.set_state(self._caller)
         for (before, write), (read, _) in zip(self._settings, self._process_wide(), strict=True):
-            if read() != before:
+            if before is not None and read() != before:
                 write(before)
