@@ -18,7 +18,7 @@ import sys
 import warnings
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import _lru_cache_wrapper, partial
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
@@ -55,9 +55,10 @@ class Imports:
     def __init__(self, call_afresh: Callable[[Call], Any]) -> None:
         self._call_afresh = call_afresh
         self._process = _Process(os.getpid(), os.getcwd(), dict(os.environ))
-        # A rank's program may change its variables, so only the first hash of a root counts.
         self._ranks: list[Hashes] = []
         self._asked: list[set[Place]] = []
+        self._roots: set[Place] = set()
+        self._sent: Hashes = {}
         self._references: tuple[Hashes, Hashes] = {}, {}
         self._imported: tuple[set[Place], set[Place]] = set(), set()
         self._files: set[str] = set()
@@ -79,6 +80,9 @@ class Imports:
         """
         variables = Variables(job, everywhere=size > 0)
         script = {place: digest.text for place, digest in variables.digests.items()}
+        if {root[0] for root in variables.roots} - {root[0] for root in self._roots}:
+            self._imported = set(), set()  # a new module may change the others
+        self._roots |= variables.roots
         if call_on_ranks is None:
             ranks = [self._find_reference(0, variables.roots, variables)]
         else:
@@ -96,7 +100,13 @@ class Imports:
             changed |= unchanged - own
         changed |= doubtful - unchanged
         changed -= self._list_staying(variables, changed, own)
-        return variables.select(changed, own=differing - changed)
+        changes = variables.select(changed, own=differing - changed)
+        sent, self._sent = self._sent, {place: script.get(place, "") for place in changed}
+        # The ranks' caches may hold results for the values of an earlier job.
+        caches = [
+            place for place, one in variables.values.items() if type(one) is _lru_cache_wrapper
+        ]
+        return changes._replace(caches=caches if size and sent != self._sent else ())
 
     def _list_staying(
         self, variables: Variables, changed: set[Place], own: set[Place]
@@ -132,11 +142,11 @@ class Imports:
         while len(self._ranks) < size:
             self._ranks.append({})
             self._asked.append(set())
-        if new := variables.roots - self._asked[size - 1]:
-            answers = call_on_ranks(partial(digest_roots, new, variables.modules))
-            for hashes, asked, answer in zip(self._ranks, self._asked, answers, strict=False):
-                hashes |= {place: text for place, text in answer.items() if place[:2] not in asked}
-                asked |= {root for root in new if root[:1] in answer}
+        if variables.roots - self._asked[size - 1]:
+            call = partial(digest_roots, variables.roots, variables.modules)
+            for rank, hashes in enumerate(call_on_ranks(call)):
+                self._ranks[rank] = hashes
+                self._asked[rank] |= {root for root in variables.roots if root[:1] in hashes}
         return self._ranks[:size]
 
     def _find_reference(
@@ -145,7 +155,7 @@ class Imports:
         """Return the hashes of the first or the second new process, for at least some places."""
         if {place[:2] for place in places} - self._imported[index]:
             # All modules are imported as on the ranks, since one may change another.
-            roots = variables.roots
+            roots = {root for root in self._roots if root[0] in variables.modules}
             call = partial(_import_as, self._process, roots, variables.modules)
             hashes, files = self._call_afresh(call)
             self._references[index].update(hashes)

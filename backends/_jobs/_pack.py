@@ -11,7 +11,7 @@ import random
 import sys
 import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import _lru_cache_wrapper, cache, lru_cache
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
@@ -21,7 +21,7 @@ import numpy as np
 
 from dectool._user_code._annotations import evaluate_annotations
 from dectool._user_code._deferred_imports import read_globals
-from dectool._user_code._variables import Changes, read_variable, replace_variable
+from dectool._user_code._variables import Changes, import_modules, read_variable, replace_variable
 from dectool._user_code.hashing._digest import Place, locate
 from dectool._user_code.hashing._hashing import is_users
 from dectool._utils._optional import require
@@ -60,6 +60,7 @@ def _pack_in_parts(values: Sequence[Any], changes: Changes | None) -> tuple[byte
     pickler.files = set()
     pickler.kept = changes.kept
     pickler.modules = changes.modules
+    pickler.dump((changes.imports, changes.caches))
     dump_with_names(pickler, (changes.values, changes.deleted, settings))
     pickler.modules = ()
     ends = []
@@ -78,6 +79,11 @@ def unpack_code(packed: bytes, channel: Channel = "parent or child") -> Any:
 def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
     unpickler = create_unpickler(io.BytesIO(packed), channel)
     _undo.close()
+    imports, caches = unpickler.load()
+    import_modules(imports)
+    for place in caches:
+        with suppress(AttributeError):  # only the script has it
+            read_variable(place).cache_clear()
     values, deleted, settings = load_with_names(unpickler)
     for place in deleted:
         _undo.enter_context(replace_variable(place))

@@ -160,6 +160,29 @@ def assigned_in(code: CodeType) -> tuple[frozenset[str], frozenset[str]]:
     return frozenset(names[0]), frozenset(names[1])
 
 
+@lru_cache(4096)
+def attributes_assigned_in(code: CodeType) -> frozenset[str]:
+    """Return the attributes that code assigns, except in statements that start with ``self``.
+
+    Example:
+        >>> def step(self, config):
+        ...     self.k += 1
+        ...     config.lr /= 2
+        >>> attributes_assigned_in(step.__code__)
+        frozenset({'lr'})
+    """
+    steps = list_instructions(code)
+    starts = [
+        (step.positions.lineno, step.positions.col_offset) for step in steps if step.positions
+    ]
+    own = {start for start, step in zip(starts, steps, strict=True) if step.argval == "self"}
+    return frozenset(
+        step.argval
+        for start, step in zip(starts, steps, strict=True)
+        if step.opname == "STORE_ATTR" and start not in own
+    )
+
+
 def is_written(value: Any) -> bool:
     """Return whether a value is a function whose code is in a module of the user."""
     return type(value) is FunctionType and is_user_module(value.__globals__.get("__name__"))

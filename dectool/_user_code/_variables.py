@@ -36,6 +36,9 @@ _OWN_SCOPE = frozenset({"globals", "eval", "exec"})
 _OF_FUNCTIONS = ("__code__", "__defaults__", "__kwdefaults__")
 _UNRESOLVED = getattr(types, "LazyImportType", None)
 
+_imported: dict[Place, str] = {}
+"""On a rank, the hashes as its imports have left them; its programs may change the values."""
+
 
 class Changes(NamedTuple):
     """What a process must change in the user's modules before it runs a job.
@@ -45,12 +48,16 @@ class Changes(NamedTuple):
         deleted: The places that must be empty.
         kept: By id, the places of objects of which the process must use its own, such as a lock.
         modules: The names of the user's modules.
+        imports: The modules to import first, since one may change another.
+        caches: The places of the cached functions that must be cleared.
     """
 
     values: dict[Place, Any]
     deleted: list[Place]
     kept: dict[int, Place]
     modules: Container[str]
+    imports: Collection[str] = ()
+    caches: Collection[Place] = ()
 
 
 @final
@@ -103,7 +110,7 @@ class Variables:
             self.roots |= new
             for place, value in _list_places(new, self.modules):
                 self.values[place] = value
-                self.digests[place] = Digest(value, self.modules)
+                self.digests[place] = _digest_place(place, value, self.modules)
                 self._pending += self.digests[place].code
 
     def can_send(self, place: Place, kept: Container[int] = ()) -> bool:
@@ -132,7 +139,10 @@ class Variables:
             new = {one for one in others - sent if not shared.isdisjoint(self.digests[one].mutable)}
             sent |= new
         values = {place: self.values[place] for place in sorted(sent)}
-        return Changes(values, sorted({*changed} - sent), self.find_kept(sent), self.modules)
+        imports = {root[0] for root in self.used}
+        return Changes(
+            values, sorted({*changed} - sent), self.find_kept(sent), self.modules, imports
+        )
 
     def _follow(self, value: Any) -> None:
         """Note the code in a value that is sent with the job."""
@@ -182,6 +192,7 @@ class Variables:
             if name in self._names and self._held.intersection(list_with_parents(package)):
                 self._held.add(module)
             if module in self._held:
+                yield module, "__name__"  # so that it is imported
                 scope = vars(sys.modules[module])
                 names = self._names & _list_names(module)
                 if self._names & _REFLECTIVE:
@@ -192,18 +203,46 @@ class Variables:
                         yield module, one
 
 
+def import_modules(names: Iterable[str]) -> set[str]:
+    """Import some modules in a fixed order, and return the names of those that have no error."""
+    imported = set()
+    for name in sorted(names):
+        with suppress(Exception, SystemExit):  # the job reports it, if it needs the module
+            importlib.import_module(name)
+            imported.add(name)
+    return imported
+
+
 def digest_roots(roots: Collection[Place], modules: Container[str]) -> dict[Place, str]:
-    """Import some of the user's ``modules``, and return the hashes of their variables.
+    """Import some of the user's ``modules``; return the hashes of all roots that were asked for.
 
     The result has the place ``(name,)`` for each module that could be imported.
     """
-    texts: dict[Place, str] = {}
-    for module in sorted({root[0] for root in roots}):
-        with suppress(Exception, SystemExit):  # the job reports it, if it needs the module
-            importlib.import_module(module)
-            texts[module,] = ""
-    places = _list_places([root for root in roots if root[:1] in texts], modules)
-    return texts | {place: Digest(value, modules).text for place, value in places}
+
+    def digest(some: Iterable[Place]) -> dict[Place, str]:
+        places = _list_places(some, modules)
+        return {place: _digest_place(place, value, modules).text for place, value in places}
+
+    known = {place[:2] for place in _imported if len(place) > 1}
+    names = {root[0] for root in roots}
+    # A new module may change the variables of an earlier one.
+    watched = known if names - sys.modules.keys() else set()
+    before = digest(watched)
+    imported = import_modules(names)
+    _imported.update(digest(watched).items() - before.items())
+    _imported.update(digest(root for root in roots if root[0] in imported and root not in known))
+    _imported.update(((name,), "") for name in imported)
+    return _imported
+
+
+def _digest_place(place: Place, value: Any, modules: Container[str]) -> Digest:
+    """Return the hash of a value; that of a mutable one covers its other names in the module."""
+    digest = Digest(value, modules)
+    is_data = id(value) in digest.mutable or (digest.has_arrays and not callable(value))
+    if is_data and len(place) == 2:
+        aliases = [name for name, one in vars(sys.modules[place[0]]).items() if one is value]
+        digest.text += ",".join(sorted(aliases))
+    return digest
 
 
 def read_variable(place: Place) -> Any:

@@ -349,6 +349,20 @@ def test_generated_edits_give_the_bits_of_the_simulator(
         assert here == there
 
 
+def test_a_cluster_follows_ties_caches_and_modules_that_change_others(
+    load: Load, cluster: dectool.Cluster
+) -> None:
+    text = "import functools\nLR = 1\na, b = [0], [0]\nscaled = functools.cache(lambda: 10 * LR)"
+    config: Any = load("swept_here", text)
+    for config.LR in (1, 2):
+        assert cluster.run(lambda comm: config.scaled(), 2).values == [10 * config.LR] * 2
+    config.b = config.a
+    assert cluster.run(lambda comm: config.a is config.b, 2).values == [True] * 2
+    override = load("override_here", "import swept_here\nswept_here.LR = 5")
+    config.LR = 1
+    assert cluster.run(lambda comm: override and config.LR, 2).values == [1] * 2
+
+
 def test_an_alias_in_the_script_stays_one(model: Any, cluster: dectool.Cluster) -> None:
     args, missing = model.args, model.MISSING
     args.lr = 2
@@ -444,9 +458,10 @@ def test_workers_get_changes_and_keep_their_generators(load: Load, tmp_path: Pat
     (package / "__init__.py").write_text(text)
     module: Any = load("script_here", "import package_here").package_here
     module.data = module.data + 1  # it hides a submodule
+    load("plugin_here", "import package_here\ndef one(): return 1\npackage_here.plugin = one")
 
     def program(comm: Any) -> Any:
-        return module.data.sum(), module.rng.random()
+        return module.data.sum() * module.plugin(), module.rng.random()
 
     first, second = dectool.run(program, 2, backend="elastic").values
     del sys.modules["package_here"], sys.modules["package_here.data"]
@@ -480,7 +495,7 @@ def test_hosts_with_other_files_get_the_values_of_the_script(load: Load, tmp_pat
     def find_changes(hashes_there: Callable[[Any], Any]) -> Any:
         def call_on_ranks(call: Any) -> Any:
             if call.func is digest_roots:
-                return [{("stale_here",): "", ("stale_here", "LR"): "another value"}] * 2
+                return [call() | {("stale_here", "LR"): "another value"}] * 2
             return [hashes_there(call)] * 2
 
         return Imports(call_afresh).find_changes(lambda: module.LR, call_on_ranks, 2).values

@@ -203,3 +203,18 @@ def test_a_frozendict_is_copied_and_averaged():
         return comm.allreduce(comm.per_rank(lambda i: type(model)(w=np.full(1, 2.0 * i))))
 
     assert dectool.run(stacked, 3, backend="stacked").values[0] == {"w": 2.0}
+
+
+def test_a_rank_has_its_own_attributes_of_modules_and_classes(tmp_path, monkeypatch):
+    (tmp_path / "assigned_here.py").write_text("LR = 1\nclass Counter:\n    calls = 0")
+    monkeypatch.syspath_prepend(tmp_path)
+    config = __import__("assigned_here")
+
+    def program(comm):
+        config.LR = config.LR * (comm.rank + 2)
+        config.Counter.calls += 1
+        comm.barrier()
+        return config.LR, config.Counter.calls
+
+    assert dectool.run(program, 2).values == [(2, 1), (3, 1)]
+    assert (config.LR, config.Counter.calls) == (1, 0)
