@@ -139,7 +139,7 @@ class Variables:
             new = {one for one in others - sent if not shared.isdisjoint(self.digests[one].mutable)}
             sent |= new
         values = {place: self.values[place] for place in sorted(sent)}
-        imports = {root[0] for root in self.used}
+        imports = {root[0] for root in self.roots}
         return Changes(
             values, sorted({*changed} - sent), self.find_kept(sent), self.modules, imports
         )
@@ -165,6 +165,7 @@ class Variables:
             if names & _OWN_SCOPE:
                 names |= _list_resolved(scope)
             if module in self.modules:
+                yield module, "__name__"
                 yield from ((module, name) for name in names & _list_names(module))
             else:
                 self._follow([scope[name] for name in names & scope.keys() if name[:2] != "__"])

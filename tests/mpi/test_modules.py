@@ -358,9 +358,9 @@ def test_a_cluster_follows_ties_caches_and_modules_that_change_others(
         assert cluster.run(lambda comm: config.scaled(), 2).values == [10 * config.LR] * 2
     config.b = config.a
     assert cluster.run(lambda comm: config.a is config.b, 2).values == [True] * 2
-    override = load("override_here", "import swept_here\nswept_here.LR = 5")
+    load("override_here", "import swept_here\nswept_here.LR = 5\nswept_here.loss = lambda: 3")
     config.LR = 1
-    assert cluster.run(lambda comm: override and config.LR, 2).values == [1] * 2
+    assert cluster.run(lambda comm: (config.LR, config.loss()), 2).values == [(1, 3)] * 2
 
 
 def test_an_alias_in_the_script_stays_one(model: Any, cluster: dectool.Cluster) -> None:
