@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Sequence
 from functools import lru_cache
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, final
+from typing import Any, cast, final
 
 from dectool._user_code._code import list_codes, list_instructions
 from dectool._user_code._walk import read_cells
@@ -39,7 +39,8 @@ class Operands:
     ) -> None:
         self.code = code
         self.steps = _list_steps(code)
-        self._globals = function.__builtins__ | function.__globals__
+        # mypy's cache drops the attribute __builtins__.
+        self._globals: dict[str, Any] = cast("Any", function).__builtins__ | function.__globals__
         self._assigned = {
             step.argval
             for other in (function, *others)
