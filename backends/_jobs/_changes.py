@@ -93,7 +93,8 @@ class Imports:
         edited = (variables.edited & differing) - own
         changed = {place for place in edited if not variables.digests[place].mutable}
         # The script is like rank 0 if the module takes 0 for a missing rank.
-        doubtful = {one for one in differing - changed if script.get(one) != ranks[0].get(one)}
+        unlike_first = {place for place in differing if script.get(place) != ranks[0].get(place)}
+        doubtful = unlike_first - changed
         reference = self._find_reference(0, doubtful, variables)
         unchanged = {place for place in doubtful if script.get(place) == reference.get(place)}
         if call_on_ranks and unchanged - own and self._have_other_files(call_on_ranks):
@@ -101,12 +102,13 @@ class Imports:
         changed |= doubtful - unchanged
         changed -= self._list_staying(variables, changed, own)
         changes = variables.select(changed, own=differing - changed)
-        sent, self._sent = self._sent, {place: script.get(place, "") for place in changed}
+        sent_before = self._sent
+        self._sent = {place: script.get(place, "") for place in changed}
         # The ranks' caches may hold results for the values of an earlier job.
         caches = [
             place for place, one in variables.values.items() if type(one) is _lru_cache_wrapper
         ]
-        return changes._replace(caches=caches if size and sent != self._sent else ())
+        return changes._replace(caches=caches if size and sent_before != self._sent else ())
 
     def _list_staying(
         self, variables: Variables, changed: set[Place], own: set[Place]
@@ -118,7 +120,9 @@ class Imports:
         first = self._references[0]
         kept = variables.find_kept(changed)
         local = {
-            one for one in changed & variables.values.keys() if not variables.can_send(one, kept)
+            place
+            for place in changed & variables.values.keys()
+            if not variables.can_send(place, kept)
         }
         names = {place for place in changed if _may_be_name(place, variables, first)}
         generators = {place for place in changed if is_generator(variables.values.get(place))}

@@ -103,7 +103,8 @@ class Dispatcher:
         assert self._changes is not None
         variables.add(roots)
         sent = self._changes.values.keys()
-        new = {one for one in variables.values if one[:2] in roots and variables.can_send(one)}
+        declined = [place for place in variables.values if place[:2] in roots]
+        new = set(filter(variables.can_send, declined))
         self._changes = variables.select(sent | new)
         return not new <= sent
 

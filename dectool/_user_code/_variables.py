@@ -115,7 +115,7 @@ class Variables:
 
     def can_send(self, place: Place, kept: Container[int] = ()) -> bool:
         """Return whether a value has nothing that belongs to this process, except for ``kept``."""
-        return all(id(one) in kept for one in self.digests[place].local)
+        return all(id(part) in kept for part in self.digests[place].local)
 
     def find_kept(self, changed: Container[Place]) -> dict[int, Place]:
         """Return the places of the unchanged objects of which a copy would not do, by id."""
@@ -136,7 +136,7 @@ class Variables:
         new = set(sent)
         while new:
             shared = {identity for place in new for identity in self.digests[place].mutable}
-            new = {one for one in others - sent if not shared.isdisjoint(self.digests[one].mutable)}
+            new = {place for place in others - sent if shared & self.digests[place].mutable.keys()}
             sent |= new
         values = {place: self.values[place] for place in sorted(sent)}
         imports = {root[0] for root in self.roots}
@@ -181,8 +181,8 @@ class Variables:
                 codes.append(compile_source(self._sources[module]))
         for whole in codes:
             self._names.update(names_in(whole))
-            constants = (one for part in list_codes(whole) for one in part.co_consts)
-            self._names.update(one for one in constants if type(one) is str)
+            constants = (value for part in list_codes(whole) for value in part.co_consts)
+            self._names.update(value for value in constants if type(value) is str)
 
     def _list_attributes(self) -> Iterator[Place]:
         """Yield the variables that the code may read as attributes of modules."""
