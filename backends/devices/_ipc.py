@@ -43,6 +43,12 @@ class IpcMemory:
         # This rank's allocations to free, each with a test of whether no rank maps it anymore.
         self._retired: dict[bytes, Callable[[], bool]] = {}
 
+    @staticmethod
+    def round_up(nbytes: int) -> int:
+        """Round a size up to four significant bits, and to at least 64 KiB, to allow reuse."""
+        unit = 1 << max(16, nbytes.bit_length() - 4)
+        return max(1, -(-nbytes // unit)) * unit
+
     def share(self, nbytes: int) -> bytes:
         """Allocate shared memory and return its handle.
 
@@ -190,11 +196,9 @@ class IpcMailbox:
     def _find_free_slot(self, nbytes: int) -> _MessageSlot:
         """Return shared memory for a message of ``nbytes`` bytes, allocating it if none is free.
 
-        Sizes are rounded up to four significant bits, and to at least 64 KiB, to allow reuse. A
-        slot is reused if all its readers have finished, and it is at most four times too large.
+        A slot is reused if all its readers have finished, and it is at most four times too large.
         """
-        unit = 1 << max(16, nbytes.bit_length() - 4)
-        nbytes = -(-nbytes // unit) * unit
+        nbytes = self._sharing.round_up(nbytes)
         # Receive the readers' reports that have arrived.
         self._ranks.look()
         for slot in self._slots:

@@ -156,8 +156,8 @@ def compare(
         x0: Initial iterates of all runs, as for :func:`dectool.solve`, or a function of ``seed``
             and optionally ``n`` that returns them.
         batch_size: Number of samples per stochastic gradient; default: the whole shard.
-        device: "cpu" (default) or "cuda", for all runs on a problem; see :func:`dectool.solve`,
-            whose ``offload`` is accepted too.
+        device: "cpu" (default) or "cuda". For a problem, see :func:`dectool.solve`, whose
+            ``offload`` is accepted too; for a script, :func:`dectool.run_script`.
         sampler: Generator of the minibatches of all runs; see :func:`dectool.solve`. Default:
             "philox", or another if ``resume`` has only checkpoints of that.
         metrics: Further columns to record on a problem; see :func:`dectool.solve`.

@@ -68,6 +68,8 @@ def compare_training(
         study, seeds=check_seeds(seeds), execution=given.execution, is_adaptive=is_adaptive
     )
     places = fit_networks(places, settings["n"])
+    if given["device"] is not None:
+        study, places = _on_device(given["device"], study, places, settings)
     return _train(study, places, settings, judging, given.large, execute or type(study).run)
 
 
@@ -76,7 +78,11 @@ def _check_arguments(subject: Any, given: CompareArguments) -> None:
     if isinstance(subject, Problem):
         refuse("training", {"equal": given["equal"]})
     checks = {"tolerance": given["tolerance"], "check": None if given["check"] else False}
-    refuse("a problem", {**given.of_solves, "steps": None, **given.if_given, **checks})
+    refuse(
+        "a problem", {**given.of_solves, **given.if_given, "steps": None, "device": None, **checks}
+    )
+    if callable(subject):
+        refuse("a problem or a script", {"device": given["device"]})
     for name, graph in given.places["topologies"].items():
         refuse("a problem", {f"topologies[{name!r}]": graph if callable(graph) else None})
     require("torch", extra="torch", purpose="a comparison of training")
@@ -142,6 +148,23 @@ def _study(
     if is_file and any(has_own_code(entry.text) for entry in listed):
         refuse_namesakes(Path(trainer.options.target))
     return Study(trainer, listed, (0,), Execution(), metrics, **more)
+
+
+def _on_device(
+    device: str, study: Study, places: Mapping[str, Mapping[str, Any]], settings: dict[str, Any]
+) -> tuple[Study, dict[str, Mapping[str, Any]]]:
+    """Return the study of a script on a device, and its places with a GPU's default clock."""
+    from dectool.integrations.script._launch import select_device
+
+    runner: Any = study.trainer
+    options = runner.options
+    computes = {}
+    for name, model in places["computes"].items():
+        own = {**settings, "compute": model}
+        options, own = select_device(device, options, settings["backend"], own)
+        computes[name if own["compute"] is model else own["compute"].name] = own["compute"]
+    study = replace(study, trainer=replace(runner, options=options))
+    return study, {**places, "computes": computes}
 
 
 def _with_steps(study: Study, steps: int | None, equal: str | None, sweep: Sweep) -> Study:

@@ -290,7 +290,10 @@ LOSS_SCALE = Patch(
     "recording the loss curve, as `dectool compare` does; a strategy with an outer step",
 )
 SEEDS = Patch(
-    ("torch.manual_seed", "torch.random.manual_seed", "numpy.random.seed", "random.seed"),
+    (
+        *_name_all("torch", "manual_seed random.manual_seed cuda.manual_seed cuda.manual_seed_all"),
+        *("numpy.random.seed", "random.seed"),
+    ),
     "Shifts the seeds that the script sets, so that repeated runs differ. Seed 0 shifts nothing.",
     "`dectool compare`",
 )
@@ -372,6 +375,22 @@ SHARD_RANDOMNESS = Patch(
     ),
     "Gives each shard of a `DTensor` its own random numbers, as PyTorch does only on a GPU.",
     _GPU,
+)
+REAL_GPU = Patch(
+    (
+        *_name_all("torch.cuda", "* memory.* random.* device.__init__ Stream.__new__ Event.*"),
+        *_name_all(
+            "torch", "accelerator.* accelerator.memory.* Tensor.to Tensor.cuda Tensor.device"
+        ),
+        "torch.nn.parallel.DistributedDataParallel.__init__",
+        "torch.distributed.device_mesh.DeviceMesh.__init__",
+        "torch.distributed.fsdp.FullyShardedDataParallel.__init__",
+    ),
+    "Takes the one real GPU in place of any GPU, and shows the script that of its local rank. "
+    "Events read the script's clock, and FSDP raises an error. The virtual GPU's patches of "
+    "`device` arguments, loading, `SyncBatchNorm` and CUDA graphs apply too.",
+    "`--device cuda`",
+    may_be_absent=True,
 )
 GPU_QUERIES = Patch(
     (

@@ -96,6 +96,12 @@ UNSAFE_VIEW = torch.ops.aten._unsafe_view.default
 """The view operator that ``matmul`` and ``reshape`` apply to their temporaries."""
 
 
+def name_arguments(operator: Any, args: Any, kwargs: Any) -> dict[str, Any]:
+    """Return the given arguments of an ATen operator by name."""
+    names = (argument.name for argument in operator._schema.arguments)
+    return dict(zip(names, args, strict=False)) | dict(kwargs)
+
+
 def mutates(operator: object) -> bool:
     """Return whether an ATen operator writes to one of its arguments."""
     schema = getattr(operator, "_schema", None)

@@ -21,10 +21,13 @@ from dectool._frontend._compare_training import compare_training
 from dectool._studies._arguments import filled
 from dectool._studies._compare_arguments import CompareArguments
 from dectool._utils._text import listing
+from dectool.backends.devices._visibility import has_device
 from dectool.cli import _probe, _specs as specs, _survey
 from dectool.cli._errors import describe
 from dectool.comparison import Comparison
 from dectool.comparison._run import count_steps
+from dectool.integrations.script._card import find_preset
+from dectool.integrations.script._launch import select_device
 from dectool.integrations.script._state import Options, Trial
 
 DEFAULT_GPU = "a100"
@@ -73,7 +76,11 @@ class StudyRequest:
     @property
     def _may_assume_gpu(self) -> bool:
         is_chosen = self.gpu or self.common.get("cuda_is_cpu") or self.simulated["as_model"]
-        return isinstance(self.subject, str) and not is_chosen
+        return isinstance(self.subject, str) and not (is_chosen or self._uses_card)
+
+    @property
+    def _uses_card(self) -> bool:
+        return str(self.common.get("device")).startswith("cuda")
 
     def _assume_gpu(self, assumes: bool) -> None:
         fabric_has_gpus = bool(getattr(self._network, "_gpus", list)())
@@ -125,6 +132,10 @@ class StudyRequest:
 
     def run(self, strategies: Sequence[str], backends: Sequence[str]) -> Comparison:
         """Compare the strategies that the user has named, or else the default ones."""
+        is_open = self.common.get("device", "") is None and not self.common["cuda_is_cpu"]
+        if is_open and "mpi" not in backends and has_device():
+            text = "the ranks compute on the CPU; use this machine's GPU with --device cuda"
+            typer.echo(_survey.format_row("device", text, "--device"))
         if not strategies:
             return self._run_defaults()
         parts = []
@@ -225,6 +236,7 @@ class StudyRequest:
     ) -> list[str]:
         settings = {name: self.common[name] for name in ("topology", "ranks_per_node")}
         settings |= {"network": self._network, "compute": self._create_compute_model()}
+        script, settings = select_device(self.common["device"], script, "sim", settings)
         run_directory = Path(self.common["directory"], baseline.runs[0].directory)
         safe, text = _survey.select_safe(strategies, script, settings, run_directory)
         typer.echo(_survey.format_row("check", text, "dectool run --check"))
@@ -237,6 +249,8 @@ class StudyRequest:
             return f"the script asks for CUDA, so {gpu} is assumed"
         if self.simulated["as_model"]:
             return f"that of {self.simulated['as_model']}"
+        if self._uses_card and not (self.gpu or self.compute):
+            return f"modeled for this machine's {find_preset(self.common['device']).name.upper()}"
         return ", ".join(filter(None, (self.gpu, self.compute))) or "measured on one CPU core"
 
     def _print_opening(self, comparison: Comparison, *, is_simulated: bool) -> None:

@@ -110,7 +110,8 @@ def compare(
         str | None,
         make_option(
             "SPEC",
-            "Simulate this GPU (a100, h100, ..., or 'cluster'); implies --cuda-is-cpu. Default: "
+            "Simulate this GPU (a100, h100, ..., or 'cluster'); implies --cuda-is-cpu unless "
+            "--device is cuda. Default: the preset of that device; else "
             f"{DEFAULT_GPU} if the script asks for CUDA; with --strategy, only if it needs CUDA.",
         ),
     ] = None,
@@ -150,6 +151,14 @@ def compare(
     cuda_is_cpu: Annotated[
         bool, typer.Option("--cuda-is-cpu", help="Show a script one virtual GPU per rank.")
     ] = False,
+    device: Annotated[
+        str | None,
+        make_option(
+            "NAME",
+            "Where a script's simulated ranks compute: cpu (default), or cuda for one real GPU.",
+            parse=specs.plain,
+        ),
+    ] = None,
     topology: options.Graph = "ring",
     ranks_per_node: options.RanksPerNode = None,
     ranks_per_worker: options.RanksPerWorker = None,
@@ -266,13 +275,14 @@ def compare(
                 "args": arguments or (),
                 "module": module,
                 "cuda_is_cpu": cuda_is_cpu,
+                "device": device,
                 "ranks_per_worker": ranks_per_worker,
                 "worker_topology": parse_worker_topology(worker_topology),
             }
-        elif arguments or module or cuda_is_cpu or ranks_per_worker or worker_topology:
+        elif arguments or module or cuda_is_cpu or device or ranks_per_worker or worker_topology:
             raise ArgumentError(
-                f"{file} is a function, but ARGS, -m, --cuda-is-cpu, --ranks-per-worker and "
-                "--worker-topology apply to scripts; a function gets the values of --sweep as "
+                f"{file} is a function, but ARGS, -m, --cuda-is-cpu, --device, --ranks-per-worker "
+                "and --worker-topology apply to scripts; a function gets the values of --sweep as "
                 "arguments"
             )
         else:

@@ -32,7 +32,7 @@ from dectool.cli._output import (
 from dectool.cli._tables import print_json
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _source
-from dectool.integrations.script._launch import launch
+from dectool.integrations.script._launch import launch_on, select_device
 from dectool.integrations.script._state import Options
 from dectool.topology._parsing import parse_worker_topology
 
@@ -65,6 +65,15 @@ def run(
             "--cuda-is-cpu", help="Show a script one virtual GPU per rank; it runs on the CPU."
         ),
     ] = False,
+    device: Annotated[
+        str | None,
+        make_option(
+            "NAME",
+            "Where a script's simulated ranks compute: cpu, or cuda for one real GPU that they "
+            "share. Default: cuda if the script fails without it.",
+            parse=plain,
+        ),
+    ] = None,
     compat: Annotated[
         str | None,
         make_option("NAME", "Provide the library that a script imports: bluefog or bagua."),
@@ -79,7 +88,8 @@ def run(
         make_option(
             "SPEC",
             "Simulate this GPU (a100, h100, rtx4090, ...), or with 'cluster' those of the "
-            "network: it times a script's operators. Implies --cuda-is-cpu.",
+            "network: it times a script's operators. Without --device cuda, it implies "
+            "--cuda-is-cpu.",
         ),
     ] = None,
     fault: options.Faults = None,
@@ -201,6 +211,7 @@ def run(
                 f"--check applies to scripts, but {file} has a function that takes the "
                 "communicator; omit --check"
             )
+        script, settings = select_device(device, script, "sim", settings)
         _check.check(script, settings, backend, as_json=as_json)
         return
     ending: AbstractContextManager[None] = nullcontext()
@@ -211,15 +222,15 @@ def run(
         ending = _elastic.report_ending(as_json=as_json, debug=debug)
     with ending, divert_prints(as_json), _elastic.print_log():
         if is_script:
-            report = launch(script, None, chosen, settings, last=_script.owns_process)
+            report = launch_on(device, script, None, chosen, settings, last=_script.owns_process)
             result = report.result
         elif compat:
             raise ArgumentError(f"{file} uses {compat}, so it runs as a script; omit --function")
-        elif strategy or cuda_is_cpu or ranks_per_worker or worker_topology:
+        elif strategy or cuda_is_cpu or device or ranks_per_worker or worker_topology:
             raise ArgumentError(
-                "--strategy, --cuda-is-cpu, --ranks-per-worker and --worker-topology apply to "
-                f"scripts, but {file} has a function that takes the communicator; choose the "
-                "strategy there, with optim.DistributedOptimizer"
+                "--strategy, --cuda-is-cpu, --device, --ranks-per-worker and --worker-topology "
+                f"apply to scripts, but {file} has a function that takes the communicator; choose "
+                "the strategy there, with optim.DistributedOptimizer"
             )
         else:
             result = _call(file, function, (str(file), *args), chosen, settings)
@@ -236,9 +247,7 @@ def run(
     if report is not None:
         where = "simulated" if backend.startswith("sim") else backend
         title = f"{file.name}: {strategy or 'run'} on {graph.size} ranks, {where}"
-        timed: Any = settings["compute"]
-        gpus = [one.name for k in range(graph.size) if (one := timed and timed.gpu(k))]
-        assumed = _script.describe_hardware(network, compute, gpus)
+        assumed = _script.describe_hardware(network, compute, report._gpus)
         _script.show(report, title, assumed if where == "simulated" else {})
     else:
         _show(result, f"{file.name}: {function} on a {graph.name}, {backend}")

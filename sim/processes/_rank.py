@@ -6,15 +6,15 @@ import copy
 import mmap
 import os
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, ClassVar, Self, cast, final
 
 import numpy as np
 
-from dectool._kernels import empty
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
-from dectool.communicator.arrays._packing import Buffer, Layout
+from dectool.communicator.arrays._devices import MOVED, are_on_device
+from dectool.communicator.arrays._packing import Buffer, Layout, pack
 from dectool.communicator.operations import Missing
 from dectool.communicator.operations._membership import Ticket
 from dectool.communicator.operations._rounds import Rounds, aligned_blocks
@@ -24,6 +24,7 @@ from dectool.sim._calibrated import Calibrated
 from dectool.sim.processes import _values
 from dectool.sim.processes._clock import RemoteClock
 from dectool.sim.processes._dataflow import trace_rounds
+from dectool.sim.processes._device_memory import DeviceMemory, DeviceOffset
 from dectool.sim.processes._peer import Proxy, Reference, call_method
 from dectool.sim.processes._shared_file import SharedFile
 from dectool.sim.processes._stand_in import Entry
@@ -84,6 +85,7 @@ class RemoteOperations(Calibrated):
 
     Attributes:
         file: The memory through which values travel.
+        device_memory: That for the values on a GPU, unless they pass through the host.
     """
 
     backend: ClassVar[str] = "sim-processes"
@@ -91,6 +93,7 @@ class RemoteOperations(Calibrated):
 
     clock: RemoteClock
     file: SharedFile
+    device_memory: DeviceMemory | None = None
     mirrored: tuple[Proxy, Channel, Sequence[int]]
     """A mirror, with the context and the members of its group."""
 
@@ -109,13 +112,34 @@ class RemoteOperations(Calibrated):
 
     # -- messages ----------------------------------------------------------------------------------
 
+    def pack_resident(
+        self, x: Any, dtypes: Collection[str], rows: int = 0
+    ) -> tuple[tuple[Buffer, ...], Layout]:
+        """Do :meth:`pack`; with device memory, arrays of these dtypes stay on the GPU."""
+        return pack(x, rows, dtypes if self.device_memory else ())
+
+    def _pack_message(self, x: Any) -> tuple[tuple[Buffer, ...], Layout]:
+        """Do :meth:`pack_resident` for a point-to-point message."""
+        return self.pack_resident(x, MOVED)
+
+    def _select_memory(self, buffers: Sequence[Buffer]) -> _values.Memory | None:
+        """Return the shared memory for buffers; none for those of meta tensors or a mock GPU."""
+        if are_on_device(buffers):
+            return self.device_memory
+        return self.file if all(type(buffer) is np.ndarray for buffer in buffers) else None
+
     def _write(self, message: Message) -> Message:
+        if (memory := self._select_memory(message.buffers)) is None:
+            return message
         with self.clock.stopwatch.set_aside():
-            return _values.write_message(self.file, message)
+            return _values.write_message(memory, message)
 
     def _read(self, content: Any) -> Any:
+        if type(content) is not _values.Parcel:
+            return content
+        is_on_device = any(type(offset) is DeviceOffset for offset in content.offsets)
         with self.clock.stopwatch.set_aside():
-            return _values.read_message(self.file, content)
+            return _values.read_message(self.device_memory if is_on_device else self.file, content)
 
     def post(self, message: Message, dest: int, channel: Channel) -> None:
         """Send a message."""
@@ -250,15 +274,15 @@ class RemoteOperations(Calibrated):
     ) -> Sequence[Buffer]:
         """Compute the result of all rounds in shared memory, while the simulator times them."""
         # After a loss, the process must decide how the rounds go on.
-        if self.loses or not _values.are_on_host(data):
+        if self.loses or (memory := self._select_memory(data)) is None:
             return super().follow_rounds(rounds, data, dtypes, op, channel, layout, cuts)
         with self.clock.stopwatch.set_aside():
             buffers = []
             for index, array in enumerate(data):
-                blocks = aligned_blocks(len(array), self.size) if cuts is None else cuts[index]
+                blocks = aligned_blocks(array.size, self.size) if cuts is None else cuts[index]
                 bounds = tuple(blocks.tolist())
                 flow = trace_rounds(rounds, self.rank, self.size, bounds, reduces=op is not None)
-                buffers.append(_values.SharedBuffer(self.file, array, flow, self.rank))
+                buffers.append(_values.SharedBuffer(self.file, memory, array, flow, self.rank))
         lease = _values.Lease([block for buffer in buffers for block in buffer.lasting])
         entry = Entry(data, layout, channel, [buffer.offsets for buffer in buffers], lease)
         offsets, _leases = self._meet("follow_rounds", entry, rounds, dtypes, op, cuts)
@@ -271,20 +295,21 @@ class RemoteOperations(Calibrated):
         self, buffers: Sequence[Buffer], layout: Layout, channel: Channel
     ) -> list[Message]:
         """Copy this rank's rows from shared memory, while the simulator times the rounds."""
-        if self.loses or not _values.are_on_host(buffers):
+        if self.loses or (memory := self._select_memory(buffers)) is None:
             return super().trade_rows(buffers, layout, channel)
         with self.clock.stopwatch.set_aside():
-            blocks = _values.write_arrays(self.file, buffers)
+            blocks = _values.write_arrays(memory, buffers)
         own_offsets = [block.offset for block in blocks]
         entry = Entry(buffers, layout, channel, own_offsets, _values.Lease(blocks))
         offsets, _leases = self._meet("trade_rows", entry)
         received = []
         with self.clock.stopwatch.set_aside():
             for source in range(self.size):
-                rows = tuple(empty(array.shape[1:], array.dtype) for array in buffers)
+                rows = tuple(memory.empty(x.shape[1:], x.dtype) for x in cast(Any, buffers))
                 for offset, row in zip(offsets[source], rows, strict=True):
-                    self.file.read(offset + self.rank * row.nbytes, row)
+                    memory.read(offset + self.rank * row.nbytes, row)
                 received.append(Message(rows, layout))
+            memory.flush()
         return received
 
     def _meet(self, method: str, entry: Entry, *args: Any) -> tuple[dict[int, Any], Proxy]:
@@ -311,6 +336,8 @@ class RemoteOperations(Calibrated):
                 twin.context, twin.first = clock.stand_in.call("read_numbers", mirror)
             twin.mirror = mirror
             result = work(twin)
+            if self.device_memory:  # the program may read the result on another stream
+                self.device_memory.flush()
             twin.clock.charge()  # its last work is not the program's
             task.complete(result)
 

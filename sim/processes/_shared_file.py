@@ -20,6 +20,7 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._kernels import empty
 from dectool.errors import BackendError
 
 _SMALLEST = mmap.ALLOCATIONGRANULARITY
@@ -39,15 +40,15 @@ def create_file() -> int:
 
 @final
 class Block:
-    """A part of the file that one process writes, and reuses once this object is deleted.
+    """A part of shared memory that one process writes, and reuses once this object is deleted.
 
     Attributes:
-        offset: Its position in the file [byte].
+        offset: Its position in the file [byte], or on the GPU.
     """
 
     __slots__ = ("_unused", "offset")
 
-    def __init__(self, offset: int, unused: list[int]) -> None:
+    def __init__(self, offset: Any, unused: list[Any]) -> None:
         self.offset = offset
         self._unused = unused
 
@@ -88,6 +89,11 @@ class SharedFile:
             for offset in offsets if size >= _LARGE and sys.platform == "linux" else ():
                 with suppress(OSError), mmap.mmap(self._descriptor, size, offset=offset) as block:
                     block.madvise(mmap.MADV_REMOVE)
+
+    empty = staticmethod(empty)
+
+    def flush(self) -> None:
+        """Do nothing, since a copy is done when its call returns."""
 
     def write(self, offset: int, array: np.ndarray[Any, Any]) -> None:
         """Copy an array to a position [byte]."""

@@ -1,16 +1,15 @@
-"""How a rank's arrays reach other ranks through the shared file; the simulator sees their sizes."""
+"""How a rank's arrays reach other ranks through shared memory; the simulator sees their sizes."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, TypeGuard, final
+from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._kernels import combine, empty
-from dectool._utils._types import Array
+from dectool._kernels import combine
 from dectool.communicator import Message
-from dectool.communicator.arrays._packing import Buffer
+from dectool.communicator.arrays._devices import is_on_device
 from dectool.sim.processes._dataflow import COMBINE, Dataflow, Piece
 from dectool.sim.processes._peer import Reference
 from dectool.sim.processes._shared_file import Block, SharedFile
@@ -19,9 +18,8 @@ from dectool.sim.stacked._on_device import list_sizes
 _DONE = np.ones(1, np.uint8)
 
 
-def are_on_host(buffers: Sequence[Buffer]) -> TypeGuard[Sequence[Array]]:
-    """Return whether buffers have data that can go through the file."""
-    return all(type(buffer) is np.ndarray for buffer in buffers)
+Memory = Any
+"""The :class:`SharedFile` for arrays of the host, or the :class:`DeviceMemory` for a GPU's."""
 
 
 @final
@@ -37,31 +35,30 @@ class Parcel(Message):
     """A message as the simulator has it: its buffers are phantoms.
 
     Attributes:
-        offsets: Where the data of each buffer are in the file [byte].
+        offsets: Where the data of each buffer are in shared memory.
         dtypes: Their dtypes.
         lease: That of their blocks.
     """
 
     __slots__ = ("dtypes", "lease", "offsets")
 
-    offsets: list[int]
-    dtypes: list[np.dtype[Any]]
+    offsets: list[Any]
+    dtypes: list[Any]
     lease: Lease
 
 
-def write_arrays(file: SharedFile, arrays: Sequence[Array]) -> list[Block]:
+def write_arrays(memory: Memory, arrays: Sequence[Any]) -> list[Block]:
     """Copy each array into a new block."""
-    blocks = [file.allocate(array.nbytes) for array in arrays]
+    blocks = [memory.allocate(array.nbytes) for array in arrays]
     for block, array in zip(blocks, arrays, strict=True):
-        file.write(block.offset, array)
+        memory.write(block.offset, array)
+    memory.flush()
     return blocks
 
 
-def write_message(file: SharedFile, message: Message) -> Message:
-    """Return the parcel of a message; one of meta tensors or of a mock GPU stays as it is."""
-    if not are_on_host(message.buffers):
-        return message
-    blocks = write_arrays(file, message.buffers)
+def write_message(memory: Memory, message: Message) -> Parcel:
+    """Return the parcel of a message."""
+    blocks = write_arrays(memory, message.buffers)
     parcel = Parcel(list_sizes(message.buffers), message.layout, message.sequence)
     parcel.offsets = [block.offset for block in blocks]
     parcel.dtypes = [array.dtype for array in message.buffers]
@@ -69,22 +66,22 @@ def write_message(file: SharedFile, message: Message) -> Message:
     return parcel
 
 
-def read_message(file: SharedFile, content: Any) -> Any:
-    """Return the message of a parcel, and anything else as it is."""
-    if type(content) is not Parcel:
-        return content
+def read_message(memory: Memory, parcel: Parcel) -> Message:
+    """Return the message of a parcel."""
     arrays = []
-    for buffer, offset, dtype in zip(content.buffers, content.offsets, content.dtypes, strict=True):
-        arrays.append(empty(buffer.shape, dtype))
-        file.read(offset, arrays[-1])
-    return Message(tuple(arrays), content.layout, content.sequence)
+    for buffer, offset, dtype in zip(parcel.buffers, parcel.offsets, parcel.dtypes, strict=True):
+        arrays.append(memory.empty(buffer.shape, dtype))
+        memory.read(offset, arrays[-1])
+    memory.flush()
+    return Message(tuple(arrays), parcel.layout, parcel.sequence)
 
 
 class Offsets(NamedTuple):
-    """Where a rank has one buffer's input, and its sums after one flag for each [byte]."""
+    """Where a rank has one buffer's input and sums, and in the file a flag for each sum."""
 
-    input: int
-    sums: int
+    input: Any
+    sums: Any
+    flags: int
 
 
 @final
@@ -93,6 +90,7 @@ class SharedBuffer:
 
     Args:
         file: The shared file.
+        memory: The shared memory for the values.
         data: The input, which becomes the result; shape (elements,).
         flow: This rank's part.
         rank: Its rank in the group.
@@ -102,17 +100,22 @@ class SharedBuffer:
         lasting: The blocks that they may read after this rank has its result.
     """
 
-    def __init__(self, file: SharedFile, data: Array, flow: Dataflow, rank: int) -> None:
+    def __init__(
+        self, file: SharedFile, memory: Memory, data: Any, flow: Dataflow, rank: int
+    ) -> None:
         self._file = file
+        self._memory = memory
         self._data = data
         self._flow = flow
-        self._input = file.allocate(data.nbytes if flow.published else 0)
+        self._input = memory.allocate(data.nbytes if flow.published else 0)
         for start, stop in flow.published:
-            file.write(self._input.offset + start * data.itemsize, data[start:stop])
-        sums = file.allocate(flow.sums[rank] + flow.hosted * data.itemsize)
-        file.write(sums.offset, np.zeros(flow.sums[rank], np.uint8))
-        self.offsets = Offsets(self._input.offset, sums.offset)
-        self.lasting = [sums, self._input] if flow.is_read_later else [sums]
+            memory.write(self._input.offset + start * data.itemsize, data[start:stop])
+        memory.flush()
+        sums = memory.allocate(flow.hosted * data.itemsize)
+        flags = file.allocate(flow.sums[rank])
+        file.write(flags.offset, np.zeros(flow.sums[rank], np.uint8))
+        self.offsets = Offsets(self._input.offset, sums.offset, flags.offset)
+        self.lasting = [sums, flags, self._input] if flow.is_read_later else [sums, flags]
 
     def complete(self, offsets: Mapping[int, Offsets], op: str | None, dtype: str) -> None:
         """Replace the input by the result, given the offsets of the ranks that it depends on."""
@@ -124,6 +127,7 @@ class SharedBuffer:
         ]
         for piece in busy:
             self._fetch(piece, offsets, op, dtype, blocking=True)
+        self._memory.flush()
 
     def _fetch(
         self,
@@ -136,14 +140,15 @@ class SharedBuffer:
     ) -> bool:
         """Copy a piece, or compute it as the first rank; return whether that was possible."""
         file = self._file
+        memory = self._memory
         out = self._data[piece.start : piece.stop]
         position = piece.start * out.itemsize
         if piece.place is None:
-            file.read(offsets[piece.formula[0]].input + position, out)
+            memory.read(offsets[piece.formula[0]].input + position, out)
             return True
         host, number, start = piece.place
-        flag = offsets[host].sums + number
-        total = offsets[host].sums + self._flow.sums[host] + start * out.itemsize
+        flag = offsets[host].flags + number
+        total = offsets[host].sums + start * out.itemsize
         with file.lock(flag, blocking=blocking) as is_locked:
             if not is_locked:
                 return False
@@ -156,21 +161,25 @@ class SharedBuffer:
                     for rank in piece.formula
                 ]
                 self._evaluate(terms, op, dtype, out)
-                file.write(total, out)
+                memory.write(total, out)
+                memory.flush()
                 file.write(flag, _DONE)
                 return True
-        file.read(total, out)
+        memory.read(total, out)
         return True
 
-    def _evaluate(self, terms: Sequence[int], op: str, dtype: str, out: Array) -> None:
-        """Compute a formula whose ranks are replaced by positions in the file."""
-        stack: list[Array] = []
+    def _evaluate(self, terms: Sequence[Any], op: str, dtype: str, out: Any) -> None:
+        """Compute a formula whose ranks are replaced by positions in shared memory."""
+        stack: list[Any] = []
         unused = [out]  # the first term, and so the result
         for term in terms:
             if term == COMBINE:
                 right = stack.pop()
-                combine(op, stack[-1], right, dtype, stack[-1])
+                if is_on_device(out):  # other reductions are made on the host
+                    stack[-1].add(right)
+                else:
+                    combine(op, stack[-1], right, dtype, stack[-1])
                 unused.append(right)
             else:
-                stack.append(unused.pop() if unused else empty(out.shape, out.dtype))
-                self._file.read(term, stack[-1])
+                stack.append(unused.pop() if unused else self._memory.empty(out.shape, out.dtype))
+                self._memory.read(term, stack[-1])

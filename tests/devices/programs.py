@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+import numpy as np
 import torch
 
-from dectool import compression, optim, topology
+from dectool import algorithms, compression, optim, topology
+from dectool.testing.strategies import builtin_cases
 
 COMPRESSORS = ["minmax8", "sign", "topk:0.1", "cast:bfloat16", "qsgd:4"]
+CAPTURED = [optim.AllReduce(), optim.AllReduce(bucket_bytes=100), optim.AWC(), optim.ATC("minmax8")]
+SOME = [*CAPTURED, optim.DiLoCo(3), algorithms.EXTRA(lr=1.0)]
+ASYNCHRONOUS = (
+    optim.ADPSGD,
+    optim.AsynchronousLocalSGD,
+    optim.DecoupledDiLoCo,
+    optim.OverlapSGP,
+    optim.WindowAverage,
+)
 
 
 def drawing(comm, where):
@@ -157,3 +168,39 @@ def train(comm, where, strategy, steps=8, *how):
     for _ in range(steps):
         step()
     return values(model)
+
+
+def list_strategies():
+    """Return every strategy, and some with other options."""
+    return [
+        *(case.strategy for case in builtin_cases().values()),
+        *SOME[1:],
+        optim.AllReduce(compressor="minmax8"),
+        optim.ATC("topk:0.5", overlap=True),
+        optim.Hierarchical(compressor="minmax8"),
+    ]
+
+
+def measure_training(comm, where, strategy):
+    """Return the parameters before and after eight steps, and the factor by which the loss fell."""
+    kind = "AdamW" if isinstance(strategy, (optim.OneBitAdam, optim.QAdam)) else "SGD"
+    model, optimizer, x, step = trainer(comm, where, strategy, kind)
+    before = values(model)
+    loss = model(x).square().mean().item()
+    for _ in range(8):
+        step()
+        if isinstance(strategy, ASYNCHRONOUS):
+            comm.barrier()
+    optimizer.state_dict()  # completes a deferred average
+    return before, values(model), loss / model(x).square().mean().item()
+
+
+def compare_training(strategy, found, expected):
+    """Return a line if a result of ``measure_training`` is not the expected one."""
+    _, x, gain = found
+    start, y, _ = expected
+    error = np.abs(x - y).max() / np.abs(y - start).max()
+    # Rounding may change a quantized value by a level, and timing an asynchronous run.
+    tolerance = 0.05 if getattr(strategy, "compressor", None) else 1e-3
+    is_right = gain > 1 if isinstance(strategy, ASYNCHRONOUS) else error < tolerance
+    return [] if is_right else [f"{strategy}: error of {error:.1e} updates, gain {gain:.2f}"]

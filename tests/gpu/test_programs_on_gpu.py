@@ -7,27 +7,10 @@ import pytest
 import torch
 
 import dectool
-from dectool import algorithms, optim, topology
-from dectool.testing.strategies import builtin_cases
+from dectool import topology
 from tests.devices import programs
+from tests.devices.programs import CAPTURED, SOME
 from tests.gpu.transports import NCCL, over
-
-CAPTURED = [optim.AllReduce(), optim.AllReduce(bucket_bytes=100), optim.AWC(), optim.ATC("minmax8")]
-SOME = [*CAPTURED, optim.DiLoCo(3), algorithms.EXTRA(lr=1.0)]
-EVERY = [
-    *(case.strategy for case in builtin_cases().values()),
-    *SOME[1:],
-    optim.AllReduce(compressor="minmax8"),
-    optim.ATC("topk:0.5", overlap=True),
-    optim.Hierarchical(compressor="minmax8"),
-]
-ASYNCHRONOUS = (
-    optim.ADPSGD,
-    optim.AsynchronousLocalSGD,
-    optim.DecoupledDiLoCo,
-    optim.OverlapSGP,
-    optim.WindowAverage,
-)
 
 
 def on_ring(n):
@@ -73,43 +56,25 @@ def test_the_collectives_of_nccl(ranks, n):
     programs.check_collectives(ranks.run(program, "cuda", n=n), expected)
 
 
-def train(comm, where, strategy):
-    """Return the parameters before and after eight steps, and the factor by which the loss fell."""
-    kind = "AdamW" if isinstance(strategy, (optim.OneBitAdam, optim.QAdam)) else "SGD"
-    model, optimizer, x, step = programs.trainer(comm, where, strategy, kind)
-    before = programs.values(model)
-    loss = model(x).square().mean().item()
-    for _ in range(8):
-        step()
-        if isinstance(strategy, ASYNCHRONOUS):
-            comm.barrier()
-    optimizer.state_dict()  # completes a deferred average
-    return before, programs.values(model), loss / model(x).square().mean().item()
-
-
 def check_training(ranks, n, strategies, *, deterministic):
     """Train with all strategies in one run, since connecting the ranks takes seconds."""
 
     def program(comm, where):
-        return [train(comm, where, strategy) for strategy in strategies]
+        return [programs.measure_training(comm, where, strategy) for strategy in strategies]
 
     real = ranks.run(program, "cuda", deterministic=deterministic, **on_ring(n))
     expected = dectool.run(program, args=["cpu"], **on_ring(n))
     wrong = []
     for ours, theirs in zip(real.values, expected.values, strict=True):
-        for strategy, (_, x, gain), (start, y, _) in zip(strategies, ours, theirs, strict=True):
-            error = np.abs(x - y).max() / np.abs(y - start).max()
-            # Rounding may change a quantized value by a level, and timing an asynchronous run.
-            tolerance = 0.05 if getattr(strategy, "compressor", None) else 1e-3
-            if not (gain > 1 if isinstance(strategy, ASYNCHRONOUS) else error < tolerance):
-                wrong.append(f"{strategy}: error of {error:.1e} updates, gain {gain:.2f}")
+        for case in zip(strategies, ours, theirs, strict=True):
+            wrong += programs.compare_training(*case)
     assert not wrong, "\n".join(wrong)
 
 
 @over(*NCCL)
 @pytest.mark.parametrize(("n", "deterministic"), [(2, True), (4, False)])
 def test_every_strategy(ranks, n, deterministic):
-    check_training(ranks, n, EVERY, deterministic=deterministic)
+    check_training(ranks, n, programs.list_strategies(), deterministic=deterministic)
 
 
 @pytest.mark.parametrize(

@@ -94,7 +94,7 @@ class SolveDevice:
             MissingDependencyError: PyTorch is not installed.
         """
         if self._opened is None:
-            place = _find_gpu(self.name)
+            place = find_gpu(self.name)
             from dectool._device_arrays._device import ArrayDevice
 
             codec = None
@@ -138,6 +138,21 @@ class SolveDevice:
             self._opened.release()
 
 
+def name_device(device: object) -> str:
+    """Return the name of a device, and "cpu" for ``None``.
+
+    Raises:
+        ArgumentError: It names no device.
+    """
+    name = "cpu" if device is None else str(device)
+    if not re.fullmatch(r"(cpu|cuda)(:\d+)?", name):
+        raise ArgumentError(
+            f"device={device!r} is not supported; expected 'cpu', 'cuda' (also for AMD GPUs), or a "
+            "GPU such as 'cuda:1'"
+        )
+    return name
+
+
 def check_device(
     device: Any,
     problem: Problem,
@@ -152,12 +167,7 @@ def check_device(
     Raises:
         ArgumentError: It names no device, or the problem or ``offload`` does not suit it.
     """
-    name = "cpu" if device is None else str(device)
-    if not re.fullmatch(r"(cpu|cuda)(:\d+)?", name):
-        raise ArgumentError(
-            f"device={device!r} is not supported; expected 'cpu', 'cuda' (also for AMD GPUs), or a "
-            "GPU such as 'cuda:1'"
-        )
+    name = name_device(device)
     has_device = name.startswith("cuda")
     stacks_ranks = check_offload(offload, backend, has_device=has_device, has_channel=has_channel)
     if not has_device:
@@ -186,7 +196,7 @@ def check_problem(name: str, problem: Problem) -> None:
         raise ArgumentError(f"device={name!r}, but {reason}, or omit device")
 
 
-def _find_gpu(name: str) -> Any:
+def find_gpu(name: str) -> Any:
     """Return the ``torch.device`` of this process."""
     from dectool.backends.devices._choice import read_local_rank
 

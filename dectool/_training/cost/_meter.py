@@ -19,10 +19,20 @@ from dectool._training._tensors import find_tensors
 from dectool._training._torch_compat import DispatchMode, allows_tf32
 from dectool._training.cost._live_memory import LiveMemory
 from dectool._training.cost._widening import call_widened, should_widen
-from dectool._utils._torch_compat import mutates
+from dectool._utils._torch_compat import mutates, name_arguments
 from dectool._utils._work import ATTENTION, CONVOLUTION, DEPTHWISE, OTHER, PRODUCT, Operator
 
-_FREE = {"detach", "lift_fresh", "_unsafe_view", "_local_scalar_dense", "set_", "resize_"}
+_FREE = {
+    "detach",
+    "lift_fresh",
+    "_unsafe_view",
+    "_local_scalar_dense",
+    "set_",
+    "resize_",
+    "record_stream",
+    "is_pinned",
+    "_pin_memory",
+}
 _FILLS = ("zeros", "ones", "full", "rand", "new_", "fill_", "zero_", "copy_", "bernoulli_")
 """Beginnings of the names of operators that do not read their first argument."""
 
@@ -31,8 +41,10 @@ _LOOKUPS = {"embedding", "index", "index_select", "gather", "take", "nll_loss_fo
 
 _SECOND_PASS = {
     "native_batch_norm": 1,
+    "cudnn_batch_norm": 1,
     "native_group_norm": 1,
     "native_batch_norm_backward": 2,
+    "cudnn_batch_norm_backward": 2,
     "native_group_norm_backward": 2,
     "native_layer_norm_backward": 2,
 }
@@ -75,7 +87,7 @@ class Meter(DispatchMode):
         self, op: Any, types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        if self.paused or _is_free(op):
+        if self.paused or _is_free(op) or _is_upload(op, args, kwargs):
             return op(*args, **kwargs)
         if any(kind.__name__ == "DTensor" for kind in types):
             return NotImplemented  # it comes back as operators on the local shards
@@ -134,6 +146,14 @@ def _is_free(op: Any) -> bool:
     return other or bool(op.is_view) or op.overloadpacket.__name__ in _FREE
 
 
+def _is_upload(op: Any, args: Any, kwargs: dict[str, Any]) -> bool:
+    """Return whether an operator only moves a tensor to a GPU, which is free on a virtual one."""
+    if op is not torch.ops.aten._to_copy.default or not args[0].is_cpu:
+        return False
+    is_cast = kwargs.get("dtype", args[0].dtype) != args[0].dtype
+    return not is_cast and str(kwargs.get("device")).startswith("cuda")
+
+
 def _call(op: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     """Run an operator; on meta tensors, PyTorch's ``grouped_mm`` accepts only bfloat16."""
     if op.overloadpacket.__name__ == "_grouped_mm" and args[0].is_meta:
@@ -187,7 +207,7 @@ def _work(op: Any, args: Any, kwargs: dict[str, Any], out: Any, half: Any) -> Op
     name = op.overloadpacket.__name__
     if "scaled_dot_product" in name and "attention" in name:
         backward = "backward" in name
-        causal = any(one is True for one in (*args[4:], kwargs.get("is_causal")))
+        causal = bool(name_arguments(op, args, kwargs).get("is_causal"))
         q, k, v = args[backward : backward + 3]
         work = attention(q, k, v, causal=causal, backward=backward)
         narrowed = half and q.dtype == torch.float32
@@ -208,6 +228,10 @@ def _work(op: Any, args: Any, kwargs: dict[str, Any], out: Any, half: Any) -> Op
         return _convolution(args, out, nbytes, dtype, backward=name != "convolution")
     if name == "_grouped_mm":
         flops = count_grouped_products(args[0].shape, args[1].shape)
+    elif name.startswith("_cudnn_rnn") and "flatten" not in name:
+        weights = sum(weight.numel() for weight in args[1] if weight.dim() == 2)
+        products = 2 if "backward" in name else 1
+        flops = 2 * products * math.prod(args[0].shape[:-1]) * weights
     elif count := flop_registry.get(op.overloadpacket):
         flops = count(*args, **kwargs, out_val=out)
     else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, final
 
@@ -24,11 +24,19 @@ class RankExchange:
         compressor: Name of the compressor, which the ranks compare.
         layout: Layout of the uncompressed value, likewise.
         number: Number of the call.
+        before_gather: Called between the two exchanges.
     """
 
     def __init__(
-        self, ops: GroupMember, ranks: Sequence[int], compressor: str, layout: Layout, number: int
+        self,
+        ops: GroupMember,
+        ranks: Sequence[int],
+        compressor: str,
+        layout: Layout,
+        number: int,
+        before_gather: Callable[[], None] = lambda: None,
     ) -> None:
+        self._before_gather = before_gather
         self._ops = ops
         self._ranks = ranks
         self._me = ranks.index(ops.rank)
@@ -48,6 +56,7 @@ class RankExchange:
         self._exchange("scatter", [self._wrap((row,)) for row in outgoing], incoming)
 
     def gather(self, rows: Any, sizes: Sequence[int]) -> None:
+        self._before_gather()
         if self._ops.has_native_collectives([rows]):
             self._group.native_in_place([rows], _describe(self._code, rows.nbytes), reduces=False)
             return

@@ -217,6 +217,13 @@ def allreduce(
     size, nbytes = len(ranks), int(block_bytes(buffers, cuts).sum())
     number, draws = calls
     rng = ops.clock.rng(ALLREDUCE, draws) if getattr(compressor, "_may_draw", False) else None
+    own_bytes = int(block_bytes(buffers, cuts)[ranks.index(ops.rank)])
+
+    def spend_on_own_block() -> None:
+        ops.clock.spend_on(compressor, "decompress", (size - 1) * own_bytes)
+        ops.clock.spend("sum", (size - 1) * own_bytes)
+        ops.clock.spend_on(compressor, "compress", own_bytes)
+
     if len(buffers) == 1 and nbytes and has_kernels(buffers[0], compressor):
         z: Any = buffers[0]
         out = z if type(buffers) is Scratch else z.empty()
@@ -227,8 +234,10 @@ def allreduce(
             compressor, z.dtype, edges[-1], edges, ranks.index(ops.rank), divisor, False
         )
         generators = [] if rng is None else [rng] * (size + 1)
-        exchange = RankExchange(ops, ranks, compressor.name, layout, number)
+        exchange = RankExchange(ops, ranks, compressor.name, layout, number, spend_on_own_block)
+        ops.clock.spend_on(compressor, "compress", nbytes)
         device_arrays().compressed_mean((spec,), z[span], out[span], None, generators, exchange)
+        ops.clock.spend_on(compressor, "decompress", nbytes - own_bytes)
         return Scratch((out,))
     if (x := find_joined(buffers)) is not None:
         parts = _casts.encode_blocks(x, layout, compressor, cuts[0])
@@ -238,9 +247,6 @@ def allreduce(
     ops.clock.spend_on(compressor, "compress", nbytes)
     mine = parts[ranks.index(ops.rank)]
     received = trade(ops, ranks, parts, [mine] * size, "scatter", number)
-    own_bytes = int(block_bytes(buffers, cuts)[ranks.index(ops.rank)])
-    ops.clock.spend_on(compressor, "decompress", (size - 1) * own_bytes)
-    ops.clock.spend("sum", (size - 1) * own_bytes)
     if casts := type(buffers) is Scratch and _casts.applies(buffers, layout, compressor):
         block = _casts.reduce_into(mine, received, size if op == "mean" else 1)
     else:
@@ -248,7 +254,7 @@ def allreduce(
         terms = [mine.received(wire, near) for wire in received]
         reduced = reduce_block(terms, mine.layout, op, size)
         block = encode(reduced, mine.layout, compressor, rng, (), "allreduce")
-    ops.clock.spend_on(compressor, "compress", own_bytes)
+    spend_on_own_block()
     gathered = trade(ops, ranks, [block] * size, parts, "gather", number)
     ops.clock.spend_on(compressor, "decompress", nbytes - own_bytes)
     if casts:

@@ -34,6 +34,7 @@ from dectool.communicator.arrays._packing import (
 from dectool.communicator.operations import Missing, Pending
 from dectool.communicator.windows import _cells
 from dectool.communicator.windows._cells import Cell, Snapshot
+from dectool.communicator.windows._window import pack_value
 
 if TYPE_CHECKING:
     from dectool.communicator import Communicator, Window
@@ -60,7 +61,7 @@ class ShardedMean:
         self, comm: Communicator, x: Any, name: str, compressor: Compressor | None
     ) -> None:
         self._ops = comm._operations
-        buffers, self.layout = self._ops.pack_resident(x, SUMMED)
+        buffers, self.layout = pack_value(self._ops, x, SUMMED)
         self.layout.require_averageable(f"window {name!r}")
         self._lengths = [-(-buffer.size // comm.size) for buffer in buffers]  # of a shard
         shard = Message(self.cut(buffers, comm.rank), _shard_layout(self.layout, self._lengths))

@@ -208,7 +208,8 @@ def install(*, shifts_seeds: bool) -> None:
     """
     _losses.install()
     seeders = (torch, "manual_seed"), (torch.random, "manual_seed"), (np.random, "seed")
-    for module, name in (*seeders, (random, "seed")) if shifts_seeds else ():
+    of_gpus = (torch.cuda, "manual_seed"), (torch.cuda, "manual_seed_all")
+    for module, name in (*seeders, *of_gpus, (random, "seed")) if shifts_seeds else ():
         SEEDS.set(module, name, _shift_seeds(getattr(module, name)))
 
 

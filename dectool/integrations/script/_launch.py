@@ -22,6 +22,7 @@ from dectool._runtime._init import TIMEOUT
 from dectool._runtime._named import refuse_namesakes
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
+from dectool._solve.arguments._device import name_device
 from dectool._utils._checks import check_int
 from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix
@@ -29,7 +30,7 @@ from dectool._utils._torch_versions import noting_untested_torch
 from dectool._utils._warnings import get_category
 from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
-from dectool.integrations.script import _source
+from dectool.integrations.script import _card, _source
 from dectool.integrations.script._report import ScriptReport
 from dectool.integrations.script._state import Options
 from dectool.integrations.script.findings._findings import findings
@@ -52,6 +53,7 @@ def run_script(
     module: bool = False,
     strategy: Strategy | Algorithm | str | None = None,
     cuda_is_cpu: bool = False,
+    device: object = None,
     compat: str | None = None,
     backend: str | Elastic = "sim",
     curve: bool = False,
@@ -74,6 +76,9 @@ def run_script(
             ``"method.py:Mine:lr=0.03"``. Default: PyTorch's own.
             On MPI, ``"ddp"`` is PyTorch's own too, over Gloo or NCCL.
         cuda_is_cpu: Whether the script sees one virtual GPU per local rank, and runs on the CPU.
+        device: Where simulated ranks compute: "cpu", or "cuda" or "cuda:1" for one real GPU that
+            they share. By default, a script that fails for the lack of a GPU starts again on the
+            first one, unless the virtual GPU was chosen.
         compat: "bluefog" or "bagua", if the script imports that library.
         backend: "sim", "mpi", "elastic", or a :class:`dectool.Elastic` with options.
         curve: Whether the report gets ``curves``, with the training loss of each step.
@@ -83,7 +88,8 @@ def run_script(
             it, such as ``topology.exponential``; default: a ring.
         **settings: Arguments of :func:`dectool.run`, such as ``network``, ``topology``, ``seed``
             and ``ranks_per_node``. Without ``compute``, simulated work takes its measured time;
-            a :class:`dectool.sim.GPU`, which implies ``cuda_is_cpu``, times its operators.
+            a :class:`dectool.sim.GPU` times its operators, and implies ``cuda_is_cpu`` unless
+            ``device`` is a GPU. On a GPU, the default is the preset of that GPU.
             Without a placement, the ranks share one node.
 
     Returns:
@@ -218,7 +224,8 @@ def run_script(
     options = checked_options(
         script, args, module, cuda_is_cpu, compat, ranks_per_worker, worker_topology
     )
-    return launch(options._replace(strategy=strategy, curve=curve), n, backend, settings)
+    options = options._replace(strategy=strategy, curve=curve)
+    return launch_on(device, options, n, backend, settings)
 
 
 def checked_options(
@@ -245,6 +252,52 @@ def checked_options(
         ranks_per_worker=ranks_per_worker,
         worker_topology=worker_topology,
     )
+
+
+def launch_on(
+    device: object,
+    options: Options,
+    n: int | None,
+    backend: str | Elastic,
+    settings: dict[str, Any],
+    *,
+    last: bool = False,
+) -> ScriptReport:
+    """Do :func:`launch` on a device; for ``None``, on a GPU if the script fails without one."""
+    options, chosen = select_device(device, options, backend, settings)
+    try:
+        return launch(options, n, backend, chosen, last=last)
+    except Exception as error:
+        has_choice = device is not None or options.cuda_is_cpu or backend not in SIMULATED
+        if has_choice or not _card.needs_card(error):
+            raise
+        if list_gpus(settings.get("compute"), count_ranks(n, settings)):
+            raise
+    print("the script needs CUDA, so it starts again with --device cuda", file=sys.stderr)
+    return launch_on("cuda", options, n, backend, settings)
+
+
+def select_device(
+    device: object, options: Options, backend: str | Elastic, settings: dict[str, Any]
+) -> tuple[Options, dict[str, Any]]:
+    """Return the options and the settings of a run on a device, with a GPU's default clock.
+
+    Raises:
+        ArgumentError: The device is unknown or absent, or does not suit the others.
+    """
+    name = name_device(device)
+    if backend not in SIMULATED and device is not None and name != "cuda":
+        raise ArgumentError(
+            f"device={name!r} (--device) applies to simulated ranks, but real ones use the GPUs "
+            "that they see; omit it, and set CUDA_VISIBLE_DEVICES"
+        )
+    if name.startswith("cpu") or backend not in SIMULATED:
+        return options, settings
+    options = options._replace(device=name)
+    _card.check_card(options, settings)
+    if settings.get("compute") is not None:
+        return options, settings
+    return options._replace(assumes_preset=True), {**settings, "compute": _card.find_preset(name)}
 
 
 def launch(
@@ -342,7 +395,7 @@ def _launch_here(
         strategy=strategy,
         compat=_source.library(tree, options.compat),
         simulated=simulated,
-        cuda_is_cpu=options.cuda_is_cpu or bool(gpus),
+        cuda_is_cpu=options.cuda_is_cpu or bool(gpus and not options.device),
         gpus=gpus,
         # Only a compute model that times whole steps replaces the measurement of the work.
         measured=compute is None or counts_operators,
@@ -361,7 +414,7 @@ def _launch_here(
         # Forked ranks inherit the patches and imports; new interpreters must prepare themselves.
         if start_method() == "fork":
             prepare_simulated(options, file)
-        else:
+        if start_method() != "fork":  # also if the preparation has ruled out forks
             program = PreparingProgram(options, file)
     elif backend == "mpi" or isinstance(backend, Elastic):
         from dectool.backends.devices._choice import SHOW_ALL
@@ -388,6 +441,7 @@ def _launch_here(
         tuple(findings(ranks, in_study=options.isolation is not None)),
         ranks if options.curve else (),
         is_complete=not any(observed and observed.lacks_rank_0 for observed in ranks),
+        _gpus=tuple(gpu.name for gpu in gpus),
     )
     for text in report.warnings:
         warnings.warn(str(text), get_category(text), stacklevel=3)

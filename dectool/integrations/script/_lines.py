@@ -243,9 +243,9 @@ def _advice(error: Exception, options: Options) -> str | None:
     elif "memory" not in text and any(word in text.lower() for word in ("cuda", "gpu", "nccl")):
         if not has_device():
             return "without a GPU, run a script with --cuda-is-cpu"
-        if options.simulated and "CUDA in forked subprocess" in text:
+        if options.simulated and not options.device:
             return (
-                "simulated ranks use no real GPU: run the script unchanged with --cuda-is-cpu, or "
-                "on the GPUs with --backend mpi"
+                "simulated ranks use this machine's GPU with --device cuda, and a virtual one with "
+                "--cuda-is-cpu; real ranks run with --backend mpi"
             )
     return None

@@ -26,11 +26,12 @@ from dectool._runtime._nodes import Nodes
 from dectool._runtime._port import serve_on_loopback
 from dectool._training.replay import _file_routes
 from dectool._utils._torch_versions import noting_untested_torch
+from dectool.backends.devices import _driver
 from dectool.communicator import Communicator, _ambient, _shelter, _stop, when_imported
 from dectool.communicator._step_counts import get_counter
 from dectool.compat import install
 from dectool.errors import BackendError, ContractError, DectoolError
-from dectool.integrations.script import _children, _file_calls, _mpi4py, _source, _state
+from dectool.integrations.script import _card, _children, _file_calls, _mpi4py, _source, _state
 from dectool.integrations.script._lines import explain, is_in_source, locate_warnings
 from dectool.integrations.script._report import CallSite, RankReport
 from dectool.integrations.script._state import Options, RankContext
@@ -40,6 +41,7 @@ from dectool.integrations.script.findings._unequal_steps import RankSteps
 
 if TYPE_CHECKING:
     from dectool.sim.processes._clock import RemoteClock
+    from dectool.sim.processes._rank import RemoteOperations
 
 _REPLICAS_DIFFER = (
     r"(?i)(differ|mismatch|inconsisten|diverg|not equal|out of sync).*(rank|replica|process)"
@@ -73,6 +75,8 @@ def prepare_simulated(options: Options, file: Path) -> Callable[..., Observed]:
     global _is_preloaded
     if not _is_preloaded:
         prepare(options)
+        if options.device:
+            importlib.import_module("torch")
         _source.preload(file, _find_root(options), options.compat)
         _is_preloaded = True
     if options.isolation is not None:
@@ -82,6 +86,9 @@ def prepare_simulated(options: Options, file: Path) -> Callable[..., Observed]:
 
         # The memory of the imports must not count as that of the virtual GPU.
         memory.rebase()
+    # An import has initialized CUDA, which no fork of this process could then use.
+    if options.device and _driver.device_count() is not None:
+        os.environ["DECTOOL_START_METHOD"] = "spawn"
     return run_rank
 
 
@@ -154,6 +161,10 @@ def _patch_torch(options: Options, own_group: bool) -> None:
         distributed.install(options)
     if options.cuda_is_cpu:
         gpu.install()
+    elif options.device:
+        from dectool.integrations.script.gpu import _real
+
+        _real.install()
     if options.simulated and options.strategy is None:
         _training.announce_forward_passes()
     if options.strategy is not None:
@@ -251,6 +262,10 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
         _rising_loss.start(rank)
     try:
         with ExitStack() as stack:
+            if options.device:
+                from dectool.integrations.script.gpu import _real
+
+                _real.start(cast("RemoteOperations", comm._operations), options, meter)
             if options.curve:
                 _start_recording(rank, stack)
             stack.enter_context(locate_warnings())
@@ -273,6 +288,8 @@ def run_rank(comm: Communicator, options: Options, directory: str | None) -> Obs
         if _stop.is_requested() and _has_native_groups(rank) and _is_from_group(error):
             _close_native_groups(error, rank)
             raise _stop.begin_unwinding() from None
+        if options.device:
+            _card.refuse_full_card(error, comm.size)
         explain(error, options)
         _explain_difference(error, rank)
         raise

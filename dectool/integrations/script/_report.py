@@ -85,6 +85,7 @@ class ScriptReport:
     warnings: tuple[str, ...] = ()
     _observed: Sequence[Observed | None] = ()
     is_complete: bool = True
+    _gpus: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         steps = "" if self.steps is None else f", {self.steps} steps"

@@ -95,6 +95,8 @@ class Options(NamedTuple):
         worker_topology: The topology of these workers, or a function of their number.
         keeps_ddp: Whether PyTorch's own DDP stands in for the strategy; see `_plain_ddp.py`.
         trial: Set for a run of a check or a probe, which also has ``isolation``.
+        device: The real GPU on which simulated ranks compute, such as "cuda".
+        assumes_preset: Whether the user has left the clock to the preset of that GPU.
     """
 
     target: str
@@ -115,6 +117,8 @@ class Options(NamedTuple):
     gpus: tuple[GPU, ...] = ()
     keeps_ddp: bool = False
     trial: Trial | None = None
+    device: str | None = None
+    assumes_preset: bool = False
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         """Pickle without the trailing fields that are unset, from ``zeros`` on.

@@ -91,13 +91,28 @@ def _among(
     width = -(-z.size // n)
     if not width:
         return None
+    own_bytes = width * z.itemsize
+
+    def spend_on_squeeze(nbytes: int) -> None:
+        ops.clock.spend_on(C, "compress", nbytes)
+        ops.clock.spend_on(C, "decompress", nbytes)
+        ops.clock.spend("sum", nbytes)
+
+    def spend_on_own_block() -> None:
+        ops.clock.spend_on(C, "decompress", z.nbytes - own_bytes)
+        ops.clock.spend("sum", n * own_bytes)  # n - 1 blocks, and the mean's error
+        spend_on_squeeze(own_bytes)
+
     if is_on_device(z):
         spec = MeanSpec(C, dtype, z.size, tuple(range(0, n * width + 1, width)), me, n, True)
         fits = mean_error is not None and mean_error.shape == (width,)
         previous = z.here(mean_error) if fits else z.zeros((width,))
         generators = [ops.clock.rng("compression", draws + k) for k in range(n + 1) if C.uses_rng]
-        exchange = RankExchange(ops, ranks, C.name, layout, number)
-        return device_arrays().compressed_mean((spec,), z, out, previous, generators, exchange)
+        exchange = RankExchange(ops, ranks, C.name, layout, number, spend_on_own_block)
+        spend_on_squeeze(z.nbytes)
+        error = device_arrays().compressed_mean((spec,), z, out, previous, generators, exchange)
+        ops.clock.spend_on(C, "decompress", z.nbytes - own_bytes)
+        return error
     block = share_layout(layout, [(0, width)])
 
     def squeeze(values: Any, k: int) -> tuple[Coded, Any]:
@@ -109,11 +124,6 @@ def _among(
             add_scaled(values, _part(decoded, 0, values.size), -1.0, dtype)
         return coded, decoded
 
-    def spend_on_squeeze(nbytes: int) -> None:
-        ops.clock.spend_on(C, "compress", nbytes)
-        ops.clock.spend_on(C, "decompress", nbytes)
-        ops.clock.spend("sum", nbytes)
-
     parts = []
     for k in range(n):
         coded, decoded = squeeze(_part(z, k * width, (k + 1) * width), k)
@@ -123,20 +133,18 @@ def _among(
     spend_on_squeeze(z.nbytes)
     wires = trade(ops, ranks, parts, parts, "scatter", number)
     terms = [(own,) if k == me else parts[k].received(wires[k], ()) for k in range(n)]
-    ops.clock.spend_on(C, "decompress", z.nbytes - own.nbytes)
     (y,) = reduce_block(terms, block, "mean", n)
     del terms
     if mean_error is not None and mean_error.shape == y.shape and not isinstance(y, Phantom):
         add_scaled(y, mean_error, 1.0, dtype)
-    ops.clock.spend("sum", n * own.nbytes)  # n - 1 blocks, and the mean's error
     coded, own = squeeze(y, n)
     _assign(_part(y, max(0, z.size - me * width), width), 0)  # padding carries no error
-    spend_on_squeeze(own.nbytes)
+    spend_on_own_block()
     wires = trade(ops, ranks, [coded] * n, parts, "gather", number)
     for k in range(n):
         into = _part(out, k * width, (k + 1) * width)
         _assign(into, _part(own if k == me else coded.received(wires[k], ())[0], 0, into.size))
-    ops.clock.spend_on(C, "decompress", z.nbytes - own.nbytes)
+    ops.clock.spend_on(C, "decompress", z.nbytes - own_bytes)
     return y
 
 

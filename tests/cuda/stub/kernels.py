@@ -65,6 +65,11 @@ def read_counters() -> Counters:
     return Counters(*counts, [k for k in range(contexts.bit_length()) if contexts >> k & 1])
 
 
+def _get_device(x: torch.Tensor) -> torch.device:
+    """Return where a tensor is; under ``--device cuda``, ``x.device`` names a simulated GPU."""
+    return torch.device("cuda", x.get_device()) if x.is_cuda else x.device
+
+
 def _get_stream(device: torch.device) -> int:
     return torch._C._cuda_getCurrentRawStream(device.index) or device.index
 
@@ -80,7 +85,7 @@ def _access(x: torch.Tensor, what: str, *, writes: bool) -> torch.Tensor:
         raise RuntimeError(f"{what}: illegal access to a tensor whose storage was freed")
     span = 1 + sum((n - 1) * step for n, step in zip(x.shape, x.stride(), strict=True))
     nbytes = span * x.element_size()
-    _stub.stub_access(_get_stream(x.device), x.data_ptr(), nbytes, writes, what.encode())
+    _stub.stub_access(_get_stream(_get_device(x)), x.data_ptr(), nbytes, writes, what.encode())
     host = torch._C._construct_storage_from_data_pointer(storage.data_ptr(), _CPU, storage.nbytes())
     empty = torch.empty(0, dtype=x.dtype, device=_CPU)
     return empty.set_(host, x.storage_offset(), x.shape, x.stride())
@@ -92,7 +97,7 @@ def _copy(to: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) ->
     if to.is_cuda != source.is_cuda:
         _stub.stub_add(b"host bytes", to.nbytes)
     if to.is_cuda != source.is_cuda and not non_blocking:
-        _stub.stub_wait(_get_stream((to if to.is_cuda else source).device))
+        _stub.stub_wait(_get_stream(_get_device(to if to.is_cuda else source)))
     return to
 
 
@@ -126,7 +131,7 @@ class _Call:
             return [self._to_cpu(one, writes) for one in x]
         if isinstance(x, torch.Tensor):
             if x.is_cuda or (x.dim() and "index" not in self._what):  # scalars and indices may mix
-                self._devices.add(x.device)
+                self._devices.add(_get_device(x))
             twin = _access(x, self._what, writes=writes)
             self._originals[id(twin)] = twin, x  # the reference keeps the id unique
             return twin

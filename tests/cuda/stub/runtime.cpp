@@ -241,7 +241,8 @@ cudaError_t cudaSetDevice(int device) {
 
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp *properties, int device) {
     *properties = {};
-    strcpy(properties->name, "Stub H100");
+    const char *name = getenv("CUDA_STUB_NAME");
+    strcpy(properties->name, name ? name : "Stub H100");
     properties->major = 9;
     properties->multiProcessorCount = 132;
     properties->warpSize = 32;

@@ -19,6 +19,7 @@ from dectool._utils._types import T
 from dectool.communicator import Message, Request
 from dectool.communicator.arrays._devices import SUMMED, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, unpack
+from dectool.communicator.windows._window import pack_value
 from dectool.compat.bluefog.torch._basics import timeline_context
 from dectool.compat.bluefog.torch._collectives import poll, synchronize
 from dectool.compat.bluefog.torch._session import PendingHandle as _Pending, current as _current
@@ -79,7 +80,7 @@ class _Window:
             return Message((view.buffer, np.array([p], np.float64)), view.layout)
         ops = self._session.comm._operations
         x = tensor.detach() if tensor.is_floating_point() else tensor.double()
-        (buffer,), x_layout = ops.pack_resident(x, self._resident)
+        (buffer,), x_layout = pack_value(ops, x, self._resident)
         layout = _layout_with_p(x_layout)
         if not isinstance(buffer, np.ndarray):
             weight = torch.full((1,), p, dtype=torch.float64, device=x.device)

@@ -20,6 +20,8 @@ from dectool._training.cost._meter import Meter
 from dectool._utils._scopes import set_attribute
 from dectool._utils._work import Operator, StepLaunches
 from dectool.communicator import Communicator
+from dectool.errors import ArgumentError
+from dectool.integrations.script import _state
 from dectool.integrations.script.clock import _readings
 from dectool.sim import ComputeModel
 from dectool.sim.compute import _ComputeTimes
@@ -63,6 +65,12 @@ class _CompiledCode:
 
         @functools.wraps(function)
         def run(*args: object, **named: object) -> object:
+            if _state.current().options.assumes_preset:
+                raise ArgumentError(
+                    "the script uses torch.compile, for which the default clock of --device cuda "
+                    "is only a rough estimate; accept that with --gpu, as in --gpu h100, or give "
+                    "the time of a pass, as in --compute constant:80ms"
+                )
             first = _torch_compat.next_node_number()
             self._depth += 1
             try:

@@ -81,7 +81,7 @@ def install(options: _state.Options) -> None:
     runs (``options.keeps_ddp``). The requested name is remembered, so that ``get_backend`` still
     returns it to the script.
     """
-    on_gpus = has_device() and not (options.simulated or options.cuda_is_cpu)
+    on_gpus = options.device or (has_device() and not (options.simulated or options.cuda_is_cpu))
     devices = ["cpu", "cuda"] if on_gpus else ["cpu"]
     dist.Backend.register_backend(NAME, ScriptProcessGroup, extended_api=True, devices=devices)
     exempt_from_flight_recorder(NAME)
@@ -115,7 +115,7 @@ def install(options: _state.Options) -> None:
         if _ambient.script is not None:  # a strategy's messages replace those of this group
             _ambient.script.timeout = None if timeout is None else timeout.total_seconds()
         # With `cuda_is_cpu`, the CPU poses as a GPU, so the script expects NCCL.
-        default = "nccl" if options.cuda_is_cpu else "gloo"
+        default = "nccl" if options.cuda_is_cpu or options.device else "gloo"
         requested_backends[cast(Any, dist.group.WORLD)] = arguments.get("backend") or default
 
     @_replace(new_group)

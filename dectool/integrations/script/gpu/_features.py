@@ -23,7 +23,7 @@ from dectool._training._torch_compat import (
 from dectool._utils._scopes import set_attribute
 from dectool.communicator import when_imported
 from dectool.integrations.script import _state
-from dectool.integrations.script.gpu._patching import on_host, redirect, replace, unavailable
+from dectool.integrations.script.gpu._patching import map_device, redirect, replace, unavailable
 from dectool.integrations.script.gpu._runtime import Stream
 
 _GRAPHS = {"CUDAGraph", "Graph", "graph", "graph_pool_handle", "make_graphed_callables"}
@@ -34,12 +34,24 @@ def install() -> None:
     _patch_mixed_precision()
     _patch_parallelism()
     _patch_optimizers_and_loaders()
-    # A compiled CPU kernel says nothing about a GPU's, and every rank would spend minutes on it.
+    patch_simulated_features()
+    when_imported("torch.utils.cpp_extension", _patch_extensions)
+
+
+def patch_simulated_features() -> None:
+    """Patch the features that a simulation changes on a real GPU too."""
+    # The clock must see each operator, and every rank would spend minutes on compiling.
     torch.compiler.set_stance("force_eager")
+    # PyTorch's own refuses the CPU, and would send other messages on a GPU.
+    replace(
+        GPU_PARALLEL,
+        torch.nn.SyncBatchNorm,
+        "forward",
+        lambda self, input: sync_batch_norm(self, input),
+    )
     for module in (torch.cuda, torch.accelerator):
         for name in vars(module).keys() & _GRAPHS:
             GPU_UNSUPPORTED.set(module, name, _refuse_graph(getattr(module, name)))
-    when_imported("torch.utils.cpp_extension", _patch_extensions)
 
 
 def _refuse_graph(original: object) -> Callable[..., object]:
@@ -89,7 +101,7 @@ def _patch_mixed_precision() -> None:
         GPU_AMP,
         torch,
         "is_autocast_enabled",
-        lambda device_type="cuda": enabled(on_host(device_type)),
+        lambda device_type="cuda": enabled(map_device(device_type)),
     )
     replace(GPU_AMP, torch, "get_autocast_gpu_dtype", lambda: default_dtype("cpu"))
     redirect(GPU_AMP, torch, "get_autocast_dtype", "device_type", 0)
@@ -98,7 +110,7 @@ def _patch_mixed_precision() -> None:
     def scaler(
         self: torch.amp.GradScaler, device: object = "cuda", *args: Any, **named: Any
     ) -> None:
-        create(self, str(on_host(device)), *args, **named)
+        create(self, str(map_device(device)), *args, **named)
 
     replace(GPU_AMP, torch.amp.GradScaler, "__init__", scaler)
     for name in ("custom_fwd", "custom_bwd"):
@@ -143,14 +155,8 @@ def _patch_parallelism() -> None:
         "_setup_in_backward_optimizers",
         set_attribute(torch, "Stream", Stream)(ddp._setup_in_backward_optimizers),
     )
-    # Both refuse a SyncBatchNorm on the CPU.
+    # It refuses a SyncBatchNorm on the CPU.
     replace(GPU_PARALLEL, ddp, "_passing_sync_batchnorm_handle", lambda self, module: None)
-    replace(
-        GPU_PARALLEL,
-        torch.nn.SyncBatchNorm,
-        "forward",
-        lambda self, input: sync_batch_norm(self, input),
-    )
     redirect(GPU_PARALLEL, dist.device_mesh.DeviceMesh, "__init__", "device_type", 1)
     for module in (dist, dist.device_mesh):
         redirect(GPU_PARALLEL, module, "init_device_mesh", "device_type", 0)

@@ -23,7 +23,9 @@ from dectool.integrations.script._lines import package
 
 _INSIDE = frozenset({"torch", "dectool", "functorch", "triton"})
 _DEVICE = torch.device  # the virtual GPU makes each later look-up of this name a Python call
-_CPU = _DEVICE("cpu")
+
+target = _DEVICE("cpu")
+"""The device that stands for all GPUs of the script."""
 
 
 def is_outside(frame: FrameType) -> bool:
@@ -31,22 +33,22 @@ def is_outside(frame: FrameType) -> bool:
     return package(frame) not in _INSIDE
 
 
-def on_host(device: Any) -> Any:
-    """Return the CPU in place of a GPU or its index, and any other value as it is."""
+def map_device(device: Any) -> Any:
+    """Return ``target`` in place of a GPU or its index, and any other value as it is."""
     kind = type(device)
     if kind is _DEVICE:
-        return _CPU if device.type == "cuda" else device
+        return target if device.type == "cuda" else device
     if kind is int:
-        return _CPU
-    return "cpu" if isinstance(device, str) and device.startswith("cuda") else device
+        return target
+    return str(target) if isinstance(device, str) and device.startswith("cuda") else device
 
 
 def place(device: Any) -> Any:
-    """Return :func:`on_host` of a device, and record in ``has_used_gpu`` if it was a GPU."""
-    host = on_host(device)
-    if host is not device:
+    """Return :func:`map_device` of a device, and record in ``has_used_gpu`` if it was a GPU."""
+    mapped = map_device(device)
+    if mapped is not device:
         _state.has_used_gpu = True
-    return host
+    return mapped
 
 
 def replace(patch: Patch, owner: object, name: str, replacement: Callable[..., object]) -> None:
@@ -59,14 +61,14 @@ def replace(patch: Patch, owner: object, name: str, replacement: Callable[..., o
 def redirect(
     patch: Patch, owner: object, name: str, keyword: str = "device", position: int | None = None
 ) -> None:
-    """Patch ``owner.name`` so that it gets the CPU where the caller passes a GPU.
+    """Patch ``owner.name`` so that it gets ``target`` where the caller passes a GPU.
 
-    The device is the argument ``keyword``, or the one at ``position``. ``pin_memory`` is turned off
-    too, since it needs a real GPU.
+    The device is the argument ``keyword``, or the one at ``position``. Without a real GPU,
+    ``pin_memory`` is turned off too.
     """
     original: Any = getattr(owner, name, None)
     # Only the placement of a tensor counts as using the GPU; autocast names CUDA even if it is off.
-    convert = place if patch is GPU_DEVICES else on_host
+    convert = place if patch is GPU_DEVICES else map_device
 
     def call(*args: object, **named: object) -> object:
         if position is not None and position < len(args):
@@ -74,7 +76,7 @@ def redirect(
         if named:
             if keyword in named:
                 named[keyword] = convert(named[keyword])
-            if "pin_memory" in named:
+            if "pin_memory" in named and target.type == "cpu":
                 named["pin_memory"] = False
         return original(*args, **named)
 
@@ -84,8 +86,8 @@ def redirect(
 def answer(owner: object, name: str, outside: Callable[[], object], inside: object) -> None:
     """Patch a query such as ``torch.cuda.is_available`` to depend on its caller.
 
-    The script and its frameworks get ``outside()``, and so see the virtual GPU. PyTorch and dectool
-    get ``inside``, so that they choose their CPU code.
+    The script and its frameworks get ``outside()``, and so see its GPUs. PyTorch and dectool get
+    ``inside``, which describes ``target``.
     """
 
     def query(*args: object, **named: object) -> object:
@@ -94,9 +96,12 @@ def answer(owner: object, name: str, outside: Callable[[], object], inside: obje
     replace(GPU_QUERIES, owner, name, query)
 
 
-def unavailable(what: str) -> UnsupportedOperation:
-    """Return the error for something that only a real GPU can do."""
+def unavailable(
+    what: str, fix: str = "turn it off in the script's options"
+) -> UnsupportedOperation:
+    """Return the error for something that the script's GPU cannot do."""
+    if target.type == "cuda":
+        return UnsupportedOperation(f"{what} is not supported with --device cuda; {fix}")
     return UnsupportedOperation(
-        f"{what} needs a real GPU, and the virtual GPU cannot emulate it; turn it off in the "
-        "script's options"
+        f"{what} needs a real GPU, and the virtual GPU cannot emulate it; {fix}"
     )

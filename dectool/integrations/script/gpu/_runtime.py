@@ -71,21 +71,22 @@ on_synchronize: list[Callable[[], None]] = []
 """Called when the host waits for the GPU."""
 
 
-def _count() -> int:
+def count_gpus() -> int:
+    """Return the number of GPUs that the script sees."""
     return _state.rank.local_size if _state.rank else 1
 
 
-def _index(device: object) -> int:
+def find_index(device: object = None) -> int:
     """Return the index of a GPU, or that of the current one."""
     if isinstance(device, str):
         device = torch.device(device)
     index = device if isinstance(device, int) else getattr(device, "index", None)
     if index is None:
         return _DeviceGuard.current
-    if index >= _count():
+    if index >= count_gpus():
         raise ArgumentError(
-            f"the script selects GPU {index}, but this node has {_count()}, one for each of its "
-            "ranks; raise -n or --ranks-per-node, or change the script's list of devices"
+            f"the script selects GPU {index}, but this node has {count_gpus()}, one for each of "
+            "its ranks; raise -n or --ranks-per-node, or change the script's list of devices"
         )
     return int(index)
 
@@ -96,23 +97,25 @@ class _DeviceGuard:
     current = 0
 
     def __init__(self, device: object) -> None:
-        self.idx = _index(getattr(device, "device", device))
+        self.idx = find_index(getattr(device, "device", device))
         self._previous = self.idx
 
     def __enter__(self) -> None:
         self._previous = _DeviceGuard.current
-        _set_device(self.idx)
+        set_device(self.idx)
 
     def __exit__(self, *error: object) -> None:
         _DeviceGuard.current = self._previous
 
 
-def _set_device(device: object) -> None:
-    if (index := _index(device)) >= 0:  # PyTorch ignores a negative index
+def set_device(device: object) -> None:
+    """Make a GPU the script's current one."""
+    if (index := find_index(device)) >= 0:  # PyTorch ignores a negative index
         _DeviceGuard.current = index
 
 
-def _synchronize(*args: object, **named: object) -> None:
+def synchronize(*args: object, **named: object) -> None:
+    """Wait for the collectives in flight, and for the simulated GPU."""
     finish_collectives()
     for function in on_synchronize:
         function()
@@ -154,7 +157,7 @@ class Stream:
     stream_id = 0
 
     def __init__(self, device: object = None, priority: int = 0, **named: object) -> None:
-        self.device_index = _index(device)
+        self.device_index = find_index(device)
         self.priority = priority
         self.device = torch.device("cuda", self.device_index)
 
@@ -238,9 +241,9 @@ def _functions() -> dict[str, Callable[..., object]]:
     """Return the replacements of the functions that only a caller who sees a GPU calls."""
     groups: dict[tuple[str, ...], Callable[..., object]] = {
         _NOTHING_TO_DO: lambda *args, **named: None,
-        ("set_device", "set_device_index", "set_device_idx"): _set_device,
-        ("current_device", "current_device_index", "current_device_idx"): lambda: _index(None),
-        ("synchronize",): _synchronize,
+        ("set_device", "set_device_index", "set_device_idx"): set_device,
+        ("current_device", "current_device_index", "current_device_idx"): find_index,
+        ("synchronize",): synchronize,
         ("current_stream", "default_stream"): lambda device=None: Stream(device),
         ("stream",): _StreamContext,
         ("get_device_properties",): lambda device=None: properties,
@@ -265,7 +268,7 @@ def _functions() -> dict[str, Callable[..., object]]:
         ("memory_snapshot",): lambda *args: [],
         ("initial_seed",): lambda device=None: torch.initial_seed(),
         ("get_rng_state",): lambda device="cuda": torch.get_rng_state(),
-        ("get_rng_state_all",): lambda: [torch.get_rng_state() for _ in range(_count())],
+        ("get_rng_state_all",): lambda: [torch.get_rng_state() for _ in range(count_gpus())],
         ("set_rng_state",): _set_rng_state,
         ("set_rng_state_all",): lambda states: [*map(_set_rng_state, states)] and None,
     }
@@ -278,7 +281,7 @@ def _set_rng_state(new_state: torch.Tensor, device: object = "cuda") -> None:
 
 
 def _list_generators(frame: FrameType, real: object) -> object:
-    return (torch.default_generator,) * _count() if is_outside(frame) else real
+    return (torch.default_generator,) * count_gpus() if is_outside(frame) else real
 
 
 def _forward_to(function: Callable[..., object]) -> Callable[..., object]:
@@ -310,7 +313,7 @@ def install() -> None:
     # answer() takes the result for the script, and then that for PyTorch and dectool.
     for module in (cuda, accelerator):
         answer(module, "is_available", lambda: True, False)
-        answer(module, "device_count", _count, 0)
+        answer(module, "device_count", count_gpus, 0)
     answer(cuda, "is_initialized", lambda: True, False)
     answer(accelerator, "current_accelerator", lambda: torch.device("cuda"), None)
     answer(torch.backends.cuda, "is_built", lambda: True, False)

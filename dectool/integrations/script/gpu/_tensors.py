@@ -27,7 +27,13 @@ from dectool._training._script_patches import (
 from dectool._training._torch_compat import map_default_devices, operators_with_device
 from dectool.communicator import when_imported
 from dectool.integrations.script._lines import serve_by_caller
-from dectool.integrations.script.gpu._patching import is_outside, on_host, place, redirect, replace
+from dectool.integrations.script.gpu._patching import (
+    is_outside,
+    map_device,
+    place,
+    redirect,
+    replace,
+)
 
 _WITHOUT_SCHEMA = ("asarray", "from_dlpack", "new", "new_tensor")
 _TYPES = ("BFloat16", "Bool", "Byte", "Char", "Double", "Float", "Half", "Int", "Long", "Short")
@@ -35,8 +41,14 @@ _TYPES = ("BFloat16", "Bool", "Byte", "Char", "Double", "Float", "Half", "Int", 
 
 def install() -> None:
     """Patch PyTorch's functions that take a device, so that they use the CPU in place of a GPU."""
+    redirect_placement()
+    _patch_moves()
+    _patch_loading()
+
+
+def redirect_placement() -> None:
+    """Give the functions that take a device, apart from ``Tensor.to``, the one for all GPUs."""
     map_default_devices(place)
-    # Tensor.to and Generator need their own patches, which follow below.
     for name in {*operators_with_device(), *_WITHOUT_SCHEMA} - {"to", "Generator"}:
         redirect(GPU_DEVICES, torch, name)
         redirect(GPU_DEVICES, torch.Tensor, name)
@@ -44,8 +56,9 @@ def install() -> None:
             redirect(GPU_DEVICES, torch.fft, name.removeprefix("fft_"))
     redirect(GPU_DEVICES, torch.nn.Module, "to", position=1)
     redirect(GPU_DEVICES, torch.nn.utils.rnn.PackedSequence, "to", position=1)
-    _patch_moves()
-    _patch_loading()
+    redirect(GPU_LOADING, torch, "load", "map_location", 1)
+    redirect(GPU_TORCHSCRIPT_LOADING, torch.jit, "load", "map_location", 1)
+    when_imported("safetensors", _patch_safetensors)
     _patch_constructors()
 
 
@@ -112,24 +125,16 @@ def _patch_loading() -> None:
     # With priority 1, this deserializer is asked before CUDA's. It keeps on the CPU the storages of
     # files from a GPU, and of any map_location that names one; None passes to the next.
     torch.serialization.register_package(1, lambda storage: None, restore)
-    load = torch.load
-
-    def load_on_host(f: Any, map_location: object = None, *args: Any, **named: Any) -> object:
-        return load(f, on_host(map_location), *args, **named)
-
-    replace(GPU_LOADING, torch, "load", load_on_host)
     for kind in (torch.UntypedStorage, torch.TypedStorage):
         replace(GPU_LOADING, kind, "cuda", lambda storage, *args, **named: storage)
-    redirect(GPU_TORCHSCRIPT_LOADING, torch.jit, "load", "map_location", 1)
-    when_imported("safetensors", _patch_safetensors)
 
 
 def _patch_safetensors(module: ModuleType) -> None:
-    """Make ``safe_open`` load to the CPU where the script names a GPU."""
+    """Make ``safe_open`` load to the device that stands for the GPU which the script names."""
     opened = module.safe_open
 
     def safe_open(filename: str, framework: str, device: object = "cpu", **named: object) -> object:
-        return opened(filename, framework, str(on_host(device)), **named)
+        return opened(filename, framework, str(map_device(device)), **named)
 
     GPU_LOADING.set(module, "safe_open", safe_open)
 
@@ -170,7 +175,7 @@ def _patch_constructors() -> None:
     constructors = {
         "device": _create_proxy_class(device, create_device),
         "Generator": _create_proxy_class(
-            generator, lambda device="cpu": generator(on_host(device))
+            generator, lambda device="cpu": generator(map_device(device))
         ),
     }
 

@@ -1,0 +1,88 @@
+"""The real GPU on which simulated ranks compute: when it is used, its clock and its memory."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from dectool._solve.arguments._device import DeviceError, find_gpu
+from dectool._utils._text import format_size
+from dectool.backends.devices._visibility import visible
+from dectool.errors import ArgumentError
+from dectool.integrations.script._state import Options
+
+if TYPE_CHECKING:
+    from dectool.sim import GPU
+
+
+def check_card(options: Options, settings: Mapping[str, Any]) -> None:
+    """Raise an ``ArgumentError`` if a simulation cannot run on the GPU that the options name."""
+    given = f"device={options.device!r} (--device)"
+    if options.cuda_is_cpu:
+        raise ArgumentError(f"{given} and cuda_is_cpu (--cuda-is-cpu) exclude each other; omit one")
+    if settings.get("faults"):
+        raise ArgumentError(f"{given} does not support faults (--fault); use --cuda-is-cpu instead")
+    count = len(visible(os.environ))
+    if get_index(options) >= count:
+        raise DeviceError(
+            f"{given}, but this process sees {count} GPUs; check that with `dectool doctor`, or "
+            "use --cuda-is-cpu instead"
+        )
+
+
+def get_index(options: Options) -> int:
+    """Return the index of the options' GPU among the visible ones."""
+    return int(str(options.device).partition(":")[2] or 0)
+
+
+def _read_name(device: str) -> str:
+    import torch
+
+    return torch.cuda.get_device_name(find_gpu(device))
+
+
+@functools.cache
+def find_preset(device: str) -> GPU:
+    """Return the compute model that times operators on the GPU of a name, such as "cuda".
+
+    Raises:
+        ArgumentError: PyTorch finds no such GPU, or it has no preset.
+    """
+    from dectool.backends._jobs._workers import call_afresh
+    from dectool.sim.gpu import GPU, _presets
+
+    # This process may fork the ranks, which then could not start CUDA.
+    name = call_afresh(functools.partial(_read_name, device))
+    if (preset := _presets.recognize(name)) is None:
+        raise ArgumentError(
+            f"the GPU {name!r} has no preset for the simulated clock; add a similar GPU, as in "
+            "--device cuda --gpu a100, or the time of a pass, as in --compute constant:80ms"
+        )
+    return GPU.preset(preset)
+
+
+def needs_card(error: Exception) -> bool:
+    """Return whether a simulated script has failed for the lack of a GPU, and there is one."""
+    texts = str(error), *getattr(error, "__notes__", ())
+    return any("--cuda-is-cpu" in text for text in texts) and bool(visible(os.environ))
+
+
+def refuse_full_card(error: Exception, size: int) -> None:
+    """Raise a ``DeviceError`` with the sizes if the error of a rank says that the GPU is full."""
+    if not re.search("(?i)(cuda|gpu|hip).* out of memory|_ALLOC_FAILED", str(error)):
+        return
+    import torch
+
+    card = torch.cuda.get_device_properties(0)
+    reserved = torch.cuda.memory_reserved()
+    refusal = DeviceError(
+        f"n={size} does not fit on the {card.name}: its {format_size(card.total_memory)} leave at "
+        f"most {format_size(card.total_memory / size)} for each rank, and a rank has reserved "
+        f"{format_size(reserved)} and needs more; use fewer ranks, or a smaller batch or model"
+    )
+    refusal.add_note(str(error).partition("\n")[0][:300])
+    vars(refusal)["bytes_needed"] = size * reserved  # a study then runs fewer at a time
+    raise refusal from error
