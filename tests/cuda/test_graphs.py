@@ -1,10 +1,14 @@
-"""Passes as CUDA graphs, with a stand-in for the graph; ``tests/gpu`` has real ones."""
+"""Passes and steps as CUDA graphs, with a stand-in for the graph; ``tests/gpu`` has real ones."""
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
-from tests.cuda.checks import checked
+from dectool import topology
+from tests.cuda.checks import checked, get_device
+from tests.devices import programs
 from tests.problems import graphs
 
 pytestmark = pytest.mark.cuda_build
@@ -40,3 +44,30 @@ def test_a_graph_that_has_missed_a_change_raises(gpus):
 
 def test_a_step_can_change_the_weights_of_the_loss(gpus):
     run_with_graphs(gpus, graphs.check_changed_loss)
+
+
+def count_forbidden_calls(comm, where):
+    """Return the queries, waits and host bytes of each strategy's step as if it were captured."""
+    from tests.cuda.stub.kernels import read_counters
+
+    found = []
+    for strategy in programs.CAPTURED:
+        *_, step = programs.trainer(comm, where, strategy)
+        for _ in range(3):
+            step()
+        device = get_device(comm, where)
+        before = read_counters()
+        with (
+            mock.patch.object(device, "is_capturing", return_value=True),
+            mock.patch.object(device, "is_done", wraps=device.is_done) as query,
+        ):
+            step()
+        after = read_counters()
+        host_bytes = after.host_bytes - before.host_bytes
+        found.append((query.call_count, after.waits - before.waits, host_bytes))
+    return found
+
+
+def test_a_captured_step_makes_no_call_that_a_capture_forbids(gpus):
+    result = gpus.run(checked, args=(count_forbidden_calls,), topology=topology.ring(2))
+    assert result.values == [[(0, 0, 0)] * len(programs.CAPTURED)] * 2

@@ -65,6 +65,7 @@ class ChangeGuard:
 
     def __init__(self) -> None:
         self._checks = 0
+        self._has_device = False
         self._pending: deque[_PendingCheck] = deque()
 
     def mark(self, x: torch.Tensor) -> Any:
@@ -91,6 +92,10 @@ class ChangeGuard:
         Raises:
             UnsupportedOperation: An array has changed; on a GPU, one of this call or an earlier.
         """
+        self._has_device = self._has_device or any(map(lives_on_device, arrays[:1]))
+        # While a CUDA graph is being captured, no result can be fetched, nor an earlier one polled.
+        if self._has_device and device_arrays().is_capturing("torch"):
+            return
         # A tuple is an address and a version counter; compute the same kind of signature again.
         by_version = any(type(mark) is tuple for mark in sums)
         current = [*map(self.mark if by_version else sum_of_bits, arrays)]
@@ -98,9 +103,6 @@ class ChangeGuard:
         if current and all(isinstance(mark, torch.Tensor) for mark in (*sums, *current)):
             # The checksums are on a GPU: compare them there, and fetch the result without waiting.
             device = device_arrays()
-            # While a CUDA graph is being captured, no result can be fetched.
-            if device.is_capturing("torch"):
-                return
             # One flag per array, as a flat device buffer with 0 leading axes.
             differ = device.opened(torch.stack([*sums]) != torch.stack(current), 0)
             self._pending.append(_PendingCheck(device.start_fetch(differ), why))
