@@ -34,7 +34,8 @@ class AllReduce(Strategy[State]):
     only slow down. Between hosts, the mean of a CPU gradient may replace the memory of ``.grad``,
     which stays the same tensor object. A run with error feedback resumes with the bucket size of
     its checkpoint. Over NCCL, buckets of the default size are sent in groups of up to a quarter of
-    the model or 25 MiB, which saves host time. Each is still compressed by itself.
+    the model or 25 MiB, which saves host time. With a compressor, a group has up to half of the
+    model or 100 MiB, and each bucket is still compressed by itself.
 
     Args:
         algorithm: All-reduce algorithm; see :meth:`dectool.Communicator.allreduce`. "flat" turns
