@@ -272,8 +272,7 @@ gpu:  ## tests and measurements on a GPU, in the current Python environment
 	  --import-mode=importlib tests/gpu; status=$$?; \
 	$(PYTHON) -m benchmarks.gpu --json benchmarks/results/gpu.json && \
 	$(PYTHON) -m benchmarks.gpu_simulation --json benchmarks/results/gpu_simulation.json && \
-	$(PYTHON) -m benchmarks.gpu_training --json benchmarks/results/gpu_training.json && \
-	$(PYTHON) -m benchmarks.gpu_scripts --json benchmarks/results/gpu_scripts.json && exit $$status
+	$(PYTHON) -m benchmarks.gpu_training --json benchmarks/results/gpu_training.json && exit $$status
 
 clean:  ## remove .venv, .venv-openmpi and everything that a target writes
 	rm -rf .venv .venv-openmpi $(UV_ENV) $(OLDEST) $(NEWEST) $(CUDA) $(WINE_ENV) build dist *.egg-info docs/_build docs/api/generated docs/gallery \

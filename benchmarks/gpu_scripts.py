@@ -50,7 +50,7 @@ def measure_steps(folder: Path) -> list[Row]:
 
 def measure_study(folder: Path) -> list[Row]:
     """Return the time of a study with one seed of each strategy [s]."""
-    study = ["dectool", "compare", *COMMON, "--seeds", "1", "--no-control"]
+    study = ["dectool", "compare", *COMMON, "--seeds", "1"]
     study += [f"--strategy={strategy}" for strategy in STRATEGIES]
     ours, theirs = (
         time_command(*study, "--device", device, "-o", folder / device, "--", "10M")

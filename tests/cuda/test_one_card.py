@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
+import torch
 
 from tests.cuda.conftest import CUPY
 from tests.devices import one_card
@@ -62,7 +63,7 @@ def test_a_script_that_needs_cuda_gets_the_gpu_and_its_preset(env, tmp_path):
         ("plain", ["--device", "cpu"], "with --device cuda"),
         ("plain", ["--device", "cuda:1"], "sees 1 GPUs"),
         ("plain", ["--device", "cuda", "--cuda-is-cpu"], "exclude each other"),
-        ("plain", ["--device", "cuda", "--fault", "crash:rank=1,step=2"], "not support faults"),
+        ("plain", ["--device", "cuda", "--fault", "crash:1,at=2steps"], "not support faults"),
         ("fsdp", ["--device", "cuda", *CONSTANT], "FSDP or a device mesh is not supported"),
         ("compile", ["--device", "cuda"], "uses torch.compile"),
         ("huge", ["--device", "cuda", *CONSTANT], "leave at most 20 GB for each rank"),
@@ -82,7 +83,7 @@ def test_a_card_without_a_preset_needs_a_clock(env, tmp_path):
 
 def test_a_study_stores_the_runs_of_each_device_apart(env, tmp_path):
     study = "compare", one_card.SCRIPTS / "one_card_ddp.py", "-n", 2, "--network", "1Gbps"
-    study += "--strategy", "ddp", "--seeds", 1, "--no-control", "--gpu", "h100", "--json"
+    study += "--strategy", "ddp", "--seeds", 1, "--gpu", "h100", "--json"
     study += "-o", tmp_path / "study"
     is_cuda = []
     for name, options in (("virtual", []), ("real", ["--device", "cuda"])):
@@ -91,5 +92,5 @@ def test_a_study_stores_the_runs_of_each_device_apart(env, tmp_path):
         assert ("--device cuda" in done.stderr) == (not options)
         assert json.loads(done.stdout)
         saved = (tmp_path / "study").rglob("0.pt")
-        is_cuda = sorted(one_card.torch.load(path)["is_cuda"] for path in saved)
+        is_cuda = sorted(torch.load(path)["is_cuda"] for path in saved)
     assert is_cuda == [False, True]

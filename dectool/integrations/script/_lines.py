@@ -227,6 +227,10 @@ def explain(error: Exception, options: Options) -> None:
         note_untested_torch(error)
 
 
+def _has_started_cuda() -> bool:
+    return "torch" in sys.modules and bool(sys.modules["torch"].cuda.is_initialized())
+
+
 def _advice(error: Exception, options: Options) -> str | None:
     """Return the fix for an error about a missing library or GPU, if it is one."""
     text = str(error)
@@ -240,7 +244,7 @@ def _advice(error: Exception, options: Options) -> str | None:
                 "turn the feature off in the script's options"
             )
     # An out-of-memory error also names CUDA, but means that there is a GPU.
-    elif "memory" not in text and any(word in text.lower() for word in ("cuda", "gpu", "nccl")):
+    elif "memory" not in text and (re.search("(?i)cuda|gpu|nccl", text) or _has_started_cuda()):
         if not has_device():
             return "without a GPU, run a script with --cuda-is-cpu"
         if options.simulated and not options.device:

@@ -98,6 +98,7 @@ cudaError_t allocate(void **out, size_t size, int device) {
     LOCK;
     if (auto error = initialize()) return error;
     create_context();
+    if (size > MEMORY) return last_error = cudaErrorMemoryAllocation;
     size = std::max<size_t>(size, 1);
     int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
     *out = mmap(nullptr, size, PROT_READ | PROT_WRITE, flags, -1, 0);
