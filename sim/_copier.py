@@ -14,7 +14,7 @@ from dectool.errors import ArgumentTypeError
 from dectool.sim._containers import MUTABLE, LazyCopy, is_container, rebuild
 from dectool.sim._global_rng import PYTHON
 from dectool.sim._logs import Collected, Original
-from dectool.sim._search import GENERATORS, MISSING, RankVariable, Search, is_model, read_cell
+from dectool.sim._search import GENERATORS, MISSING, RankVariable, Search, is_model, read_content
 from dectool.sim._shared_data import SharedData, is_data
 
 if TYPE_CHECKING:
@@ -119,7 +119,11 @@ class Copier:
             made.__kwdefaults__ = {name: self.copy(x, memo, own) for name, x in words}
         names = function.__code__.co_freevars
         for name, cell, mine in zip(names, function.__closure__ or (), cells, strict=True):
-            if mine is not cell and read_cell(mine) is MISSING and read_cell(cell) is not MISSING:
+            if (
+                mine is not cell
+                and read_content(mine) is MISSING
+                and read_content(cell) is not MISSING
+            ):
                 variable = RankVariable(cell, name)
                 mine.cell_contents = self.copy_variable(variable, cell.cell_contents, memo, own)
         return made

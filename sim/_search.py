@@ -240,9 +240,9 @@ class Search:
             self.alive.append(cell)
             if name in assigned:
                 self._changing.add(id(cell))
-            is_owned = self._find_variable(RankVariable(cell, name), read_cell(cell))
+            is_owned = self._find_variable(RankVariable(cell, name), read_content(cell))
             given.append(is_owned or id(cell) in self._changing)
-            self._read_module(read_cell(cell), names_in(function.__code__))
+            self._read_module(read_content(cell), names_in(function.__code__))
         self.owned.update(zip(map(id, cells), given, strict=True))
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         return self._find_variable(None, defaults) or any(given)
@@ -292,8 +292,8 @@ class Search:
             for name, cell in zip(
                 method.__code__.co_freevars, method.__closure__ or (), strict=True
             ):
-                if is_container(read_cell(cell)):
-                    self._find_place(cell, name, read_cell(cell))
+                if is_container(read_content(cell)):
+                    self._find_place(cell, name, read_content(cell))
 
     def _read_code(self, code: CodeType, names: dict[str, Any]) -> None:
         """Search the globals that code refers to, and note those that it assigns."""
@@ -364,7 +364,7 @@ def find_parameter(program: Callable[..., Any], position: int) -> RankVariable |
     return RankVariable(code, code.co_varnames[position]) if position < code.co_argcount else None
 
 
-def read_cell(cell: CellType) -> Any:
+def read_content(cell: CellType) -> Any:
     try:
         return cell.cell_contents
     except ValueError:

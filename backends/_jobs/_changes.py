@@ -4,6 +4,9 @@ A variable may differ from a rank's for three reasons: the script has changed it
 it from the process, as with a rank or a process id, or every import gives another value. To tell
 them apart, a new process imports the module with the script's environment and process id. Its hash
 is called the reference.
+
+Likewise, such a process repeats the calls whose results the script holds in a ``functools.cache``.
+If it gets the same results, then so do the ranks, or each its own; otherwise, the results are sent.
 """
 
 from __future__ import annotations
@@ -20,14 +23,20 @@ from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import suppress
 from functools import _lru_cache_wrapper, partial
 from pathlib import Path
+from types import CodeType
 from typing import Any, NamedTuple, final
 
+from dectool._user_code._code import names_in
 from dectool._user_code._files import WRITES
-from dectool._user_code._variables import Changes, Variables, digest_roots
-from dectool._user_code.hashing._digest import Place
+from dectool._user_code._lru_cache import Entry, list_entries
+from dectool._user_code._parts import find_fields
+from dectool._user_code._variables import Changes, Variables, digest_roots, import_modules
+from dectool._user_code.hashing._digest import Digest, Place
 from dectool._user_code.hashing._fingerprint import is_generator
 from dectool._user_code.hashing._imports import compile_source
 from dectool._utils._installed import is_installed
+from dectool.backends._jobs._global_settings import change_environment, read_environment
+from dectool.backends._jobs._pack import find_function, goes_by_value, pack_code, unpack_code
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 Call = Callable[[], Any]
@@ -37,11 +46,16 @@ _OF_A_RANK = re.compile("rank|procid|comm_world", re.IGNORECASE)
 
 
 class _Process(NamedTuple):
-    """The script's process, as it was when the ranks started."""
+    """The script's process, as it was when the ranks started.
+
+    Attributes:
+        stages: Its later environments, each with the modules that the ranks have imported in it.
+    """
 
     pid: int
     directory: str
     environment: Mapping[str, str]
+    stages: list[tuple[dict[str, str], set[str]]]
 
 
 @final
@@ -50,15 +64,21 @@ class Imports:
 
     Args:
         call_afresh: Returns the result of a function in a new process on this machine.
+        with_caches: Whether jobs take cached results along; a study sends those itself.
     """
 
-    def __init__(self, call_afresh: Callable[[Call], Any]) -> None:
+    def __init__(self, call_afresh: Callable[[Call], Any], *, with_caches: bool = True) -> None:
+        self._with_caches = with_caches
         self._call_afresh = call_afresh
-        self._process = _Process(os.getpid(), os.getcwd(), dict(os.environ))
+        self._process = _Process(os.getpid(), os.getcwd(), dict(os.environ), [])
+        self._environment = read_environment()
         self._ranks: list[Hashes] = []
         self._asked: list[set[Place]] = []
         self._roots: set[Place] = set()
-        self._sent: Hashes = {}
+        self._opened: set[Place] = set()
+        self._sent: Hashes | None = {}
+        self._version = 0
+        self._recomputed: dict[tuple[bytes, str], list[str]] = {}
         self._references: tuple[Hashes, Hashes] = {}, {}
         self._imported: tuple[set[Place], set[Place]] = set(), set()
         self._files: set[str] = set()
@@ -78,9 +98,14 @@ class Imports:
             ArgumentError: The ranks can neither keep a variable nor take the script's value.
             ArgumentTypeError: A changed variable that the job uses cannot be sent.
         """
-        variables = Variables(job, everywhere=size > 0)
+        opened = set(self._opened)
+        variables = Variables(job, everywhere=size > 0, opened=opened)
         script = {place: digest.text for place, digest in variables.digests.items()}
-        if {root[0] for root in variables.roots} - {root[0] for root in self._roots}:
+        environment = read_environment()
+        new = {root[0] for root in variables.roots} - {root[0] for root in self._roots}
+        if new or environment != self._environment:
+            self._process.stages.append((environment, new))
+        if new:
             self._imported = set(), set()  # a new module may change the others
         self._roots |= variables.roots
         if call_on_ranks is None:
@@ -101,14 +126,57 @@ class Imports:
             changed |= unchanged - own
         changed |= doubtful - unchanged
         changed -= self._list_staying(variables, changed, own)
+        if opened != self._opened:
+            return self.find_changes(job, call_on_ranks, size)
         changes = variables.select(changed, own=differing - changed)
-        sent_before = self._sent
-        self._sent = {place: script.get(place, "") for place in changed}
-        # The ranks' caches may hold results for the values of an earlier job.
-        caches = [
-            place for place, one in variables.values.items() if type(one) is _lru_cache_wrapper
-        ]
-        return changes._replace(caches=caches if size and sent_before != self._sent else ())
+        sent = {place: script.get(place, "") for place in changed}
+        self._version += (sent, environment) != (self._sent, self._environment)
+        self._sent = sent
+        self._environment = environment
+        caches = self._list_caches(variables, changes, own) if self._with_caches else []
+        if any(entries for _, entries in caches):
+            self._sent = None  # they must not outlast this job
+        return changes._replace(caches=caches, version=self._version)
+
+    def _list_caches(
+        self, variables: Variables, changes: Changes, own: set[Place]
+    ) -> list[tuple[Any, list[Entry]]]:
+        """Return the cached functions of a job, each with its results if ranks would get others."""
+        places = {id(value): place for place, value in variables.values.items()}
+        # A function inside a variable that stays is the rank's own, and has no name there.
+        staying = (variables.digests[place] for place in variables.digests.keys() - changes.values)
+        hidden = {id(code) for digest in staying for code in digest.code}
+        caches: dict[Any, list[Entry]] = {}
+        filled = []
+        for key, function in variables.code.items():
+            if type(function) is not _lru_cache_wrapper:
+                continue
+            if key in places:
+                caches[places[key]] = []
+            elif key in hidden or not goes_by_value(function):
+                continue
+            entries = [*list_entries(function)]
+            if entries and not (digest := Digest(entries, variables.modules)).local:
+                filled.append((places.get(key, function), function, entries, digest.text))
+        calls = [(cached, [entry[:2] for entry in entries]) for cached, _, entries, _ in filled]
+        texts = self._recompute(calls, changes._replace(caches=[*caches.items()])) if calls else []
+        for (cached, function, entries, text), other in zip(filled, texts, strict=True):
+            if text != other:
+                _check_cache(function, own)
+                caches[cached] = entries
+        return [*caches.items()]
+
+    def _recompute(self, calls: list[Any], changes: Changes) -> list[str]:
+        """Return the hash of each function's entries, as a process with some changes gets them."""
+        try:
+            packed = pack_code(calls, changes._replace(version=min(self._version, 1)))
+        except Exception:  # packing the job names the cause
+            return [""] * len(calls)
+        key = hashlib.sha256(packed).digest(), repr(self._environment)
+        if key not in self._recomputed:
+            call = partial(_call_as, self._process, packed, changes.modules)
+            self._recomputed[key] = self._call_afresh(call)
+        return self._recomputed[key]
 
     def _list_staying(
         self, variables: Variables, changed: set[Place], own: set[Place]
@@ -135,8 +203,13 @@ class Imports:
             is_handle = place in local and not variables.digests[place].has_arrays
             if is_random and (is_handle or place in names | generators):
                 staying.add(place)
-            else:
-                _check(place, variables, is_random, place in own, place in local)
+            elif error := _find_refusal(place, variables, is_random, place in own, place in local):
+                if place in self._opened or find_fields(variables.values.get(place)) is None:
+                    raise error
+                # Its fields may be compared and sent one by one.
+                self._opened.add(place)
+                self._imported = set(), set()
+                self._asked = [set() for _ in self._asked]
         return staying
 
     def _ask_ranks(
@@ -147,7 +220,7 @@ class Imports:
             self._ranks.append({})
             self._asked.append(set())
         if variables.roots - self._asked[size - 1]:
-            call = partial(digest_roots, variables.roots, variables.modules)
+            call = partial(digest_roots, variables.roots, variables.modules, self._opened)
             for rank, hashes in enumerate(call_on_ranks(call)):
                 self._ranks[rank] = hashes
                 self._asked[rank] |= {root for root in variables.roots if root[:1] in hashes}
@@ -160,7 +233,7 @@ class Imports:
         if {place[:2] for place in places} - self._imported[index]:
             # All modules are imported as on the ranks, since one may change another.
             roots = {root for root in self._roots if root[0] in variables.modules}
-            call = partial(_import_as, self._process, roots, variables.modules)
+            call = partial(_import_as, self._process, roots, variables.modules, self._opened)
             hashes, files = self._call_afresh(call)
             self._references[index].update(hashes)
             self._imported[index].update(roots)
@@ -199,43 +272,58 @@ def _may_be_name(place: Place, variables: Variables, reference: Hashes) -> bool:
     files = {getattr(module, "__file__", None) or "" for module in modules}
     # The cells of a notebook are only in this cache.
     files |= {file for file in linecache.cache if not os.path.exists(file)}
-    assignment = re.compile(rf"\.{place[-1]}\b\s*[+/]?=[^=]|setattr\(")
+    name = re.escape(place[-1])
+    assignment = re.compile(rf"(\.{name}|\[.{name}.\])\s*[+/]?=[^=]|setattr\(")
     return not any(assignment.search("".join(linecache.getlines(file))) for file in files)
 
 
-def _check(
+def _find_refusal(
     place: Place, variables: Variables, is_random: bool, is_own: bool, is_local: bool
-) -> None:
-    """Raise unless every rank can take the script's value of a variable.
+) -> Exception | None:
+    """Return the error to raise, unless every rank can take the script's value of a variable.
 
     It may differ in every import, differ between ranks, or have a part that cannot be sent.
     """
     name = ".".join(place)
     # A time of day does not depend on the rank.
     may_be_shard = is_own and type(variables.values.get(place)) is not float
-    if is_random and (is_local or (may_be_shard and _reads_rank(place[0]))):
+    file = Path(str(sys.modules[place[0]].__file__))
+    if is_random and (
+        is_local or (may_be_shard and _reads_rank(compile_source(file.read_bytes())))
+    ):
         reason = "cannot be sent" if is_local else "may also depend on the rank"
-        raise ArgumentError(
+        return ArgumentError(
             f"{name} is different each time that {place[0]} is imported, and {reason}; seed the "
             "random numbers that it is drawn from, or create it inside the program"
         )
     if is_local:
         kind = type(variables.digests[place].local[0]).__name__
-        raise ArgumentTypeError(
+        return ArgumentTypeError(
             f"{name} was changed, but cannot be sent to other processes: a {kind} in it belongs "
             "to this one, as memory maps, arrays on a GPU and unpicklable objects do; make this "
             "change inside the program"
         )
     if is_own and not is_random:
-        raise ArgumentError(
+        return ArgumentError(
             f"{name} was changed, but each rank computes its own value when it imports "
             f"{place[0]}; make this change inside the program, or pass the value with args="
         )
+    return None
 
 
-def _reads_rank(module: str) -> bool:
-    """Return whether a module seems to use its rank while it is imported."""
-    code = compile_source(Path(str(sys.modules[module].__file__)).read_bytes())
+def _check_cache(function: Any, own: set[Place]) -> None:
+    """Raise if a function whose results would be sent seems to have others on each rank."""
+    code = function.__wrapped__.__code__
+    if _reads_rank(code) or any(place[-1] in names_in(code) for place in own):
+        raise ArgumentError(
+            f"the cache of {function.__qualname__} holds a result that a new call does not give, "
+            "and that may depend on the rank; call its cache_clear() before the run, and change "
+            "the result inside the program"
+        )
+
+
+def _reads_rank(code: CodeType) -> bool:
+    """Return whether the code of a module or a function seems to use the rank of its process."""
     words = [word for word in (*code.co_names, *code.co_consts) if type(word) is str]
     return any(_OF_A_RANK.search(word) for word in words if word.isidentifier())
 
@@ -244,9 +332,30 @@ def _reads_rank(module: str) -> bool:
 
 
 def _import_as(
-    script: _Process, roots: Collection[Place], modules: Container[str]
+    script: _Process, roots: set[Place], modules: Container[str], opened: set[Place]
 ) -> tuple[Hashes, set[str]]:
-    """Pose as the script; return the hashes of some roots, and the files that the import reads.
+    """Pose as the script; return the hashes of some roots, and the files that the import reads."""
+    files = _pose_as(script, modules)
+    hashes = digest_roots(roots, modules, opened)
+    files |= {str(module.__file__) for name, module in [*sys.modules.items()] if name in modules}
+    return hashes, {file for file in files if not is_installed(file) and file[:6] != "/proc/"}
+
+
+def _call_as(script: _Process, packed: bytes, modules: Container[str]) -> list[str]:
+    """Pose as the script; return the hashes of the entries that some cached functions compute."""
+    _pose_as(script, modules)
+    texts = []
+    for cached, calls in unpack_code(packed):
+        function = find_function(cached)
+        entries = []
+        with suppress(Exception):  # the script's results are then sent
+            entries = [Entry(args, kwargs, function(*args, **kwargs)) for args, kwargs in calls]
+        texts.append(Digest(entries, modules).text)
+    return texts
+
+
+def _pose_as(script: _Process, modules: Container[str]) -> set[str]:
+    """Import as the ranks have, but as the script; return a set that gets each file that is read.
 
     It prints nothing, and overwrites no file with ``open``, since a log may be named after its id.
     """
@@ -266,10 +375,13 @@ def _import_as(
     vars(builtins)["open"] = vars(io)["open"] = staticmethod(partial(open, opener=open_descriptor))
     for stream in (1, 2):
         os.dup2(os.open(os.devnull, os.O_WRONLY), stream)
-    with warnings.catch_warnings(action="ignore"):
-        hashes = digest_roots(roots, modules)
-    files |= {str(module.__file__) for name, module in [*sys.modules.items()] if name in modules}
-    return hashes, {file for file in files if not is_installed(file) and file[:6] != "/proc/"}
+    warnings.simplefilter("ignore")
+    latest = read_environment()
+    for environment, names in script.stages:
+        change_environment(latest, environment)
+        import_modules(name for name in names if name in modules)
+        latest = environment
+    return files
 
 
 def _hash_files(files: Sequence[str]) -> tuple[str, ...]:

@@ -1,9 +1,10 @@
-"""The global settings of NumPy and PyTorch that decide results, and so go with a job."""
+"""The environment variables and settings of NumPy and PyTorch that go with a job."""
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -11,6 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._user_code._environment import is_setting
 from dectool._utils._process_seeds import when_imported
 
 _FUNCTIONS = ("default_dtype", "deterministic_debug_mode", "float32_matmul_precision")
@@ -61,6 +63,18 @@ def read_global_settings() -> GlobalSettings:
     """Return the settings of this process."""
     torch = sys.modules.get("torch")
     return GlobalSettings(_read_errors(), _read_torch(torch) if torch else {})
+
+
+def read_environment(fixed: Container[str] = ()) -> dict[str, str]:
+    """Return the environment variables that a running process can take over, except ``fixed``."""
+    return {name: os.environ[name] for name in os.environ if is_setting(name) and name not in fixed}
+
+
+def change_environment(old: Mapping[str, str], new: Mapping[str, str]) -> None:
+    """Repeat the changes between two environments of the script in that of this process."""
+    for name in old.keys() - new.keys():
+        os.environ.pop(name, None)
+    os.environ.update(new.items() - old.items())
 
 
 def _read_errors() -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import secrets
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from types import FunctionType
@@ -28,12 +28,14 @@ class Manifest(NamedTuple):
     Attributes:
         token: A random name for these jobs.
         hashes: The hash of each variable in the caller, by module and name.
+        ties: For each of those variables, the names among them for the same mutable object.
         imports: The modules that the jobs import only as they run.
         versions: The hash of each module's file and of the changes that are sent for it.
     """
 
     token: str
     hashes: Mapping[str, Mapping[str, str]]
+    ties: Mapping[Variable, list[str]]
     imports: frozenset[str]
     versions: Mapping[str, str]
 
@@ -53,7 +55,9 @@ class Manifest(NamedTuple):
                 _differences[self.token, module] = [
                     (module, name)
                     for name, expected in hashes.items()
-                    if name not in scope or hash_variable(scope[name]) != expected
+                    if name not in scope
+                    or hash_variable(scope[name]) != expected
+                    or _list_ties(module, name, hashes) != self.ties[module, name]
                 ]
             differences += _differences.get((self.token, module), [])
         return differences
@@ -96,7 +100,20 @@ def create_manifest(used: Fingerprint) -> Manifest:
         module: hash_variable([source, *(c for c in used.changes.items() if c[0][0] == module)])
         for module, source in sources.items()
     }
-    return Manifest(secrets.token_hex(8), hashes, frozenset(used.imports), versions)
+    ties = {
+        (module, name): _list_ties(module, name, names)
+        for module, names in hashes.items()
+        for name in names
+    }
+    return Manifest(secrets.token_hex(8), hashes, ties, frozenset(used.imports), versions)
+
+
+def _list_ties(module: str, name: str, names: Iterable[str]) -> list[str]:
+    """Return those among some variables of a module that are the same mutable object as one."""
+    scope = vars(sys.modules[module])
+    value = scope[name]
+    is_mutable = not isinstance(value, Hashable) or hasattr(value, "__dict__")
+    return [other for other in names if is_mutable and scope.get(other) is value]
 
 
 def name_variables(variables: Iterable[Variable]) -> str:

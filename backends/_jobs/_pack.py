@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import linecache
 import marshal
@@ -11,18 +12,21 @@ import random
 import sys
 import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import _lru_cache_wrapper, cache, lru_cache
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, ForwardRef
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from dectool._user_code._annotations import evaluate_annotations
 from dectool._user_code._deferred_imports import read_globals
-from dectool._user_code._variables import Changes, import_modules, read_variable, replace_variable
-from dectool._user_code.hashing._digest import Place, locate
+from dectool._user_code._lru_cache import Entry, add_entries
+from dectool._user_code._parts import replace_part
+from dectool._user_code._variables import Changes, import_modules, read_variable
+from dectool._user_code.hashing._digest import Place, locate, look_up
 from dectool._user_code.hashing._hashing import is_users
 from dectool._utils._optional import require
 from dectool._utils._unpickling import Channel, create_unpickler, unpickle
@@ -37,6 +41,9 @@ _registry_lock = threading.RLock()
 
 _undo = ExitStack()
 """Restores what the latest job of this process has changed in its modules."""
+
+_versions: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+"""For a cached function of the user, the version of the changes under which it was filled."""
 
 _PYTHON_GENERATOR = random._inst
 
@@ -60,9 +67,10 @@ def _pack_in_parts(values: Sequence[Any], changes: Changes | None) -> tuple[byte
     pickler.files = set()
     pickler.kept = changes.kept
     pickler.modules = changes.modules
-    pickler.dump((changes.imports, changes.caches))
-    dump_with_names(pickler, (changes.values, changes.deleted, settings))
+    pickler.dump(changes.imports)
+    dump_with_names(pickler, (changes.subclasses, changes.values, changes.deleted, settings))
     pickler.modules = ()
+    dump_with_names(pickler, (changes.caches, changes.version))
     ends = []
     for value in values:
         dump_with_names(pickler, value)
@@ -79,16 +87,18 @@ def unpack_code(packed: bytes, channel: Channel = "parent or child") -> Any:
 def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
     unpickler = create_unpickler(io.BytesIO(packed), channel)
     _undo.close()
-    imports, caches = unpickler.load()
-    import_modules(imports)
-    for place in caches:
-        with suppress(AttributeError):  # only the script has it
-            read_variable(place).cache_clear()
-    values, deleted, settings = load_with_names(unpickler)
+    import_modules(unpickler.load())
+    subclasses, values, deleted, settings = load_with_names(unpickler)
+    if subclasses:
+        _undo.callback(subclasses.clear)  # until then, it keeps them alive; their bases do not
+        gc.collect()  # unpickling a class again leaves an empty one behind
     for place in deleted:
-        _undo.enter_context(replace_variable(place))
+        _undo.enter_context(replace_part(read_variable(place[:-1]), place[-1]))
     for place, value in values.items():
-        _undo.enter_context(replace_variable(place, value))
+        _undo.enter_context(replace_part(read_variable(place[:-1]), place[-1], value))
+    caches, version = load_with_names(unpickler)
+    for function, entries in caches:
+        _renew_cache(find_function(function), entries, version)
     while True:
         value = load_with_names(unpickler)
         # After the imports, which may have set others.
@@ -98,6 +108,19 @@ def _unpack_parts(packed: bytes, channel: Channel) -> Iterator[Any]:
         for name, lines in unpickler.load().items():
             linecache.cache[name] = (sum(map(len, lines)), None, lines, name)
         yield value
+
+
+def find_function(cached: Any) -> Any:
+    """Return a function of ``Changes.caches``; ``None`` if only the script has its place."""
+    return look_up(cached) if type(cached) is tuple else cached
+
+
+def _renew_cache(function: Any, entries: list[Entry], version: int) -> None:
+    """Empty a cache if it may be outdated, or replace its results by some entries."""
+    if type(function) is _lru_cache_wrapper and (entries or _versions.get(function, 0) != version):
+        function.cache_clear()
+        add_entries(function, entries)
+        _versions[function] = version
 
 
 def pack_job(
@@ -126,7 +149,7 @@ def pack_job_and_observer(
     label = getattr(program, "__name__", type(program).__name__)
     parts: list[tuple[str, Any]] = [(f"program {label}", program)]
     parts += [(f"args[{index}]", argument) for index, argument in enumerate(args)]
-    parts += [(".".join(place), one) for place, one in (changes.values if changes else {}).items()]
+    parts += [(".".join(at), value) for at, value in (changes.values if changes else {}).items()]
     parts += [("an argument of run or solve", (settings, observer))]
     with _pickle_module_by_value(program):
         try:
@@ -282,14 +305,14 @@ def pickler_class() -> Any:
                 return marshal.loads, (marshal.dumps(value),)
             # "By value" means with its code, instead of as a name for the receiver to import. A
             # cached function is rebuilt with an empty cache.
-            if isinstance(value, _lru_cache_wrapper) and _goes_by_value(value):
+            if isinstance(value, _lru_cache_wrapper) and goes_by_value(value):
                 return _wrap_in_cache, (value.__wrapped__, value.cache_parameters())
             if self.by_value is not None and isinstance(value, (type, FunctionType)):
                 module = value.__module__
                 name = value.__qualname__
                 # `sys` is only a placeholder for a module that is not imported.
                 bound_in_module = vars(sys.modules.get(module, sys)).get(name)
-                if bound_in_module is value and _goes_by_value(value):
+                if bound_in_module is value and goes_by_value(value):
                     self.by_value[module, name] = value
             # random.random and similar functions are methods of a global RNG; a rank uses its own.
             if value is _PYTHON_GENERATOR:
@@ -355,7 +378,7 @@ class _Globals(str):
         return read_variable, ((str(self), "__dict__"),)
 
 
-def _goes_by_value(function: Any) -> bool:
+def goes_by_value(function: Any) -> bool:
     """Return whether a function is pickled by value, because other processes cannot import it."""
     import cloudpickle
 

@@ -151,9 +151,9 @@ class WorkerPool:
         [(_, result)] = self.run([job], 1, partial(pack_code, changes=None))
         return result()
 
-    def find_changes(self, job: Any) -> Changes:
+    def find_changes(self, job: Any, *, with_caches: bool = True) -> Changes:
         """Return what a worker must change in the user's modules for a job."""
-        return Imports(self.call).find_changes(job)
+        return Imports(self.call, with_caches=with_caches).find_changes(job)
 
     def _start(self, jobs: bytes, output: Sequence[int]) -> _WorkerHandle:
         """Return a new worker, after starting the server if it is not running."""
@@ -212,9 +212,9 @@ def call_afresh(job: Job) -> Any:
         return workers.call(job)
 
 
-def find_changes(job: Any) -> Changes:
+def find_changes(job: Any, *, with_caches: bool = True) -> Changes:
     """Return what a new process on this machine must change in the user's modules for a job."""
-    return Imports(call_afresh).find_changes(job)
+    return Imports(call_afresh, with_caches=with_caches).find_changes(job)
 
 
 def call_in_new_process(function: Callable[..., T], *args: Any) -> T:

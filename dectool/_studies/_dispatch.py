@@ -15,6 +15,7 @@ from dectool._studies._claims import has_other_code
 from dectool._studies._executor import check_executor, find_folder, on_executor, reraise
 from dectool._studies._payloads import Payload, PayloadFiles
 from dectool._studies._storage import DOUBT
+from dectool._user_code._parts import list_state
 from dectool._user_code._variables import Changes, Variables
 from dectool._user_code.hashing._fingerprint import Variable
 from dectool._utils._one_thread import one_thread
@@ -66,9 +67,15 @@ class Dispatcher:
         # A script needs a process of its own, so its worker cannot decline.
         run = _run_with_doubt if workers.is_single_use else _run_or_decline
         variables = Variables(self._jobs)
-        sent = {place for place in variables.edited if variables.can_send(place)}
-        is_final = workers.is_single_use
-        self._changes = workers.find_changes(self._jobs) if is_final else variables.select(sent)
+        if workers.is_single_use:
+            self._changes = workers.find_changes(self._jobs, with_caches=False)
+        else:
+            # The manifest does not have the state of a logger and the like.
+            owners = {place for place, value in variables.values.items() if list_state(value)}
+            state = {place for place in variables.values if place[:-1] in owners}
+            self._changes = variables.select(
+                {*filter(variables.can_send, variables.edited | state)}
+            )
         remaining = list(range(len(self._jobs)))
         while remaining:
             numbers = list(remaining)
@@ -114,7 +121,7 @@ class Dispatcher:
         ``root`` is the directory of the runs, if any.
         """
         check_executor(executor)
-        self._changes = find_changes(self._jobs)
+        self._changes = find_changes(self._jobs, with_caches=False)
 
         def create_call(number: int, payload: Payload | None = None) -> Job:
             payload = payload or Payload(self._pack([self._jobs[number]]))

@@ -2,8 +2,7 @@
 
 Ranks import these modules from their files: modules that are sent by value would define every class
 twice. So each variable is compared with the rank's own. A function or class that a module defines
-counts by name, and its code, defaults and members are variables of their own. They can thus be
-changed in place, and the definition keeps its identity.
+counts by name, and its parts (``_parts``) are variables of their own.
 """
 
 from __future__ import annotations
@@ -11,8 +10,8 @@ from __future__ import annotations
 import importlib
 import sys
 import types
-from collections.abc import Collection, Container, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import _lru_cache_wrapper, reduce
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, final
@@ -20,9 +19,11 @@ from typing import Any, NamedTuple, final
 from dectool._user_code._code import globals_in, list_codes, names_in
 from dectool._user_code._deferred_imports import read_globals
 from dectool._user_code._inputs import ABSENT
+from dectool._user_code._lru_cache import Entry
 from dectool._user_code._modules import changes, find_loaded, list_mentioned
+from dectool._user_code._parts import find_fields, list_definition, list_state
 from dectool._user_code.hashing._digest import Digest, Place, locate
-from dectool._user_code.hashing._hashing import list_members
+from dectool._user_code.hashing._hashing import is_users
 from dectool._user_code.hashing._imports import (
     add_imported_files,
     compile_source,
@@ -33,11 +34,12 @@ _REFLECTIVE = frozenset({"getattr", "vars", "__dict__", "getmembers", "attrgette
 """With these, code can read any variable of a module that it refers to."""
 _OWN_SCOPE = frozenset({"globals", "eval", "exec"})
 """With these, it can read any variable of its own module."""
-_OF_FUNCTIONS = ("__code__", "__defaults__", "__kwdefaults__")
 _UNRESOLVED = getattr(types, "LazyImportType", None)
 
 _imported: dict[Place, str] = {}
 """On a rank, the hashes as its imports have left them; its programs may change the values."""
+_opened: set[Place] = set()
+"""On a rank, the records that are hashed field by field."""
 
 
 class Changes(NamedTuple):
@@ -49,7 +51,9 @@ class Changes(NamedTuple):
         kept: By id, the places of objects of which the process must use its own, such as a lock.
         modules: The names of the user's modules.
         imports: The modules to import first, since one may change another.
-        caches: The places of the cached functions that must be cleared.
+        subclasses: Classes that the job finds only through their bases.
+        caches: Cached functions or their places, and the results that they must hold.
+        version: Rises if results that were cached in earlier jobs, or by an import, are outdated.
     """
 
     values: dict[Place, Any]
@@ -57,7 +61,9 @@ class Changes(NamedTuple):
     kept: dict[int, Place]
     modules: Container[str]
     imports: Collection[str] = ()
-    caches: Collection[Place] = ()
+    subclasses: Sequence[type] = ()
+    caches: Sequence[tuple[Any, list[Entry]]] = ()
+    version: int = 0
 
 
 @final
@@ -67,6 +73,7 @@ class Variables:
     Args:
         job: A program with its arguments, or any other value.
         everywhere: Whether to include the edited settings of modules that the job does not name.
+        opened: The records whose fields are variables of their own.
 
     Attributes:
         modules: The names of the user's modules that another process can import.
@@ -75,9 +82,13 @@ class Variables:
         digests: Likewise, the hashes.
         used: The roots that the code of the job may read.
         edited: The places whose values differ from the constants in their source files.
+        code: By id, the user's functions, classes and modules that the job reaches.
     """
 
-    def __init__(self, job: Any, *, everywhere: bool = False) -> None:
+    def __init__(
+        self, job: Any, *, everywhere: bool = False, opened: Container[Place] = ()
+    ) -> None:
+        self._opened = opened
         loaded = find_loaded()
         packages = set(filter(_can_import, {name.partition(".")[0] for name in loaded}))
         self.modules = frozenset(name for name in loaded if name.partition(".")[0] in packages)
@@ -86,12 +97,12 @@ class Variables:
         self.digests: dict[Place, Digest] = {}
         self._names: set[str] = set()
         self._held: set[str] = set()
-        self._seen: dict[int, Any] = {}
+        self.code: dict[int, Any] = {}
         self._sources: dict[str, bytes] = {}
         self._pending: list[Any] = []
-        if self.modules:
-            self._follow(job)
-            self.add([])
+        self._subclasses: dict[int, type] = {}
+        self._follow(job)
+        self.add([])
         self.used = set(self.roots)
         named = self._held | {module for module, _ in self.roots}
         self.edited = set(changes(self.modules if everywhere else self.modules & named))
@@ -103,15 +114,16 @@ class Variables:
         while True:
             while self._pending:
                 new.update(self._list_named(self._pending.pop()))
+            self._follow_subclasses()
             new.update(self._list_attributes())
             new = {root for root in new - self.roots if root[0] in self.modules}
-            if not new:
+            if not (new or self._pending):
                 return
             self.roots |= new
-            for place, value in _list_places(new, self.modules):
+            for place, value, digest in _list_places(new, self.modules, self._opened):
                 self.values[place] = value
-                self.digests[place] = _digest_place(place, value, self.modules)
-                self._pending += self.digests[place].code
+                self.digests[place] = digest
+                self._pending += digest.code
 
     def can_send(self, place: Place, kept: Container[int] = ()) -> bool:
         """Return whether a value has nothing that belongs to this process, except for ``kept``."""
@@ -139,20 +151,30 @@ class Variables:
             new = {place for place in others - sent if shared & self.digests[place].mutable.keys()}
             sent |= new
         values = {place: self.values[place] for place in sorted(sent)}
+        deleted = sorted({*changed} - sent)
         imports = {root[0] for root in self.roots}
-        return Changes(
-            values, sorted({*changed} - sent), self.find_kept(sent), self.modules, imports
-        )
+        # The others are defined by these imports.
+        subclasses = [kind for kind in self._subclasses.values() if kind.__module__ not in imports]
+        return Changes(values, deleted, self.find_kept(sent), self.modules, imports, subclasses)
 
     def _follow(self, value: Any) -> None:
         """Note the code in a value that is sent with the job."""
         self._pending += Digest(value, self.modules, reads_arrays=False).code
 
+    def _follow_subclasses(self) -> None:
+        """Note the subclasses of the user's classes, if the code asks for any."""
+        if "__subclasses__" in self._names:
+            bases = [value for value in self.code.values() if issubclass(type(value), type)]
+            for kind in (kind for base in bases for kind in type.__subclasses__(base)):
+                if is_users(kind) and id(kind) not in self._subclasses:
+                    self._subclasses[id(kind)] = kind
+                    self._follow(kind)
+
     def _list_named(self, value: Any) -> Iterator[Place]:
         """Yield the variables that a function or a class of the user's names, and its own."""
-        if id(value) in self._seen:
+        if id(value) in self.code:
             return
-        self._seen[id(value)] = value
+        self.code[id(value)] = value
         if place := locate(value, self.modules):
             yield place[:2]
         if isinstance(value, ModuleType):
@@ -199,9 +221,9 @@ class Variables:
                 if self._names & _REFLECTIVE:
                     names |= _list_resolved(scope)
                 # A package has only those submodules that its process has imported.
-                for one in names:
-                    if scope.get(one) is not sys.modules.get(f"{module}.{one}", ABSENT):
-                        yield module, one
+                for variable in names:
+                    if scope.get(variable) is not sys.modules.get(f"{module}.{variable}", ABSENT):
+                        yield module, variable
 
 
 def import_modules(names: Iterable[str]) -> set[str]:
@@ -214,17 +236,21 @@ def import_modules(names: Iterable[str]) -> set[str]:
     return imported
 
 
-def digest_roots(roots: Collection[Place], modules: Container[str]) -> dict[Place, str]:
+def digest_roots(
+    roots: set[Place], modules: Container[str], opened: set[Place]
+) -> dict[Place, str]:
     """Import some of the user's ``modules``; return the hashes of all roots that were asked for.
 
     The result has the place ``(name,)`` for each module that could be imported.
     """
 
     def digest(some: Iterable[Place]) -> dict[Place, str]:
-        places = _list_places(some, modules)
-        return {place: _digest_place(place, value, modules).text for place, value in places}
+        return {place: found.text for place, _, found in _list_places(some, modules, opened)}
 
-    known = {place[:2] for place in _imported if len(place) > 1}
+    outdated = {place[:2] for place in opened - _opened}
+    _opened.update(opened)
+    roots = roots | outdated
+    known = {place[:2] for place in _imported if len(place) > 1} - outdated
     names = {root[0] for root in roots}
     # A new module may change the variables of an earlier one.
     watched = known if names - sys.modules.keys() else set()
@@ -236,38 +262,13 @@ def digest_roots(roots: Collection[Place], modules: Container[str]) -> dict[Plac
     return _imported
 
 
-def _digest_place(place: Place, value: Any, modules: Container[str]) -> Digest:
-    """Return the hash of a value; that of a mutable one covers its other names in the module."""
-    digest = Digest(value, modules)
-    is_data = id(value) in digest.mutable or (digest.has_arrays and not callable(value))
-    if is_data and len(place) == 2:
-        aliases = [name for name, one in vars(sys.modules[place[0]]).items() if one is value]
-        digest.text += ",".join(sorted(aliases))
-    return digest
-
-
 def read_variable(place: Place) -> Any:
     """Return the value in a place, after importing its module."""
-    return reduce(getattr, place[1:], importlib.import_module(place[0]))
 
+    def read(owner: Any, name: str) -> Any:
+        return owner[name] if type(owner) is dict else getattr(owner, name)
 
-@contextmanager
-def replace_variable(place: Place, value: Any = ABSENT) -> Iterator[None]:
-    """Assign to a place for a block; without a value, delete it."""
-    owner = read_variable(place[:-1])
-    name = place[-1]
-    is_special = name in (*_OF_FUNCTIONS, "__bases__")
-    before = getattr(owner, name) if is_special else vars(owner).get(name, ABSENT)
-
-    def assign(new: Any) -> None:
-        if new is not ABSENT:
-            setattr(owner, name, new)
-        elif name in vars(owner):
-            delattr(owner, name)
-
-    assign(value)
-    yield
-    assign(before)
+    return reduce(read, place[1:], importlib.import_module(place[0]))
 
 
 def _can_import(package: str) -> bool:
@@ -286,26 +287,30 @@ def _list_resolved(scope: dict[str, Any]) -> set[str]:
     return {name for name in scope if name[:2] != "__" and type(scope[name]) is not _UNRESOLVED}
 
 
-def _list_places(roots: Iterable[Place], modules: Container[str]) -> Iterator[tuple[Place, Any]]:
-    """Yield the place and value of some module-level variables, and of their parts."""
+def _list_places(
+    roots: Iterable[Place], modules: Container[str], opened: Container[Place]
+) -> Iterator[tuple[Place, Any, Digest]]:
+    """Yield the place, value and hash of some module-level variables, and of their parts.
+
+    The hash of a mutable value covers its other names in the module.
+    """
     found: list[tuple[Place, Any]] = [
         ((module, name), getattr(sys.modules[module], name))  # it resolves a lazy import
         for module, name in sorted(roots)
         if name in vars(sys.modules[module])
     ]
     for place, value in found:
-        yield place, value
-        if locate(value, modules) == place:
-            found += [((*place, name), part) for name, part in _list_parts(value).items()]
-
-
-def _list_parts(definition: Any) -> dict[str, Any]:
-    """Return the attributes of a function or a class that a script can change."""
-    if isinstance(definition, FunctionType):
-        parts = {name: getattr(definition, name) for name in _OF_FUNCTIONS}
-        return parts | {name: one for name, one in vars(definition).items() if name[:2] != "__"}
-    # The constructor that a dataclass generates has the defaults of its fields.
-    members = {"__init__": vars(definition).get("__init__"), **list_members(definition)}
-    methods = {name: one for name, one in members.items() if isinstance(one, FunctionType)}
-    public = {name: one for name, one in members.items() if name[:2] != "__"}
-    return methods | public | {"__bases__": definition.__bases__}
+        parts = find_fields(value) if place in opened else None
+        if parts is None:
+            digest = Digest(value, modules)
+            parts = list_definition(value) if locate(value, modules) == place else list_state(value)
+        else:
+            digest = Digest(type(value), modules)
+            digest.local.append(value)
+            digest.mutable[id(value)] = value
+        is_data = id(value) in digest.mutable or (digest.has_arrays and not callable(value))
+        if is_data and len(place) == 2:
+            scope = vars(sys.modules[place[0]])
+            digest.text += ",".join(sorted(name for name in scope if scope[name] is value))
+        yield place, value, digest
+        found += [((*place, name), part) for name, part in parts.items()]

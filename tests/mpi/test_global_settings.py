@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack
 from typing import Any
 
@@ -9,7 +10,7 @@ import numpy as np
 import pytest
 
 import dectool
-from tests.mpi.user_modules import both
+from tests.mpi.user_modules import Load, both
 
 pytestmark = pytest.mark.slow
 
@@ -56,3 +57,28 @@ def test_global_settings_go_with_a_job(cluster: dectool.Cluster) -> None:
 def test_a_setting_of_an_earlier_program_stays_on_a_cluster(cluster: dectool.Cluster) -> None:
     before = cluster.run(lambda comm: np.seterr(under="raise"), 1).values[0]
     assert cluster.run(lambda comm: np.seterr(**before), 1).values[0]["under"] == "raise"
+
+
+def test_a_cluster_follows_the_environment(
+    cluster: dectool.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def program(comm: Any) -> Any:
+        return os.environ.get("LR_OF_A_TEST"), os.environ.get("CUDA_VISIBLE_DEVICES")
+
+    devices = cluster.run(program, 1).values[0][1]
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "7")
+    for size in (3, 2):
+        monkeypatch.setenv("LR_OF_A_TEST", str(size))
+        assert cluster.run(program, size).values == [(str(size), devices)] * size
+    monkeypatch.delenv("LR_OF_A_TEST")
+    assert cluster.run(program, 3).values == [(None, devices)] * 3
+
+
+@pytest.mark.nightly
+def test_a_module_keeps_what_it_has_read_from_an_earlier_environment(
+    load: Load, cluster: dectool.Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    module: Any = load("environment_here", "import os\nLR = os.getenv('LR_OF_A_TEST')")
+    for value in ("1", "2"):
+        monkeypatch.setenv("LR_OF_A_TEST", value)
+        assert cluster.run(lambda comm: module.LR, 2).values == [None] * 2

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import io
 import math
+import os
 import random
 import sys
 from pathlib import Path
@@ -15,6 +17,7 @@ import pytest
 
 import dectool
 from dectool._user_code import _modules
+from dectool.errors import ArgumentError
 from tests.mpi.user_modules import SETTINGS, Load, both
 
 pytestmark = pytest.mark.slow
@@ -301,3 +304,112 @@ def test_an_unchanged_module_is_not_sent_nor_imported_again(
     monkeypatch.setattr("dectool.backends._jobs._workers.WorkerPool.call", None)
     cluster.run(lambda comm: model.ROWS.append([comm.rank]), 2)
     assert cluster.run(lambda comm: model.read()[3], 2).values == [0, 1]
+
+
+STATE = """
+import contextvars, functools, logging, os
+
+log = logging.getLogger(f"{__name__}.model")
+own_log = logging.getLogger(f"{__name__}.own")
+own_log.setLevel(os.getpid())
+MODE = contextvars.ContextVar("mode", default="train")
+
+@functools.singledispatch
+def convert(x):
+    return "any"
+
+@convert.register
+def _(x: str):
+    return "text"
+
+class Base: ...
+
+def list_kinds():
+    return [kind().name for kind in Base.__subclasses__()]
+
+def read():
+    assert own_log.level == os.getpid()
+    return log.getEffectiveLevel(), MODE.get(), convert(1), convert("a"), list_kinds()
+"""
+STATE_EDITS = [
+    "m.convert(1)",
+    "m.logging.getLogger(m.__name__).setLevel(10)",
+    "m.log.setLevel(20)",
+    "m.MODE.set('test')",
+    "m.convert.register(int, lambda x: 'integer')",
+    "class Mine(m.Base): name = 'mine'\nm.unread = Mine",
+]
+
+
+@pytest.mark.nightly
+def test_state_that_no_pickle_has_reaches_the_ranks(load: Load, cluster: dectool.Cluster) -> None:
+    module: Any = load("state_here", STATE)
+    for statement in STATE_EDITS:
+        edit(module, statement)
+        assert cluster.run(lambda comm: module.read(), 2).values == [module.read()] * 2, statement
+    module.MODE.set("train")
+    module.log.setLevel(0)
+    assert cluster.run(lambda comm: module.read(), 2).values == [module.read()] * 2
+
+
+@pytest.mark.nightly
+def test_workers_get_that_state(load: Load) -> None:
+    module: Any = load("workers_state_here", STATE.replace("os.getpid()", "30"))
+    for statement in STATE_EDITS:
+        edit(module, statement)
+    assert dectool.run(lambda comm: module.read(), 1, backend="elastic").values == [module.read()]
+
+
+CACHED = """
+import functools, os
+import numpy as np
+
+SCALE = 1
+
+@functools.cache
+def load(size):
+    return SCALE * np.ones(size)
+
+@functools.cache
+def process():
+    return [os.getpid(), SCALE]
+
+@functools.cache
+def shard():
+    return [os.environ.get("RANK")]
+"""
+
+
+@pytest.mark.nightly
+def test_ranks_get_the_cached_results_that_they_would_not_compute(
+    load: Load, cluster: dectool.Cluster
+) -> None:
+    module: Any = load("cached_here", CACHED)
+
+    def program(comm: Any) -> Any:
+        assert module.process()[0] == os.getpid()
+        return module.load(1)[0], module.load(2)[0]
+
+    module.load(1)[0] = 7
+    assert cluster.run(program, 3).values == [(7, 1)] * 3
+    module.load.cache_clear()
+    assert cluster.run(program, 2).values == [(1, 1)] * 2
+    module.load(1)
+    module.SCALE = 2
+    module.process()
+    assert cluster.run(program, 3).values == [(1, 2)] * 3
+    module.shard().append(1)
+    with pytest.raises(ArgumentError, match=r"cache of shard.*cache_clear"):
+        cluster.run(lambda comm: module.shard(), 2)
+
+
+@pytest.mark.nightly
+def test_so_they_do_for_a_function_of_the_script(cluster: dectool.Cluster) -> None:
+    @functools.cache
+    def load() -> list[int]:
+        return [os.getpid()]
+
+    load()
+    assert cluster.run(lambda comm: load() == [os.getpid()], 2).values == [True] * 2
+    load()[0] = 7
+    assert cluster.run(lambda comm: load(), 2).values == [[7]] * 2

@@ -82,16 +82,49 @@ def test_a_changed_value_of_a_rank_is_refused(load: Load, cluster: dectool.Clust
     module: Any = load("conflict_here", OF_A_RANK)
     module.RANK = 1
     module.SHARD *= 2
-    module.OPTIONS["lr"] = 0.5
+    module.OPTIONS["seed"] = 1
     programs = {
         "RANK": lambda comm: module.RANK,
         "SHARD": lambda comm: module.SHARD,
-        "OPTIONS": lambda comm: module.OPTIONS,
+        "OPTIONS.seed": lambda comm: module.OPTIONS,
     }
     for name, program in programs.items():
         with pytest.raises(ArgumentError, match=rf"conflict_here\.{name} was changed, but each"):
             cluster.run(program, 2)
     assert cluster.run(lambda comm: module.LR, 2).values == [0.1] * 2
+
+
+CONFIG = """
+import argparse, dataclasses, threading
+
+@dataclasses.dataclass(frozen=True)
+class Config:
+    rank: int = RANK
+    lr: float = 0.1
+
+config = Config()
+args = argparse.Namespace(options=OPTIONS, lock=threading.Lock(), steps=1, unused=0)
+"""
+
+
+@pytest.mark.nightly
+def test_a_changed_field_is_sent_without_those_of_the_process(
+    load: Load, cluster: dectool.Cluster
+) -> None:
+    module: Any = load("fields_here", OF_A_RANK + CONFIG)
+
+    def program(comm: Any) -> Any:
+        args = module.args
+        with args.lock:
+            assert args.options["seed"] == 2 * os.getpid()
+        return module.config.rank, module.config.lr, args.options["lr"], hasattr(args, "unused")
+
+    assert cluster.run(program, 2).values == [(0, 0.1, 0.1, True), (1, 0.1, 0.1, True)]
+    del module.args.unused
+    for lr in (0.5, 0.1):
+        module.config = module.Config(lr=lr)
+        module.args.options["lr"] = lr
+        assert cluster.run(program, 3).values == [(rank, lr, lr, False) for rank in range(3)]
 
 
 def test_data_without_a_seed_are_the_scripts(load: Load, cluster: dectool.Cluster) -> None:

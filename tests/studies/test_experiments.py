@@ -4,6 +4,7 @@ import functools
 import importlib
 import json
 import multiprocessing
+import os
 import sys
 import warnings
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -197,6 +198,45 @@ def test_workers_run_the_callers_version_of_a_module():
         session.check("stored", **SMALL, processes=2)
         session.edit("decorated")
         session.check("stored", **SMALL, processes=2)
+
+
+TIED = """
+import contextvars, functools, logging
+
+first, second = [0], [0]
+train = test = {}
+log = logging.getLogger(__name__)
+MODE = contextvars.ContextVar("mode", default=0)
+convert = functools.singledispatch(lambda x: 0)
+class Base: ...
+
+def read():
+    is_tied = first is second, train is test
+    return *is_tied, log.level, MODE.get(), convert(1), len(Base.__subclasses__())
+"""
+
+
+@pytest.mark.nightly
+def test_workers_have_the_ties_and_the_hidden_state_of_a_module(tmp_path, monkeypatch):
+    (tmp_path / "tied_here.py").write_text(TIED)
+    monkeypatch.syspath_prepend(tmp_path)
+    module = importlib.import_module("tied_here")
+    monkeypatch.setitem(sys.modules, "tied_here", sys.modules.pop("tied_here"))
+    module.second = module.first
+    module.test = {}
+    module.log.setLevel(10)
+    module.MODE.set(2)
+    module.convert.register(int, lambda x: 3)
+    module.unread = type("Mine", (module.Base,), {"__module__": "__main__"})
+    caller = os.getpid()
+
+    def experiment(method, lr, seed):
+        assert os.getpid() != caller
+        assert module.read() == (True, False, 10, 2, 3, 1)
+        return dectool.solve(method(lr), QUADRATIC, topology=topology.ring(4), steps=1)
+
+    study = dectool.study(experiment, {algorithms.DGD: {"lr": [0.01]}}, seeds=2, processes=2)
+    assert len(study.runs) == 2
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from dectool.backends._hosts import Host
 from dectool.backends._jobs._changes import Imports
 from dectool.backends._jobs._endings import GRACE
 from dectool.backends._jobs._failure import Failure, error_of, line_of_stack, unpack_history
+from dectool.backends._jobs._global_settings import read_environment
 from dectool.backends._jobs._pack import pack_job_and_observer, unpack_values
 from dectool.backends._jobs._workers import call_afresh
 from dectool.backends.mpi.job._command import CANNOT_START, check_hosts, command, sigterm_relay
@@ -106,6 +107,8 @@ class Processes:
         self._exited: set[int] = set()  # ranks whose processes have exited
         self._loaded = find_loaded()  # the user's modules, to detect a reload
         self._imports = Imports(call_afresh)
+        self._fixed_variables = set(env)
+        self._first_environment = read_environment(env)
         self.alive = True
 
     def run(self, program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:
@@ -142,6 +145,7 @@ class Processes:
         spec = JobSpec(
             paths=list(sys.path),
             argv=list(sys.argv),
+            environments=(self._first_environment, read_environment(self._fixed_variables)),
             options=options,
             job=job,
             common=common,

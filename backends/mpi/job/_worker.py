@@ -23,6 +23,7 @@ from dectool._utils._unpickling import unpickle
 from dectool.backends._jobs._definitions import send_definitions_to_children
 from dectool.backends._jobs._endings import GraceExpired
 from dectool.backends._jobs._failure import failure_of, pack_history
+from dectool.backends._jobs._global_settings import change_environment
 from dectool.backends._jobs._pack import dumps, unpack_job
 from dectool.backends.devices._choice import assign_before_mpi
 from dectool.backends.mpi.job._execute import JobSpec, execute
@@ -134,6 +135,7 @@ class _RankProcess:
         self._world: MPI.Intracomm = MPI.COMM_WORLD
         self._rank = self._world.rank
         self._groups: dict[int, MPI.Intracomm] = {}  # communicator of the first k ranks, by k
+        self._environment: dict[str, str] = {}  # the driver's, as of the latest job
         self._reported_at = 0.0  # monotonic time of the last progress report [s]
 
     def serve(self) -> None:
@@ -196,6 +198,9 @@ class _RankProcess:
         # The ranks must find the modules that the driver can import.
         sys.path[:] = [path for path in spec.paths if path not in sys.path] + sys.path
         sys.argv[:] = spec.argv  # a module may parse it
+        first, environment = spec.environments
+        change_environment(self._environment or first, environment)
+        self._environment = environment
 
         def unpack() -> Any:
             """Apply the driver's changes to modules, and load program, arguments and settings."""

@@ -15,8 +15,9 @@ import re
 import sys
 import weakref
 from collections.abc import Container
+from contextvars import ContextVar
 from enum import Enum
-from functools import reduce
+from functools import _lru_cache_wrapper, reduce
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, final
 
@@ -57,16 +58,23 @@ def look_up(place: Place) -> Any:
     return reduce(lambda owner, name: getattr(owner, "__dict__", {}).get(name), place[1:], module)
 
 
+def is_dispatcher(value: Any) -> bool:
+    """Return whether a value is a ``functools.singledispatch`` function of the user's."""
+    is_function = type(value) is FunctionType
+    return is_function and "singledispatch." in value.__code__.co_qualname and is_users(value)
+
+
 @final
 class Digest:
     """The hash of a value, and the objects in it.
 
     The functions and classes that ``modules`` define count by name, and a random generator inside
-    another object by its type. Without ``reads_arrays``, arrays count by their layout.
+    another object by its type. Without ``reads_arrays``, arrays count by their layout. If the value
+    itself is a context variable or a dispatcher, its state is left out; that is a part of its own.
 
     Attributes:
         text: The hash. That of a string or a path ends with a space and its length.
-        code: The user's functions, classes and modules in the value.
+        code: The user's functions, with or without a cache, classes and modules in the value.
         mutable: By id, the objects whose identity matters; for an array, its memory.
         local: The objects that cannot leave their process, such as locks and memory maps.
         has_arrays: Whether the value has an array in the memory of the host.
@@ -125,6 +133,14 @@ class Digest:
     def _describe(self, value: Any) -> Any:
         """Return the parts of code, of arrays and of what belongs to a process; else ``None``."""
         kind = type(value)
+        if kind is ContextVar and value is self._root:
+            self.local.append(value)
+            return value.name
+        if is_dispatcher(value):
+            self.local.append(value)
+            return [value.__wrapped__, value is self._root or dict(value.registry)]
+        if kind is _lru_cache_wrapper and type(_find_wrapped(value)) is FunctionType:
+            self.code.append(value)
         if issubclass(kind, FunctionType | type | ModuleType):
             return self._describe_code(value)
         if kind is CodeType:
@@ -134,7 +150,7 @@ class Digest:
         if (is_tensor(value) and not value.is_cpu) or kind.__module__ == "cupy":
             self.local.append(value)
             flat = value.reshape(-1)
-            return [value.shape, flat[:: 1 + len(flat) // _SAMPLED].tolist()]
+            return [value.shape, str(value.dtype), flat[:: 1 + len(flat) // _SAMPLED].tolist()]
         if is_tensor(value) and value.layout is sys.modules["torch"].strided:
             self.mutable[value.untyped_storage().data_ptr()] = value
             flat = value.detach().resolve_conj().contiguous().reshape(-1)
@@ -200,7 +216,7 @@ def _name_in_library(value: Any) -> Any:
     module = str(type(value).__module__)
     if module != "builtins" and not is_users(type(value)):
         for name in (module, module.partition(".")[0]):
-            for attribute, one in [*getattr(sys.modules.get(name), "__dict__", {}).items()]:
-                if one is value:
+            for attribute, found in [*getattr(sys.modules.get(name), "__dict__", {}).items()]:
+                if found is value:
                     return name, attribute
     return value
