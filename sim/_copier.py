@@ -62,8 +62,8 @@ class Copier:
         return memo[key]
 
     def _make_copy(self, value: Any, memo: dict[int, Any], own: Own) -> Any:
-        def copied(one: Any) -> Any:
-            return self.copy(one, memo, own)
+        def copied(part: Any) -> Any:
+            return self.copy(part, memo, own)
 
         if is_data(value):
             return self._data.copy(value, own.rank, memo)
@@ -77,7 +77,7 @@ class Copier:
         if isinstance(value, MethodType):
             return MethodType(copied(value.__func__), copied(value.__self__))
         if isinstance(value, partial):
-            words = {name: copied(one) for name, one in value.keywords.items()}
+            words = {name: copied(item) for name, item in value.keywords.items()}
             return partial(copied(value.func), *map(copied, value.args), **words)
         if isinstance(value, BuiltinMethodType):
             # PYTHON is the generator that draws for whichever rank calls it.

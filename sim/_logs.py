@@ -34,11 +34,11 @@ def is_only_written(code: CodeType, name: str) -> bool:
     for part in list_codes(code):
         instructions = [*dis.get_instructions(part)]
         is_cell = name in part.co_cellvars + part.co_freevars
-        for index, one in enumerate(instructions):
+        for index, step in enumerate(instructions):
             # One instruction can have two variables.
-            names = one.argval if type(one.argval) is tuple else (one.argval,)
-            is_closure = is_cell and "LOAD_FAST" in one.opname
-            is_read = "LOAD" in one.opname and name in names and not is_closure
+            names = step.argval if type(step.argval) is tuple else (step.argval,)
+            is_closure = is_cell and "LOAD_FAST" in step.opname
+            is_read = "LOAD" in step.opname and name in names and not is_closure
             if is_read and not _is_store(instructions[index + 1 :], names[::-1].index(name)):
                 return False
     return True
@@ -47,15 +47,15 @@ def is_only_written(code: CodeType, name: str) -> bool:
 def _is_store(instructions: Sequence[dis.Instruction], depth: int) -> bool:
     """Return whether instructions store into the value below ``depth`` others, or into its item."""
     is_default = False
-    for one in instructions:
-        method = one.argval if (depth, one.opname) == (0, "LOAD_ATTR") else None
-        if method in _ADDERS or (depth, one.opname) == (1, "STORE_SUBSCR"):
+    for step in instructions:
+        method = step.argval if (depth, step.opname) == (0, "LOAD_ATTR") else None
+        if method in _ADDERS or (depth, step.opname) == (1, "STORE_SUBSCR"):
             return True
-        if not one.opname.startswith(_EXPRESSIONS if depth else "LOAD_"):
+        if not step.opname.startswith(_EXPRESSIONS if depth else "LOAD_"):
             return False
         is_default |= method == "setdefault"
-        depth += dis.stack_effect(one.opcode, one.arg)
-        is_item = one.argrepr == "[]" or (is_default and one.opname == "CALL")
+        depth += dis.stack_effect(step.opcode, step.arg)
+        is_item = step.argrepr == "[]" or (is_default and step.opname == "CALL")
         if method not in (None, "setdefault") or depth < (0 if is_item else 1):
             return False
         is_default &= depth > 0
@@ -157,12 +157,14 @@ def _has_one_per_rank(container: Any, size: int) -> bool:
     return isinstance(container, list) and len(container) == size
 
 
-def _subtract(one: Any, other: Any) -> dict[Any, Any]:
+def _subtract(container: Any, other: Any) -> dict[Any, Any]:
     """Return, by key or index, the items of a container that another does not have there."""
-    if isinstance(one, dict):
-        return {key: item for key, item in one.items() if item is not other.get(key, _MISSING)}
-    differs = map(is_not, one, chain(other, repeat(_MISSING)), strict=False)
-    return {index: one[index] for index in compress(count(), differs)}
+    if isinstance(container, dict):
+        return {
+            key: item for key, item in container.items() if item is not other.get(key, _MISSING)
+        }
+    differs = map(is_not, container, chain(other, repeat(_MISSING)), strict=False)
+    return {index: container[index] for index in compress(count(), differs)}
 
 
 def _merge(values: list[Any], *, is_log: bool) -> Any:

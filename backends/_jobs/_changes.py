@@ -49,7 +49,7 @@ class _Process(NamedTuple):
     """The script's process, as it was when the ranks started.
 
     Attributes:
-        stages: Its later environments, each with the modules that the ranks have imported in it.
+        stages: Its environments since then, each with the modules that the ranks have imported in it.
     """
 
     pid: int
@@ -70,12 +70,14 @@ class Imports:
     def __init__(self, call_afresh: Callable[[Call], Any], *, with_caches: bool = True) -> None:
         self._with_caches = with_caches
         self._call_afresh = call_afresh
-        self._process = _Process(os.getpid(), os.getcwd(), dict(os.environ), [])
-        self._environment = read_environment()
+        stages = [(read_environment(), set[str]())]
+        self._process = _Process(os.getpid(), os.getcwd(), dict(os.environ), stages)
         self._ranks: list[Hashes] = []
         self._asked: list[set[Place]] = []
         self._roots: set[Place] = set()
-        self._opened: set[Place] = set()
+        # The records that are compared field by field, each with the reason.
+        self._opened: dict[Place, Exception] = {}
+        # What the latest job has sent that cached results may depend on.
         self._sent: Hashes | None = {}
         self._version = 0
         self._recomputed: dict[tuple[bytes, str], list[str]] = {}
@@ -103,7 +105,7 @@ class Imports:
         script = {place: digest.text for place, digest in variables.digests.items()}
         environment = read_environment()
         new = {root[0] for root in variables.roots} - {root[0] for root in self._roots}
-        if new or environment != self._environment:
+        if new or environment != self._process.stages[-1][0]:
             self._process.stages.append((environment, new))
         if new:
             self._imported = set(), set()  # a new module may change the others
@@ -126,13 +128,16 @@ class Imports:
             changed |= unchanged - own
         changed |= doubtful - unchanged
         changed -= self._list_staying(variables, changed, own)
-        if opened != self._opened:
+        if opened != self._opened.keys():
             return self.find_changes(job, call_on_ranks, size)
         changes = variables.select(changed, own=differing - changed)
         sent = {place: script.get(place, "") for place in changed}
-        self._version += (sent, environment) != (self._sent, self._environment)
+        if variables.names & {"environ", "getenv"}:
+            first = self._process.stages[0][0]
+            names = {name for name, _ in environment.items() ^ first.items()}
+            sent |= {(name,): repr(environment.get(name)) for name in names}
+        self._version += sent != self._sent
         self._sent = sent
-        self._environment = environment
         caches = self._list_caches(variables, changes, own) if self._with_caches else []
         if any(entries for _, entries in caches):
             self._sent = None  # they must not outlast this job
@@ -172,7 +177,7 @@ class Imports:
             packed = pack_code(calls, changes._replace(version=min(self._version, 1)))
         except Exception:  # packing the job names the cause
             return [""] * len(calls)
-        key = hashlib.sha256(packed).digest(), repr(self._environment)
+        key = hashlib.sha256(packed).digest(), repr(sorted((self._sent or {}).items()))
         if key not in self._recomputed:
             call = partial(_call_as, self._process, packed, changes.modules)
             self._recomputed[key] = self._call_afresh(call)
@@ -205,9 +210,9 @@ class Imports:
                 staying.add(place)
             elif error := _find_refusal(place, variables, is_random, place in own, place in local):
                 if place in self._opened or find_fields(variables.values.get(place)) is None:
-                    raise error
+                    raise self._opened.get(place, error)
                 # Its fields may be compared and sent one by one.
-                self._opened.add(place)
+                self._opened[place] = error
                 self._imported = set(), set()
                 self._asked = [set() for _ in self._asked]
         return staying
@@ -220,7 +225,7 @@ class Imports:
             self._ranks.append({})
             self._asked.append(set())
         if variables.roots - self._asked[size - 1]:
-            call = partial(digest_roots, variables.roots, variables.modules, self._opened)
+            call = partial(digest_roots, variables.roots, variables.modules, set(self._opened))
             for rank, hashes in enumerate(call_on_ranks(call)):
                 self._ranks[rank] = hashes
                 self._asked[rank] |= {root for root in variables.roots if root[:1] in hashes}
@@ -233,7 +238,7 @@ class Imports:
         if {place[:2] for place in places} - self._imported[index]:
             # All modules are imported as on the ranks, since one may change another.
             roots = {root for root in self._roots if root[0] in variables.modules}
-            call = partial(_import_as, self._process, roots, variables.modules, self._opened)
+            call = partial(_import_as, self._process, roots, variables.modules, set(self._opened))
             hashes, files = self._call_afresh(call)
             self._references[index].update(hashes)
             self._imported[index].update(roots)

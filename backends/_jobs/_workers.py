@@ -206,9 +206,10 @@ class ResidentWorker:
             self._worker = None
 
 
-def call_afresh(job: Job) -> Any:
+def call_afresh(job: Job, hash_seed: str = "") -> Any:
     """Return the result of a job in a new interpreter, which has the user's modules as on disk."""
-    with closing(WorkerPool("the import of your modules")) as workers:
+    server = ForkServer({"PYTHONHASHSEED": hash_seed}, defaults={}) if hash_seed else None
+    with closing(WorkerPool("the import of your modules", server=server)) as workers:
         return workers.call(job)
 
 

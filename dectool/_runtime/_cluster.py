@@ -36,7 +36,9 @@ class Cluster(BaseCluster):
     and leaves the pool usable. If a process dies or hangs, the next run restarts the pool.
 
     The processes stay in sync with the caller's code: reloading a module restarts them at the next
-    run, and module-level settings that the script changes in its own modules are propagated.
+    run, and module-level settings that the script changes in its own modules are propagated,
+    as are environment variables. What a program does to any other variable of a module stays for
+    later runs.
 
     A cluster is thread-safe: runs from several threads execute one at a time. Exiting the block
     waits for the current run.

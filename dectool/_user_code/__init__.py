@@ -10,7 +10,8 @@ the modules that it would import later. One module answers each question about t
 - ``_undo``: How are those changes undone, so that a run can start over?
 - ``_uses``: Which counters and fields of a configuration does it never read?
 
-``_variables`` lists and hashes the variables of the user's modules that a job takes to a rank.
+``_variables`` lists and hashes the variables of the user's modules that a job takes to a rank;
+``_parts`` reads and changes their parts.
 
 Other questions need the internals of a higher layer, and are answered there:
 ``_batched/_batchable``, ``_vectorizer/_held`` and ``_vectorizer/_repeatable``. For the same reason,

@@ -83,6 +83,7 @@ class Variables:
         used: The roots that the code of the job may read.
         edited: The places whose values differ from the constants in their source files.
         code: By id, the user's functions, classes and modules that the job reaches.
+        names: The names and strings in that code.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class Variables:
         self.roots: set[Place] = set()
         self.values: dict[Place, Any] = {}
         self.digests: dict[Place, Digest] = {}
-        self._names: set[str] = set()
+        self.names: set[str] = set()
         self._held: set[str] = set()
         self.code: dict[int, Any] = {}
         self._sources: dict[str, bytes] = {}
@@ -163,7 +164,7 @@ class Variables:
 
     def _follow_subclasses(self) -> None:
         """Note the subclasses of the user's classes, if the code asks for any."""
-        if "__subclasses__" in self._names:
+        if "__subclasses__" in self.names:
             bases = [value for value in self.code.values() if issubclass(type(value), type)]
             for kind in (kind for base in bases for kind in type.__subclasses__(base)):
                 if is_users(kind) and id(kind) not in self._subclasses:
@@ -202,23 +203,23 @@ class Variables:
             with suppress(SyntaxError, ValueError):  # the import reports it
                 codes.append(compile_source(self._sources[module]))
         for whole in codes:
-            self._names.update(names_in(whole))
+            self.names.update(names_in(whole))
             constants = (value for part in list_codes(whole) for value in part.co_consts)
-            self._names.update(value for value in constants if type(value) is str)
+            self.names.update(value for value in constants if type(value) is str)
 
     def _list_attributes(self) -> Iterator[Place]:
         """Yield the variables that the code may read as attributes of modules."""
         # A string may be an argument of import_module.
-        self._held |= self._names & self.modules
+        self._held |= self.names & self.modules
         for module in sorted(self.modules):  # packages come first
             package, _, name = module.rpartition(".")
-            if name in self._names and self._held.intersection(list_with_parents(package)):
+            if name in self.names and self._held.intersection(list_with_parents(package)):
                 self._held.add(module)
             if module in self._held:
                 yield module, "__name__"  # so that it is imported
                 scope = vars(sys.modules[module])
-                names = self._names & _list_names(module)
-                if self._names & _REFLECTIVE:
+                names = self.names & _list_names(module)
+                if self.names & _REFLECTIVE:
                     names |= _list_resolved(scope)
                 # A package has only those submodules that its process has imported.
                 for variable in names:

@@ -96,10 +96,14 @@ def find_overlaps(values: Iterable[Any]) -> dict[int, tuple[Block, View]]:
     unique = {id(value): value for value in values if is_strided(value) and value.nbytes}
     found = {}
     for group in _group_by_address(unique.values()):
-        if len(group) > 1 and any(one.layout.flags.writeable for one in group) and _overlap(group):
+        if (
+            len(group) > 1
+            and any(extent.layout.flags.writeable for extent in group)
+            and _overlap(group)
+        ):
             start = group[0].start
-            start -= start % max(one.layout.dtype.alignment for one in group)
-            size = max(one.stop for one in group) - start
+            start -= start % max(extent.layout.dtype.alignment for extent in group)
+            size = max(extent.stop for extent in group) - start
             block = Block(_view_address(start, (size,), None, "u1"))
             for _, _, layout, value in group:
                 view = View(
@@ -119,7 +123,7 @@ def _group_by_address(values: Iterable[Any]) -> list[list[_Extent]]:
     """Group values whose ranges of addresses intersect."""
     groups: list[list[_Extent]] = []
     stop = 0
-    for extent in sorted(map(_locate, values), key=lambda one: one.start):
+    for extent in sorted(map(_locate, values), key=lambda extent: extent.start):
         if extent.start >= stop:
             groups.append([])
         groups[-1].append(extent)
@@ -140,11 +144,13 @@ def _locate(value: Any) -> _Extent:
 def _overlap(group: list[_Extent]) -> bool:
     """Return whether two values have a byte in common; the columns of a table have none."""
     start = group[0].start
-    size = max(one.stop for one in group) - start
-    if sum(one.layout.nbytes for one in group) > size:
+    size = max(extent.stop for extent in group) - start
+    if sum(extent.layout.nbytes for extent in group) > size:
         return True
     # Marking the used memory takes linear time; comparing all pairs of shards would not.
-    steps = [(one.start - start, one.layout.itemsize, *one.layout.strides) for one in group]
+    steps = [
+        (extent.start - start, extent.layout.itemsize, *extent.layout.strides) for extent in group
+    ]
     unit = math.gcd(*(step for some in steps for step in some))
     used = np.zeros(size // unit, bool)
     for _, _, layout, _ in group:

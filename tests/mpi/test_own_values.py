@@ -138,6 +138,19 @@ def test_data_without_a_seed_are_the_scripts(load: Load, cluster: dectool.Cluste
         cluster.run(lambda comm: sharded.A, 2)
 
 
+@pytest.mark.nightly
+def test_the_order_of_a_small_set_is_the_scripts(load: Load, cluster: dectool.Cluster) -> None:
+    """Each of these has the script's order in half of all processes."""
+    names = [f"LABELS_{index}" for index in range(20)]
+    lines = [f"{name} = list({{'no', '{name}'}})" for name in names]
+    module: Any = load("labels_here", "\n".join(lines))
+
+    def program(comm: Any) -> Any:
+        return [getattr(module, name) for name in names]
+
+    assert cluster.run(program, 4).values == [program(None)] * 4
+
+
 def test_workers_get_changes_and_keep_their_generators(load: Load, tmp_path: Path) -> None:
     (package := tmp_path / "package_here").mkdir()
     (package / "data.py").write_text("import numpy as np\ndata = np.zeros(2000)")
@@ -199,4 +212,7 @@ def test_a_change_that_cannot_be_sent_raises_if_the_program_uses_it(
     settings.double = lambda x: lock.locked()
     with pytest.raises(ArgumentTypeError, match=r"locked_here\.double was changed.*lock"):
         cluster.run(lambda comm: settings.state())
+    settings.loose = {"lock": lock}
+    with pytest.raises(ArgumentTypeError, match=r"locked_here\.loose was changed.*a lock in it"):
+        cluster.run(lambda comm: settings.loose)
     assert cluster.run(lambda comm: comm.rank, 2).values == [0, 1]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import secrets
 import signal
 import socket
 import subprocess
@@ -13,6 +14,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from dectool._user_code._modules import find_loaded
@@ -80,6 +82,10 @@ class Processes:
         self._ready: set[int] = set()  # ranks that have initialized MPI
         self._pids: dict[int, int] = {}  # by rank, as reported at startup
         self._hosts: dict[int, str] = {}  # likewise
+        # With an order of its own for each set, `list(set(labels))` could equal the script's in
+        # one process by chance, and would then pass for a value that each rank derives.
+        hash_seed = {**os.environ, **env}.get("PYTHONHASHSEED") or str(secrets.randbits(32))
+        env = {**env, "PYTHONHASHSEED": hash_seed}
         # `_max_in_flight` limits the bytes of a job that are sent but not yet acknowledged.
         words, variables, self._max_in_flight = command(n, hosts, launcher, env)
         # The standard output has the messages of mpiexec itself. The standard error carries the
@@ -106,7 +112,7 @@ class Processes:
         self._is_overdue = False  # whether to stop waiting for the ranks to stop, and kill them
         self._exited: set[int] = set()  # ranks whose processes have exited
         self._loaded = find_loaded()  # the user's modules, to detect a reload
-        self._imports = Imports(call_afresh)
+        self._imports = Imports(partial(call_afresh, hash_seed=hash_seed))
         self._fixed_variables = set(env)
         self._first_environment = read_environment(env)
         self.alive = True
