@@ -49,7 +49,7 @@ class _Process(NamedTuple):
     """The script's process, as it was when the ranks started.
 
     Attributes:
-        stages: Its environments since then, each with the modules that the ranks have imported in it.
+        stages: Its environments since then, each with the modules that ranks have imported in it.
     """
 
     pid: int
