@@ -5,6 +5,7 @@ from __future__ import annotations
 import copyreg
 import sys
 from collections.abc import Callable, Iterator
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
@@ -81,6 +82,8 @@ def _split(value: Any) -> tuple[Any, list[tuple[str, Any]]]:
         if value.dtype.hasobject:
             return (value.dtype, value.shape), [("", value.tolist())]
         return (value.dtype, value.shape, value.tobytes()), []
+    if isinstance(value, PurePath):  # it remembers the pieces from which it was joined
+        return str(value), []
     if kind in (list, tuple):
         return None, [(f"[{index}]", item) for index, item in enumerate(value)]
     if kind is dict:

@@ -50,6 +50,12 @@ SPAWN = Patch(
     "Runs the workers on the ranks that already exist.",
     _SCRIPT,
 )
+SPAWNED_LOCKS = Patch(
+    ("multiprocessing.synchronize.SemLock.__init__",),
+    "Names the semaphores of a script that calls `spawn`, so that running ranks can open its "
+    "queues and locks.",
+    _SCRIPT,
+)
 FABRIC_LAUNCH = Patch(
     tuple(f"lightning{dot}fabric.fabric.Fabric._validate_launched" for dot in "._"),
     "Launches Fabric on first use, for scripts that are written for `fabric run`.",
@@ -104,10 +110,11 @@ MODEL_WRITERS = Patch(
         "torch.save",
         "torch.nn.Module.state_dict",
         "safetensors.torch.save_file",
+        *_name_all("numpy", "save savez savez_compressed savetxt"),
         f"{PLANNERS}.DefaultSavePlanner.create_local_plan",
     ),
     "Notices when one rank's model is saved while the ranks' models differ, to repeat the last "
-    "save with their mean.",
+    "save with their mean, or to write the mean beside it.",
     _SCRIPT,
 )
 FILES = Patch(
@@ -120,7 +127,7 @@ FILES = Patch(
         *_name_all("torch._C.ScriptModule", "save _save_for_mobile"),
         *_name_all("safetensors", "serialize_file safe_open"),
         *("builtins.open", "shutil.rmtree", "shutil.copyfile", "numpy.save", "pickle.load"),
-        *("cv2.imread", "cv2.imwrite", "tokenizers.Tokenizer.save"),
+        *("cv2.imread", "cv2.imwrite", "tokenizers.Tokenizer.save", "sqlite3.connect"),
     ),
     "Diverts the changes of dry steps, checks and studies, saves models atomically, and keeps "
     "earlier versions after a restart; also in modules that have imported these by name.",

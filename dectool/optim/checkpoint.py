@@ -57,8 +57,9 @@ def save(path: str | os.PathLike[str], optimizer: DistributedOptimizer, **others
         optimizer: The distributed optimizer.
         **others: Further state. Either objects with ``state_dict`` and ``load_state_dict``, such as
             a scheduler, :func:`loader`, gradient scaler, EMA model or second optimizer; or tensors,
-            arrays, numbers, strings and containers of them, such as ``step=k``. The types are
-            listed in :doc:`/reference/file_formats`.
+            arrays, numbers, strings, paths, devices, dtypes and containers of them, such as
+            ``step=k`` or the ``Namespace`` of ``argparse``. The types are listed in
+            :doc:`/reference/file_formats`.
 
     Raises:
         ArgumentError: ``path`` is a URL.

@@ -123,6 +123,80 @@ def test_each_way_to_save_gives_the_mean_and_other_files_stay(backend, tmp_path)
     assert (tmp_path / "two.pt").read_bytes().startswith(b"header")
 
 
+EXPORTS = """
+    def export(name, value):
+        torch.save(value, f"{name}.pt")
+    encoder, head = net[0].state_dict(), net[2].state_dict()
+    safetensors.torch.save_file(state, f"rank{rank}.safetensors")
+    if rank == 0:
+        safetensors.torch.save_file(state, "same_bytes.safetensors")
+        history = {"loss": torch.tensor(0.5), "losses": torch.rand(7), "rng": torch.get_rng_state()}
+        export("encoder", {"encoder": encoder, **history})
+        export("transposed", {k: v.t().contiguous() for k, v in state.items()})
+        export("nested", {"encoder": encoder, "head": [head["weight"].numpy().T]})
+        export("scaled", {**encoder, "head": (100 * head["weight"]).to(torch.int8)})
+        export("fused", {**encoder, "head": torch.cat([head["weight"][0], head["bias"]])})
+        export("tied", {**state, "decoder": encoder["weight"].T.clone()})
+        torch.save(vector := torch.nn.utils.parameters_to_vector(net.parameters()), "flat.pt")
+        np.save("layer", head["weight"].numpy())
+        np.savez_compressed("all", **{k: v.numpy() for k, v in state.items()})
+        vector.detach().half().numpy().tofile("raw.bin")
+        np.save("losses", history["losses"].numpy())
+        torch.save(torch.randn(3, 2), "samples.pt")
+    dist.barrier()
+    torch.save(state, "shared.pt")
+    if rank == 0:
+        torch.save(net.half().state_dict(), "cast.pt")
+"""
+
+
+@pytest.mark.parametrize("backend", ["sim", pytest.param("mpi", marks=pytest.mark.nightly)])
+def test_an_export_keeps_one_model_and_gets_the_mean_beside_it(backend, tmp_path):
+    output = run(tmp_path, EXPORTS, "--backend", backend)
+    mean, own = find_mean(), load("rank0.pt")
+    names = [f"{name}.pt" for name in ("transposed", "nested", "scaled", "fused", "tied", "flat")]
+    names += ["cast.pt", "layer.npy", "all.npz", "raw.bin"]
+    assert {path.name for path in tmp_path.glob("*.mean.pt")} == {f"{n}.mean.pt" for n in names}
+    for name in names:  # rank 0 has rounded its buffers
+        torch.testing.assert_close(
+            dict(load(f"{name}.mean.pt")), mean, check_dtype=False, atol=1e-3, rtol=1e-3
+        )
+    assert_equal(load("transposed.pt"), {name: x.t() for name, x in own.items()})
+    assert torch.equal(load("nested.pt")["encoder"]["bias"], own["0.bias"])
+    assert torch.equal(load("cast.pt")["2.bias"], own["2.bias"].half())
+    assert_equal(load_file("rank0.safetensors"), own)
+    torch.testing.assert_close(load("encoder.pt")["encoder"]["weight"], mean["0.weight"])
+    for state in (load("shared.pt"), load_file("same_bytes.safetensors")):
+        torch.testing.assert_close(state["2.bias"], mean["2.bias"])
+    assert output.count("saved the mean model as") == 1
+    assert "Warning" not in output
+
+
+@pytest.mark.nightly
+def test_files_with_the_common_model_get_no_warning(tmp_path):
+    ending = """
+    def train():
+        model(torch.randn(4, 2) + rank).sum().backward()
+        optimizer.step()
+    with model.averaged():
+        mean = copy.deepcopy(net.state_dict())
+    train()
+    common = copy.deepcopy(net.state_dict())
+    for step in range(4):
+        train()
+    with torch.no_grad():
+        for buffer in net.buffers():
+            dist.broadcast(buffer, 0)
+    if rank == 0:
+        torch.save(mean, "mean.pt")
+        torch.save(common, "common.pt")
+        torch.save(net.half().state_dict(), "cast.pt")
+    """
+    output = run(tmp_path, ending)
+    assert "Warning" not in output
+    assert "mean" not in output
+
+
 def test_weights_that_the_script_has_restored_stay(tmp_path):
     ending = """
     if rank == 0:

@@ -260,9 +260,10 @@ FAULTY = """
         (net(torch.ones(1)) - rank).square().sum().backward()
         optimizer.step()
         optimizer.zero_grad()
-        dist.all_reduce(alive := torch.ones(()))
-        dist.all_reduce(mean := torch.tensor(6 * rank), dist.ReduceOp.AVG)
-        dist.all_gather_into_tensor(ranks := torch.zeros(3), torch.tensor([rank + 0.0]))
+        dist.all_reduce(alive := torch.ones(()))  # dectool: metric
+        dist.all_reduce(mean := torch.tensor(6 * rank), dist.ReduceOp.AVG)  # dectool: metric
+        ranks = torch.zeros(3)
+        dist.all_gather_into_tensor(ranks, torch.tensor([rank + 0.0]))  # dectool: metric
         assert alive == 1 or ranks.tolist() == [3 - alive, 1, 2]
         if rank == 0:
             torch.save(model.weight, f"{sys.argv[1]}/{step}.pt")

@@ -71,3 +71,32 @@ def test_workers_share_the_tensors_and_queues_of_their_parent(tmp_path, backend)
     """
     output = call(*DECTOOL, written(tmp_path, text), "-n", 2, "--backend", backend)
     assert "[1.0, 2.0] [1.0, 2.0] [1, 2]" in output
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+@pytest.mark.parametrize("backend", ["sim", "mpi"])
+def test_queues_of_the_default_context_deliver_to_workers_and_to_their_parent(tmp_path, backend):
+    text = """
+        import dectool, torch.multiprocessing as mp
+
+        def work(rank, between, results, total):
+            if rank:
+                between.put("from 1")
+            results.put("sent" if rank else between.get())
+            with total.get_lock():
+                total.value += 1
+
+        if __name__ == "__main__":
+            results, total = mp.Queue(), mp.Value("i")
+            mp.spawn(work, (mp.SimpleQueue(), results, total), nprocs=2)
+            print(sorted([results.get_nowait(), results.get_nowait()]), total.value)
+            try:
+                mp.spawn(work, (results, (x for x in "unpicklable")), nprocs=2)
+            except dectool.errors.UnsupportedOperation as error:
+                print(error)
+    """
+    output = call(*DECTOOL, written(tmp_path, text), "-n", 2, "--backend", backend)
+    assert "['from 1', 'sent'] 2" in output
+    assert "spawn cannot send its function and arguments" in output
+    assert "Warning" not in output

@@ -1,7 +1,9 @@
 """A study changes no file of the user's, and does not continue the user's training."""
 
 import pickle
+import sqlite3
 import textwrap
+from contextlib import closing
 
 import pytest
 
@@ -160,6 +162,46 @@ def test_the_mean_is_saved_in_the_overlay(home):
     assert {*home.iterdir()} == names
 
 
+def test_a_run_has_its_own_copy_of_each_database(home):
+    for name in ("home/a b.db", "code/near.db"):
+        with closing(sqlite3.connect(home.parent / name)) as database:
+            database.executescript("create table result (x); insert into result values (1);")
+    before = """
+    import pytest, sqlite3
+    names = f"{home}/a b.db", f"file:{home}/a%20b.db?mode=rw", "file:near.db", f"{home}/log.db"
+    sqlite3.connect(f"{home}/new.db").execute("create table result (x)")
+    """
+    after = """
+    for name, count in zip(names, (2, 3, 2, 2)):
+        with sqlite3.connect(name, uri=True) as database:
+            database.execute("insert into result values (2)")
+            assert len(database.execute("select x from result").fetchall()) == count
+    database.execute("vacuum")
+    database.execute(f"attach '{home}/a b.db' as other")
+    assert database.execute("select x from other.result").fetchall() == [(1,)]
+    with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
+        database.execute("drop table other.result")
+    with pytest.raises(NotImplementedError, match="call sqlite3.connect"):
+        sqlite3.Connection(names[0])
+    """
+    # The rows of an open database may be only in its log.
+    script = "pragma journal_mode=wal; create table result (x); insert into result values (1);"
+    with closing(sqlite3.connect(home / "open.db")) as database:
+        database.executescript(script)
+        for suffix in ("", "-wal"):
+            (home / f"open.db{suffix}").copy(home / f"log.db{suffix}")
+    study(home, before, after)
+    assert not (home / "new.db").exists()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "search", ["glob.glob('../home/epoch9*')", "pathlib.Path(home).rglob('epoch9*.pt')"]
+)
+def test_a_next_number_that_the_glob_would_not_find_is_another_stage(home, search):
+    study(home, f"import pathlib; torch.load(max({search}))", "torch.save(0, '../home/epoch10.pt')")
+
+
 CONTINUED = {
     "in the mirror": ("torch.load('last.pt')", "torch.save(0, 'last.pt')", "code/last.pt"),
     "by a rename": (
@@ -180,6 +222,11 @@ CONTINUED = {
     "numbered": (
         "torch.load(max(glob.glob('../home/epoch*.pt')))",
         "torch.save(0, '../home/epoch10.pt')",
+        "home/epoch9.pt",
+    ),
+    "numbered, and listed": (
+        "os.listdir(home); glob.glob(f'{home}/*.txt'); torch.load(f'{home}/epoch9.pt')",
+        "torch.save(0, f'{home}/epoch10.pt')",
         "home/epoch9.pt",
     ),
     "with its optimizer, and caught": (

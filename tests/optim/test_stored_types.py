@@ -1,5 +1,6 @@
 """Every way to save a state accepts the same types, and keeps them."""
 
+import argparse
 import copy
 import dataclasses
 import enum
@@ -9,6 +10,7 @@ import pickle
 import sys
 import tempfile
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from pathlib import Path, PureWindowsPath
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -194,6 +196,25 @@ def test_all_ways_to_save_keep_a_value(value):
     results["message"] = from_json(json.loads(json.dumps(to_json(value, None))), None)
     for way, result in results.items():
         assert describe(result) == describe(value), way
+
+
+def test_a_checkpoint_keeps_the_settings_of_a_script(tmp_path):
+    output, layers = Path("runs") / "first", [1, 2]
+    args = argparse.Namespace(output=output, log=output, layers=layers, dtype=torch.bfloat16)
+    settings = [torch.__version__, torch.device("cuda", 1), np.dtype("f2"), PureWindowsPath("c:/")]
+    settings += [args, Record(output), {output: layers}]
+
+    def train(comm):
+        optimizer = create(comm, optim.AWC())
+        optimizer.register(box=(box := [output]))
+        optim.save(tmp_path, optimizer, extra=settings)
+        box.clear()
+        return optim.load(tmp_path, optimizer)["extra"], box
+
+    loaded, box = dectool.run(train, n=1).values[0]
+    assert (loaded, box) == (settings, [output])
+    assert [*map(type, loaded)] == [*map(type, settings)]
+    assert loaded[4].layers is loaded[6][output]
 
 
 def test_the_example_has_every_kind():

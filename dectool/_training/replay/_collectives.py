@@ -26,25 +26,6 @@ _LARGEST = 1 << 20
 
 _counts = Counter[tuple[str, int, str]]()
 _warned: set[str] = set()
-_warned_alone: set[str] = set()
-
-
-def warn_of_missing_values(rank: int, operation: str, line: str, advice: str) -> None:
-    """Warn, once for each line, that a dry rank's result lacks the values of the other ranks.
-
-    Such results are not recorded, as there may be one in every step. Nothing shows whether one is
-    only logged, since it leaves PyTorch as a number. ``advice`` says how to register an object.
-    """
-    if line not in _warned_alone:
-        _warned_alone.add(line)
-        warnings.warn(
-            f"rank {rank} is catching up, so the {operation} at {line} gets only its own value. If "
-            "the script keeps something of it, such as a count of tokens or the best validation "
-            f"loss, put that in a dict and {advice}; if it is only logged, end the line with "
-            "`# dectool: metric`",
-            RuntimeWarning,
-            stacklevel=1,
-        )
 
 
 def to_bytes(x: torch.Tensor) -> bytes:

@@ -23,11 +23,13 @@ from types import ModuleType
 from typing import IO, Any, final
 
 from dectool._training._script_patches import FILES
+from dectool._training.replay import _databases
 from dectool._training.replay._dry_files import DryFiles, Phase, _is_own_call
 from dectool._training.replay._earlier_versions import is_version, versions
 from dectool._training.replay._overlay import PathArg, ScandirIterator
 from dectool._utils._scopes import set_attribute
 from dectool.communicator import when_imported
+from dectool.errors import UnsupportedOperation
 
 _PATHS = (str, bytes, os.PathLike)
 _Call = Callable[..., object]
@@ -366,6 +368,17 @@ def _save(
         return result
 
 
+def check_connection(database: PathArg) -> None:
+    """Raise if a connection that is not routed is about to open a database of the user's."""
+    if active is not None and not _thread.is_inside:
+        with _real_files():
+            if _databases.divert(active, database) != database:
+                raise UnsupportedOperation(
+                    f"a check or a study cannot keep sqlite3.Connection({database!r}) from "
+                    "changing that file; call sqlite3.connect, with factory= for a subclass"
+                )
+
+
 _READS: tuple[_Call, ...] = (_read, _read_link, _load, _load_model)
 _RUN_SCRIPTS_CODE = {_open, _load, _load_model, _save, _write_file}
 """Routes that take other things than paths, and choose when to see the real files."""
@@ -399,6 +412,7 @@ _ROUTES: dict[str, list[tuple[str, _Call, tuple[str, ...]]]] = {
         ("serialize_file", _save, ("tensor_dict", "filename")),
         ("safe_open", _load_model, ("filename",)),
     ],
+    "sqlite3": [("connect", _databases.connect, ("database",))],
     "cv2": [("imwrite", _write, ("filename",)), ("imread", _load, ("filename",))],
 }
 """By module, its functions with their routes and the names of their leading arguments."""

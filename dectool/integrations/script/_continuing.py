@@ -2,16 +2,19 @@
 
 Loading a checkpoint looks like loading pretrained weights, so what the script does next decides. It
 continues a training if it restores an optimizer from the file, or saves over the file. If it has
-found the file by listing a directory, saving under the same name with other numbers counts too.
+found the file by listing a directory, saving under the same name with other numbers counts too,
+unless the script's ``glob`` would not find that name.
 """
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import sys
 from collections.abc import Sequence
 from itertools import islice
+from pathlib import Path
 from types import NoneType
 from typing import Any, final
 
@@ -64,7 +67,9 @@ class CheckpointWatch:
         self._named = {os.path.realpath(path) for path in named}
         self._started = started
         self.listed: set[str | None] = set()
-        self._loaded: dict[str, str] = {}  # real paths, by the script's path or by its series
+        self._patterns: set[str] = set()  # the script's globs, as absolute regular expressions
+        self._loaded: dict[str, str] = {}  # real paths, by the script's path and by themselves
+        self._series: dict[str, str] = {}  # the script's paths of listed files, by their series
         self._groups: list[tuple[object, str]] = []  # "param_groups", each with its file
         self._has_trained = False
         self._continued: str | None = None
@@ -82,7 +87,29 @@ class CheckpointWatch:
         # Imports list the directories of sys.path.
         folders = {os.path.dirname(path), os.path.dirname(os.path.dirname(path))} - {*sys.path}
         if folders & self.listed and os.fsdecode(file) not in " ".join(sys.argv):
-            self._loaded |= {_mask_numbers(path): real, _mask_numbers(real): real}
+            self._series |= {_mask_numbers(path): path, _mask_numbers(real): path}
+
+    def note_glob(self, folder: Any, pattern: Any) -> None:
+        """Note that the script searches a directory for a pattern of ``glob``."""
+        if not self._has_trained:
+            root = glob.escape(os.path.abspath(os.fsdecode(folder)))
+            absolute = os.path.normpath(os.path.join(root, os.fsdecode(pattern)))
+            self._patterns.add(glob.translate(absolute, recursive=True, include_hidden=True))
+
+    def _match_globs(self, path: str) -> set[str]:
+        """Return the script's patterns that find a file or its directory."""
+        paths = path, os.path.dirname(path)
+        return {regex for regex in self._patterns if any(re.match(regex, p) for p in paths)}
+
+    def _find_predecessor(self, path: str) -> str | None:
+        """Return the loaded file in whose place the script's next run might find a path."""
+        if (loaded := self._series.get(_mask_numbers(path))) is None:
+            return None
+        # The script may reach the directory by another path, but the last two names are equal.
+        successor = str(Path(loaded).parent.parent.joinpath(*Path(path).parts[-2:]))
+        patterns = self._match_globs(loaded)
+        is_found = not patterns or patterns & self._match_globs(successor)
+        return self._loaded[loaded] if is_found else None
 
     def watch_training(self, torch: Any) -> None:
         """Follow the backward passes, and the states that optimizers load."""
@@ -102,7 +129,7 @@ class CheckpointWatch:
         """Raise if the script is about to save the successor of a checkpoint that it has loaded."""
         if self._has_trained and (path := to_absolute(file)):
             path = path.removeprefix(self._overlay)
-            self._refuse(self._loaded.get(path) or self._loaded.get(_mask_numbers(path)))
+            self._refuse(self._loaded.get(path) or self._find_predecessor(path))
 
     def check_end(self, rank: int) -> None:
         """Raise if the script has caught a refusal, or has found nothing left to train."""

@@ -10,6 +10,7 @@ import functools
 import os
 import random
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,7 +24,10 @@ from dectool._training_studies._logs import RankLog
 from dectool.communicator._timeline import maximum
 from dectool.integrations.script import _losses, _state
 from dectool.integrations.script.clock import _clock
+from dectool.optim._params._parameters import parameters_of
 from dectool.optim._params._timing import Spent, costs_of
+
+type _Loss = torch.Tensor | float | None
 
 _SEED_STRIDE = 1_000_003
 """Distance between the seeds of two runs, far above that between the seeds of two ranks."""
@@ -52,10 +56,13 @@ class CurveRecorder:
         # each.
         self._marks: list[Spent] = []
         # One for each step; None if it had no scalar loss.
-        self._losses: list[torch.Tensor | float | None] = []
+        self._losses: list[_Loss] = []
         self._loss: torch.Tensor | None = None  # the sum over the current step's passes so far
-        # The ids of the optimizers that have stepped in this iteration.
-        self._stepped: set[int] = set()
+        # A hash of each optimizer's parameters, so that one which replaces another has its key.
+        self._keys = weakref.WeakKeyDictionary[torch.optim.Optimizer, int]()
+        self._stepped: set[int] = set()  # the keys of those that have stepped in this iteration
+        # Those of the previous iteration, if a new optimizer has begun this one.
+        self._superseded: set[int] = set()
         self._offsets = [0]  # where the output begins, and where each step ends in it
         self._file: int | None = None  # the descriptor of the file that captures the output
         self._output = b""  # that file's contents, once the capture has ended
@@ -86,6 +93,7 @@ class CurveRecorder:
         self._marks = []
         self._losses = []
         self._loss = None
+        self._superseded = set()
         self._offsets = [0 if self._file is None else _measure_output(self._file)]
 
     def end_step(self, optimizer: torch.optim.Optimizer | None) -> None:
@@ -93,33 +101,53 @@ class CurveRecorder:
 
         ``optimizer`` is ``None`` for ``GradScaler.update``, which ends a step only if the optimizer
         was skipped and so has left a loss pending. Optimizers that step in turn share one entry.
+        A new optimizer with its own loss begins another phase of the training, and so an entry,
+        unless the earlier optimizers go on stepping.
         """
         # _marks has the cumulative costs before the first step and after each, so it is empty until
         # training begins. _stepped has the optimizers that have stepped in this iteration.
         if not self._marks or (optimizer is None and self._loss is None):
             return
         with _clock.pause_timing():
-            loss: torch.Tensor | float | None = self._loss
+            loss: _Loss = self._loss
             self._loss = None
-            if optimizer is not None and self._stepped and id(optimizer) not in self._stepped:
-                # Another optimizer of the same iteration, so this extends the last step.
-                if not self._losses:  # that step was a replay to catch up, and was discarded
-                    self._stepped.add(id(optimizer))
-                    return
-                # Replace that step's entry: add the losses (None is no loss), and renew its costs.
-                last = self._losses.pop()
-                loss = loss if last is None else last if loss is None else last + loss
+            is_new = optimizer is not None and optimizer not in self._keys
+            keys = set() if optimizer is None else {self._identify(optimizer)}
+            is_turn = bool(self._stepped) and not keys <= self._stepped
+            if keys & self._superseded:  # they take turns after all, so the last entry was a part
+                self._losses[-2:] = [_add(*self._losses[-2:])]
+                del self._marks[-2]
+                del self._offsets[len(self._losses) + 1 :]
+                self._superseded = set()
+                self._begin_entry()
+            elif not is_turn:
+                self._superseded = set()
+                self._begin_entry()
+            elif is_new and loss is not None and len(self._losses) > 1 and not self._superseded:
+                self._superseded = self._stepped
+                self._begin_entry()
+            elif self._losses:  # another optimizer of the same iteration extends the last entry
+                loss = _add(self._losses.pop(), loss)
                 self._marks.pop()
-            else:
-                self._stepped.clear()
-                if self._file is not None:
-                    self._offsets.append(_measure_output(self._file))
-            self._stepped |= set() if optimizer is None else {id(optimizer)}
+            else:  # that step was a replay to catch up, and was discarded
+                self._stepped |= keys
+                return
+            self._stepped |= keys
             self._losses.append(loss)
             # Reading a loss waits for the GPU, so they are converted in batches.
             if len(self._losses) % _losses.PENDING == 0:
                 self._losses[-_losses.PENDING :] = map(_to_float, self._losses[-_losses.PENDING :])
         self._marks.append(self._spent())
+
+    def _identify(self, optimizer: torch.optim.Optimizer) -> int:
+        if optimizer not in self._keys:
+            self._keys[optimizer] = hash(frozenset(map(id, parameters_of(optimizer))))
+        return self._keys[optimizer]
+
+    def _begin_entry(self) -> None:
+        self._stepped = set()
+        if self._file is not None:
+            self._offsets.append(_measure_output(self._file))
 
     def _spent(self) -> Spent:
         spent = self._costs.spent()
@@ -181,7 +209,11 @@ class CurveRecorder:
         return {k: part.decode(errors="replace") for k, part in numbered if part}
 
 
-def _to_float(loss: torch.Tensor | float | None) -> float | None:
+def _add(first: _Loss, second: _Loss) -> _Loss:
+    return second if first is None else first if second is None else first + second
+
+
+def _to_float(loss: _Loss) -> float | None:
     return None if loss is None else float(loss)
 
 

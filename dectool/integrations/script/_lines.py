@@ -149,6 +149,26 @@ def calling_line() -> str:
     return _names[key] + layer
 
 
+_COLLECTIVES = tuple(
+    f"torch.distributed.{name}"
+    for name in ("distributed_c10d", "c10d_logger", "nn.functional", "_functional_collectives")
+)
+"""The modules whose functions a script calls to communicate."""
+
+
+def is_scripts_collective() -> bool:
+    """Return whether the user's own code makes this collective, and not a layer or a framework."""
+    frame = sys._getframe(1)
+    entry = _COLLECTIVES[0]  # the outermost module of PyTorch below that code
+    while frame.f_back is not None and package(frame) in _MACHINERY:
+        # Wrappers of functions, such as decorators, do not count.
+        name = frame.f_globals["__name__"]
+        if package(frame) == "torch" and not name.startswith(("torch._dynamo", "torch._compile")):
+            entry = name
+        frame = frame.f_back
+    return is_scripts(frame) and entry in _COLLECTIVES
+
+
 _markers: dict[tuple[CodeType, int], str | None] = {}
 
 

@@ -10,30 +10,37 @@ import functools
 import itertools
 import math
 import multiprocessing
+import multiprocessing.synchronize
 import pickle
 import sys
+import traceback
 import types
-import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from multiprocessing.context import set_spawning_popen
 from multiprocessing.reduction import ForkingPickler
 from multiprocessing.resource_sharer import DupFd
+from queue import Empty
 from typing import Any
 
 import torch.distributed as dist
 import torch.multiprocessing
 
-from dectool._training._script_patches import FABRIC_LAUNCH, SPAWN
+from dectool._training._script_patches import FABRIC_LAUNCH, SPAWN, SPAWNED_LOCKS
+from dectool._training._tensors import find_leaves
 from dectool._utils._unpickling import unpickle
 from dectool.communicator import when_imported
-from dectool.errors import AdviceWarning, ArgumentError
+from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.integrations.script import _state
+from dectool.integrations.script._lines import is_in_source, is_scripts, package
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.distributed import _store
 
 _numbers = itertools.count()
 _workers: Sequence[int] = ()
 """The ranks that wait for this one's next ``spawn``."""
+_has_locks = False
+"""Whether the script has created a queue or a lock that its workers may need."""
 
 
 def _spawn(
@@ -75,9 +82,9 @@ def _spawn(
         store.set(f"{key}/done", "")
     # Only the parent gets here. dismiss() later releases these workers.
     _workers = members[1:]
+    calls = [_pickle(fn, args) for _ in _workers]  # a descriptor can be fetched only once
     number = next(_numbers)
-    for worker in _workers:
-        call = _pickle(fn, args, worker == _workers[0])
+    for worker, call in zip(_workers, calls, strict=True):
         job = pickle.dumps((bytes(multiprocessing.current_process().authkey), call))
         store.set(f"spawn/{number}/{worker}", job)
     _run_worker(0, fn, args)
@@ -88,12 +95,14 @@ def _spawn(
     return None if join else finished
 
 
-def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> bytes:
+def _pickle(fn: Callable[..., object], args: Sequence[object]) -> bytes:
     """Pickle the function and arguments of ``spawn`` for another rank; ``None`` if that fails.
 
     Workers need the parent's arguments, which may hold a random port or a temporary directory. On a
-    pickled ``None`` they use their own. ``warn`` says whether to warn of an unsharable queue or
-    lock.
+    pickled ``None`` they use their own.
+
+    Raises:
+        UnsupportedOperation: It fails, and they may have something that workers must share.
     """
     # multiprocessing pickles queues and locks only while it starts a process, so pretend to start
     # one. DupFd lets the receiver fetch their file descriptors from this process.
@@ -102,14 +111,13 @@ def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> by
     try:
         return bytes(ForkingPickler.dumps((fn, args)))
     except (pickle.PicklingError, AttributeError, TypeError, RuntimeError) as error:
-        if warn and isinstance(error, RuntimeError):
-            warnings.warn(
-                f"the arguments of spawn cannot be sent to running ranks ({error}), so each worker "
-                "gets those that its own rank has created; to share a queue or a lock, create it "
-                "with multiprocessing.get_context('spawn') or a Manager",
-                AdviceWarning,
-                stacklevel=3,
-            )
+        is_shared = _has_locks or any(map(_is_shared, find_leaves(args, depth=3)))
+        if is_shared or isinstance(error, RuntimeError):
+            raise UnsupportedOperation(
+                f"spawn cannot send its function and arguments to the running ranks ({error}); "
+                "define them at the top level of a module, and create queues and locks with "
+                "multiprocessing.get_context('spawn') or a Manager"
+            ) from error
         return pickle.dumps(None)
     finally:
         set_spawning_popen(None)
@@ -118,12 +126,60 @@ def _pickle(fn: Callable[..., object], args: Sequence[object], warn: bool) -> by
 def _run_worker(index: int, fn: Callable[..., object], args: Sequence[object]) -> None:
     """Call the function of ``spawn``, and clean up as the end of its process would."""
     try:
-        fn(index, *args)
+        with _using_queues(args):
+            fn(index, *args)
     except SystemExit as error:
         if error.code not in (None, 0):
             raise
     if dist.is_initialized():  # it would have ended with the worker's process
         dist.destroy_process_group()
+
+
+def _is_shared(value: object) -> bool:
+    """Return whether a value is a shared tensor, or an object such as a queue or its proxy."""
+    if isinstance(value, torch.Tensor):
+        return value.is_cpu and value.is_shared()
+    return type(value).__module__.startswith("multiprocessing.")
+
+
+@contextmanager
+def _using_queues(args: Sequence[object]) -> Iterator[None]:
+    """Let the queues among a worker's arguments act in the block as in a process of its own."""
+    leaves: Iterator[Any] = find_leaves(args, depth=3)
+    queues = [leaf for leaf in leaves if _is_shared(leaf) and hasattr(leaf, "put")]
+    for queue in queues if _clock.active else ():
+        queue.get = functools.partial(_get_in_turn, queue)
+    yield
+    for queue in queues:
+        vars(queue).pop("get", None)
+        # A process ends once its thread has sent the items. With a full pipe, that takes a reader.
+        for _ in range(1000 if getattr(queue, "_thread", None) else 0):
+            if queue._buffer or not queue._notempty._waiters:
+                queue._thread.join(0.001)
+
+
+def _get_in_turn(queue: Any, block: bool = True, timeout: float | None = None) -> object:
+    """Do ``queue.get`` on the simulated clock; a real wait would keep the sender from running."""
+    patience = 0.0 if not block else math.inf if timeout is None else timeout
+    if _clock.wait_until(lambda: not queue.empty(), patience):
+        return type(queue).get(queue)
+    raise Empty
+
+
+def _name_locks() -> None:
+    """Give a script's semaphores names; only forks could open the unnamed ones of the default."""
+    create = multiprocessing.synchronize.SemLock.__init__
+
+    @SPAWNED_LOCKS.replace(multiprocessing.synchronize.SemLock, "__init__")
+    def __init__(lock: Any, *args: Any, ctx: Any) -> None:  # noqa: N807
+        global _has_locks
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+        creator = next((frame for frame in frames if package(frame) != "multiprocessing"), None)
+        # Names need a process that tracks them, which the queues of a loader can do without.
+        if creator and is_scripts(creator) and is_in_source(r"\b(spawn|start_processes)\b"):
+            _has_locks = True
+            ctx = multiprocessing.get_context("spawn")
+        create(lock, *args, ctx=ctx)
 
 
 def dismiss() -> None:
@@ -147,6 +203,7 @@ def _launch_on_demand(module: types.ModuleType) -> None:
 
 def install() -> None:
     """Replace the functions that start workers."""
+    _name_locks()
     for name in ("lightning.fabric.fabric", "lightning_fabric.fabric"):
         when_imported(name, _launch_on_demand)
     # The function spawn hides the submodule of that name.

@@ -348,12 +348,13 @@ def with_steps(report: RankReport, rank: _state.RankContext) -> RankReport:
     most steps. Without any step, the report is unchanged.
     """
     if rank.optimizers:
-        optimizer = rank.optimizers[-1]
-        timing = optimizer._replica.timing
+        from dectool.optim._engine._first_batch import combine_digests
+
+        timing = rank.optimizers[-1]._replica.timing
         steps = timing.steps
         times = [*map(float, timing.durations)]
         exposed = float(timing.exposed)
-        report = report._replace(first_batch=optimizer._stepper.first_batch.digest)
+        report = report._replace(first_batch=combine_digests(rank.optimizers))
     # `ends` has the time at which each step has ended.
     elif ends := _progress.longest:
         steps = len(ends)

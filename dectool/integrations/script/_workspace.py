@@ -20,7 +20,7 @@ from typing import Any, final
 
 from dectool._display._tracebacks import LIBRARIES
 from dectool._studies._storage import MARKER
-from dectool._training.replay._file_routes import _real_files
+from dectool._training.replay._file_routes import _real_files, check_connection
 from dectool._user_code._code import is_user_module
 from dectool._user_code._environment import VariableWatch
 from dectool._user_code._files import MOST_FILES, WRITES, to_absolute
@@ -145,13 +145,19 @@ class FileWatch:
         elif event == "open" and len(self._read) < MOST_FILES and (path := to_absolute(args[0])):
             self._read.update(self._find_original(path))
         # These change a file without an "open" event.
-        elif event in ("sqlite3.connect", "os.truncate"):
+        elif event == "os.truncate":
             self.before_write(args[0], keep=True)
+        elif event == "sqlite3.connect":
+            check_connection(args[0])
         elif event == "os.rename":
             self.checkpoints.check_write(args[1])
             self._follow_rename(*map(to_absolute, args[:2]))
         elif event in ("os.listdir", "os.scandir"):
             self.checkpoints.listed.add(to_absolute(args[0] or "."))
+        elif event == "glob.glob/2":  # the pattern, whether it is recursive, and the root
+            self.checkpoints.note_glob(args[2] or ".", args[0])
+        elif event == "pathlib.Path.glob":
+            self.checkpoints.note_glob(*args)
 
     def _follow_rename(self, old: str | None, new: str | None) -> None:
         """Note the new names of written files, or a cache would count as an input that changed."""

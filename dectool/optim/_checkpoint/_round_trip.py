@@ -17,12 +17,19 @@ from dectool._io._comparison import find_difference
 from dectool._io._containers import SUPPORTED, map_items
 from dectool.communicator.arrays._buckets import Buckets
 from dectool.errors import ArgumentTypeError
-from dectool.optim._checkpoint._storage import flatten, unflatten
+from dectool.optim._checkpoint._storage import NAMESPACES, flatten, unflatten
 
 _IMMUTABLE = (type(None), int, float, complex, str, bytes, tuple, frozenset, np.generic)
 
 _WHOLE = (np.ndarray, np.random.Generator, set, frozenset)
 """The types whose parts get no positions; those of a set have no fixed order."""
+
+
+def _map_parts(function: Callable[[object], object], value: Any) -> Any:
+    """Do :func:`map_items`, also for the attributes of a namespace."""
+    if type(value) in NAMESPACES.values():
+        return type(value)(**map_items(function, vars(value)))
+    return map_items(function, value)
 
 
 def list_aliases(value: object) -> dict[int, int]:
@@ -45,7 +52,7 @@ def list_aliases(value: object) -> dict[int, int]:
         if first != position and not isinstance(part, _IMMUTABLE):
             aliases[position] = first
         elif not isinstance(part, _WHOLE):
-            map_items(visit, part)
+            _map_parts(visit, part)
         return part
 
     visit(value)
@@ -61,7 +68,7 @@ def restore_aliases(value: Any, aliases: Mapping[int, int] | None) -> Any:
         position = next(positions)
         if aliases and position in aliases:
             return parts[aliases[position]]
-        parts[position] = part if isinstance(part, _WHOLE) else map_items(visit, part)
+        parts[position] = part if isinstance(part, _WHOLE) else _map_parts(visit, part)
         return parts[position]
 
     return visit(value) if aliases else value

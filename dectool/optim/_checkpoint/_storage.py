@@ -5,6 +5,7 @@ Reading such a file executes nothing, and any safetensors reader can open its te
 
 from __future__ import annotations
 
+import argparse
 import hashlib
 import inspect
 import json
@@ -12,11 +13,13 @@ import re
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from enum import Enum
-from pathlib import Path
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from types import SimpleNamespace
 from typing import Any, NamedTuple, final
 
 import numpy as np
 import torch
+from torch.torch_version import TorchVersion
 
 from dectool._io._containers import SUPPORTED, fits_tensor, rebuild, take_apart
 from dectool._io._lookup import ABSENT, wrap_read_error
@@ -28,6 +31,17 @@ from dectool.errors import ArgumentTypeError, DataError
 _LARGEST_HEADER = 100_000_000
 _METADATA_KEY = "dectool"
 PLAIN = (bool, int, float, str, type(None))
+
+_TEXTUAL: dict[str, Any] = {
+    "path": type(Path()),
+    "posix path": PurePosixPath,
+    "windows path": PureWindowsPath,
+    "device": torch.device,
+    "torch version": TorchVersion,
+}
+"""By their stored name, the classes whose values are rebuilt from their ``str``."""
+NAMESPACES = {"namespace": argparse.Namespace, "simple namespace": SimpleNamespace}
+"""Likewise, those whose values are rebuilt from their attributes."""
 
 
 class Flat(NamedTuple):
@@ -75,6 +89,12 @@ def unflatten(node: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
             return Opaque(content)
         case "dtype":
             return getattr(torch, content)
+        case "numpy dtype":
+            return np.dtype(content)
+        case _ if kind in _TEXTUAL:
+            return _TEXTUAL[kind](content)
+        case _ if kind in NAMESPACES:
+            return NAMESPACES[kind](**unflatten(content, tensors))
         case "complex":
             return torch.view_as_complex(tensors[content])
         case "sparse":
@@ -202,6 +222,9 @@ class _Encoder:
 
     def encode(self, value: Any, path: str) -> Any:
         """Return the JSON node of a value, whose tensors are named after its ``path``."""
+        # A rank that gets a peer's state keeps its own paths and devices, which may differ.
+        if not self._lenient and (node := self._setting(value, path)):
+            return node
         if isinstance(value, PLAIN) and not isinstance(value, (np.generic, Enum)):
             return value
         if isinstance(value, torch.Tensor):
@@ -222,6 +245,18 @@ class _Encoder:
         node = self._container(value, path)
         self._ancestors.remove(id(value))
         return node
+
+    def _setting(self, value: Any, path: str) -> dict[str, Any] | None:
+        """Return the JSON node of a path, a device, a version, a NumPy dtype or a namespace."""
+        if isinstance(value, np.dtype) and value == value.str:
+            return {"numpy dtype": value.str}
+        for name, kind in _TEXTUAL.items():
+            if type(value) is kind:
+                return {name: str(value)}
+        for name, kind in NAMESPACES.items():
+            if type(value) is kind:
+                return {name: self.encode(vars(value), path)}
+        return None
 
     def _container(self, value: Any, path: str) -> Any:
         """Return the JSON node of a container, whose single key tells ``unflatten`` its type."""
@@ -249,7 +284,7 @@ class _Encoder:
             return {"opaque": path}
         raise ArgumentTypeError(
             f"{path} {fault}, which a checkpoint cannot store; pass an object with state_dict() "
-            f"and load_state_dict(), or tensors, {SUPPORTED}"
+            f"and load_state_dict(), or tensors, paths, devices, dtypes, {SUPPORTED}"
         )
 
     def _tensor(self, tensor: torch.Tensor, path: str) -> Any:

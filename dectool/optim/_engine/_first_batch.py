@@ -1,6 +1,6 @@
 """Checks for two silent mistakes with training frameworks: unsharded data, and leftover DDP.
 
-Invariant: only the first step is affected. Its end removes the hooks, and costs at most one
+Invariant: the end of the first step removes the hooks, and the comparison costs at most one
 all-gather.
 """
 
@@ -49,7 +49,7 @@ def check_for_ddp(modules: Iterable[Any], strategy: Strategy, size: int) -> None
 
 
 def warn_of_same_batches(digests: Sequence[int]) -> None:
-    """Warn if all of several ranks have the same :attr:`FirstBatch.digest`."""
+    """Warn if all of several ranks have the same result of :func:`combine_digests`."""
     # A digest of 0 means that the batch is unknown.
     if len(digests) > 1 and len(set(digests)) == 1 and digests[0]:
         warnings.warn(
@@ -61,46 +61,86 @@ def warn_of_same_batches(digests: Sequence[int]) -> None:
         )
 
 
+def combine_digests(optimizers: Iterable[Any]) -> int:
+    """Return a checksum of the first data of all models; a GAN's noise may rightly be equal."""
+    return sum(optimizer._stepper.first_batch.digest for optimizer in optimizers)
+
+
+def _has_dropout(module: torch.nn.Module) -> bool:
+    """Return whether a layer has a dropout rate, by the names that PyTorch's layers use."""
+    rate = vars(module).get("p" if "Dropout" in type(module).__name__ else "dropout")
+    return isinstance(rate, float) and rate > 0
+
+
 @final
 class FirstBatch:
-    """Watches the first forward pass, in scripts and where a framework is imported.
+    """Watches the passes of the first step, in scripts and where a framework is imported.
 
     Attributes:
-        pending: Whether :meth:`compare` is still to be called.
-        digest: Checksum of that pass's input tensors; 0 if unknown.
+        pending: Whether the first step has yet to end.
+        is_compared: Whether :meth:`compare` needs no further call.
+        digest: Checksum of the inputs, and of the gradient of an output, which depends on the
+            targets; 0 if unknown.
     """
 
     def __init__(self, model: torch.nn.Module | None, strategy: Strategy, size: int) -> None:
         """Hook the forward pass in a script, or if a training framework is imported."""
         self._strategy = strategy
         self._size = size
-        # Whether compare() has yet to warn of ranks that got the same first batch.
         self.pending = True
+        self.is_compared = False
         # A hash of this rank's first batch; 0 while it is unknown.
         self.digest = 0
         self._handles: list[RemovableHandle] = []
+        # With dropout, gradients differ between ranks even if their data are equal.
+        self._is_deterministic = model is not None and not any(map(_has_dropout, model.modules()))
+        self._needs_gradient = False
         watched = _ambient.script is not None or not sys.modules.keys().isdisjoint(_FRAMEWORKS)
         if model is not None and watched:
             hook = ModuleHook(bind_weakly(self._record), optional=True)
+            after = ModuleHook(bind_weakly(self._watch_output), optional=True)
             # A LightningModule may call only its children.
             for module in (model, *model.children()):
                 # TorchScript modules refuse hooks.
                 if not isinstance(module, torch.jit.ScriptModule):
                     self._handles.append(module.register_forward_pre_hook(hook, with_kwargs=True))
+                    self._handles.append(module.register_forward_hook(after))
+
+    def _add(self, tensors: Iterable[torch.Tensor | None]) -> None:
+        """Include the tensors that have dense data in the digest."""
+        dense = (x for x in tensors if type(x) is torch.Tensor and x.layout == torch.strided)
+        if batch := [x for x in dense if not x.is_meta]:
+            self.digest += int(hash_sample(batch, 4096)[:8], 16)
+
+    def _watch_output(self, module: torch.nn.Module, inputs: object, output: object) -> None:
+        """Wait for the first gradient that reaches an output of this pass; a forward hook."""
+        self._needs_gradient = self._is_deterministic
+        outputs: list[torch.Tensor] = []
+        map_tensors(outputs.append, output if self._needs_gradient else None)
+        for x in outputs:
+            if type(x) is torch.Tensor and x.grad_fn is not None:
+                self._handles.append(x.register_hook(bind_weakly(self._record_gradient)))
+
+    def _record_gradient(self, gradient: torch.Tensor | None) -> None:
+        if self._needs_gradient and self.digest:
+            self._needs_gradient = False
+            self._add([gradient])
 
     def _record(self, module: torch.nn.Module, *inputs: object) -> None:
-        """Hash the inputs of the first forward pass that trains, and look for PyTorch's DDP.
+        """Hash the inputs of a forward pass that trains, and look for PyTorch's DDP.
 
-        It is a forward pre-hook. The hash becomes ``digest``, by which :meth:`compare` detects
+        It is a forward pre-hook. The hash goes into ``digest``, by which :meth:`compare` detects
         ranks that train on the same data.
         """
-        if self.digest or not torch.is_grad_enabled():
+        if not torch.is_grad_enabled():
             return
         tensors: list[torch.Tensor] = []
         map_tensors(tensors.append, inputs)  # which also looks into dataclasses
-        dense = (x for x in tensors if type(x) is torch.Tensor and x.layout == torch.strided)
-        if batch := [x for x in dense if not x.is_meta]:
-            self.digest = int(hash_sample(batch, 4096)[:8], 16)
+        is_first = not self.digest
+        # Later inputs with a graph are activations, which depend on the rank's random numbers.
+        self._add(x for x in tensors if is_first or x.grad_fn is None)
+        if not is_first:
+            return
         # A DDP wrapper around the model is visible only as `self` of a calling forward().
         frames = [frame for frame, _ in traceback.walk_stack(None)]
         callers = (f.f_locals.get("self") for f in frames if f.f_code.co_name == "forward")
@@ -109,9 +149,13 @@ class FirstBatch:
     def compare(self, comm: Communicator) -> None:
         """Remove the hooks, and warn if all ranks had the same first batch; collective.
 
-        It is called once, after the first step. The ranks compare their batches only in a script
-        (``dectool run`` or ``dectool.init``), or if a training framework has called the step.
+        It is called after each step until ``is_compared``. The ranks compare their batches only in
+        a script (``dectool run`` or ``dectool.init``), or if a training framework has called the
+        step.
         """
+        optimizers = (_ambient.script and _ambient.script.optimizers) or []
+        # The script's other models get their first data only after this one's first step.
+        self.is_compared = not self.pending or len(optimizers) < 2
         self.pending = False
         for handle in self._handles:
             handle.remove()
@@ -123,7 +167,8 @@ class FirstBatch:
             modules = (f.f_globals.get("__name__", "") for f, _ in traceback.walk_stack(None))
             should_compare = any(name.partition(".")[0] in _FRAMEWORKS for name in modules)
         # The check is skipped in a run that may lose messages or ranks.
-        if should_compare and comm.size > 1 and not getattr(comm._operations, "loses", False):
-            digests = comm.allgather(np.array(self.digest))
+        loses = getattr(comm._operations, "loses", False)
+        if self.is_compared and should_compare and comm.size > 1 and not loses:
+            digests = comm.allgather(np.array(combine_digests(optimizers) or self.digest))
             if comm.rank == 0:
                 warn_of_same_batches(digests.tolist())

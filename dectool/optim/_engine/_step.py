@@ -441,7 +441,7 @@ class StrategyStepper:
             self._running_step = 0
         # Once, warn if all ranks had the same first batch.
         # The comparison is a collective that join() does not announce to idle ranks.
-        if self.first_batch.pending and not self.r.passes.joining:
+        if not self.first_batch.is_compared and not self.r.passes.joining:
             self.first_batch.compare(self.r.comm)
         self.r.timing.stepped()
 

@@ -95,6 +95,15 @@ class Parameters:
             for parameter, view, address in self._views
         )
 
+    def undo_conversion(self) -> None:
+        """Give the parameters that were only cast or moved their places in the buffers back."""
+        for parameter, view, address in self._views:
+            if parameter.data_ptr() != address and not parameter.is_meta:
+                # It may have been cast to a shorter type, and back again.
+                dtypes = parameter.dtype, torch.float16, torch.bfloat16
+                if any(torch.equal(parameter, view.to(dtype).to(parameter)) for dtype in dtypes):
+                    parameter.data = view
+
     def take_back(self) -> None:
         """Move parameters back into the flat buffers, if a cast or an assignment moved them out.
 

@@ -16,7 +16,9 @@ dist.scatter_object_list(shard := [None], None if rank else [(os.getpid(), k) fo
 net = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
 optimizer = torch.optim.SGD(net.parameters(), lr=0.1)
 mine = torch.tensor([rank + 1.0])
-for _ in range(7):
+
+
+def check_step():
     began_dry = comm.rejoining
     net(torch.ones(1)).sum().backward()
     dist.all_reduce(in_pass := torch.tensor(1 << rank))
@@ -48,7 +50,7 @@ for _ in range(7):
     if len(live) == 1:  # a dry step gets what the others got
         print("dry", int(x), word)
         assert (share, whole, reduced) == (1, 1, [2, 2, 2])  # a sum has only its own part
-        continue
+        return
     # A rank's values count exactly from its first real pass on.
     assert (rank in live) != began_dry
     assert began_dry or int(in_pass) >> rank & 1
@@ -67,4 +69,8 @@ for _ in range(7):
         assert words == ["b" * k for k in filled]
         assert total == sum(k + 1 for k in live)
         print("among", live)
+
+
+for _ in range(7):
+    check_step()  # dectool: metric
 print("set-up", name, int(seed), shard[0][0])

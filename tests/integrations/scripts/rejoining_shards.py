@@ -28,7 +28,7 @@ while True:
     adam.zero_grad()
     step += 1
     dead = [(folder / f"died {k}").exists() for k in range(len(victims))]
-    dist.all_reduce(counts := torch.tensor([1, all(dead)]))
+    dist.all_reduce(counts := torch.tensor([1, all(dead)]))  # dectool: metric
     whole = whole + 1 if counts[0] == 4 else 0
     if counts[1] == 4 and step % 4 == 0:
         break

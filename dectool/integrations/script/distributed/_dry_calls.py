@@ -6,6 +6,7 @@ of the script's collectives. Once it has rejoined, it receives those results lik
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Sequence
 from typing import cast
 
@@ -16,20 +17,32 @@ from dectool._training.replay._collectives import (
     CollectiveRecord,
     RecordFiles,
     ScriptCall,
-    warn_of_missing_values,
 )
 from dectool._utils._types import T
 from dectool.communicator import Communicator, Request, _surviving
 from dectool.communicator.operations._membership import Reliable
 from dectool.communicator.operations._survivors import RETURNS, Fallible
+from dectool.errors import AdviceWarning, ContractError, PeerLostError
 from dectool.integrations.script import _state
-from dectool.integrations.script._lines import THROUGH, calling_line, innermost_line, read_marker
+from dectool.integrations.script._lines import (
+    THROUGH,
+    calling_line,
+    innermost_line,
+    is_scripts_collective,
+    read_marker,
+)
 
 Work = Callable[[Communicator, Sequence[int], Sequence[int]], T]
 """A repeatable collective, from the survivors, their ranks in the group, and the givers."""
 
-_COMBINING = ("allreduce", "reduce", "allgather", "all_gather", "gather", "alltoall", "all_to_all")
-"""The beginnings of the names of the operations whose result has a part from each rank."""
+_GATHERS = ("allgather", "all_gather", "gather", "alltoall", "all_to_all")
+"""The beginnings of the names of the operations whose result has a place for each rank."""
+_SUMS = ("allreduce", "reduce")
+_MARK = "end the line with `# dectool: metric`"
+
+_called: set[str] = set()
+"""The script's unmarked lines that have combined the values of all ranks."""
+_warned: set[str] = set()
 
 
 def open_record(comm: Communicator, group: str, root: int) -> CollectiveRecord:
@@ -124,28 +137,80 @@ def find_sender(root: int, givers: Sequence[int]) -> int:
     return root if root in givers else givers[0]
 
 
-def check_not_alone(comm: Communicator, operation: str, line: str) -> None:
-    """Warn if a collective that combines the values of all ranks is called during replay.
+def check_call(comm: Communicator, operation: str, line: str) -> Callable[[Sequence[int]], None]:
+    """Check a collective whose result may lack the values of other ranks; ``line`` is its site.
 
-    A restarted rank replays the script up to the step of the others without communicating, so such
-    a call lacks the values of the other workers (model replicas). ``line`` describes the call site.
-    A ``# dectool:`` comment on the script's line silences the warning.
+    A ``# dectool:`` comment on the script's line accepts such a result. So do the calls of
+    frameworks, which restore their own counters, and of PyTorch's layers.
+
+    Returns:
+        A function to call with the ranks that have contributed to this rank's result. It raises a
+        ``PeerLostError`` if that is a gather with a stand-in.
+
+    Raises:
+        ContractError: The rank is replaying the script alone.
     """
-    if not (operation.startswith(_COMBINING) and is_alone(comm)):
-        return
-    rank = _state.current()
-    # Calls within this worker, such as FSDP's or a sharded optimizer's, only serve the replayed
-    # step, whose result is discarded. `kept_lines` has the script's lines whose collectives were
-    # confined to the worker.
-    worker_ranks = rank.sharded.own._list_world_ranks() if rank.sharded else [rank.comm.rank]
-    if {*comm._list_world_ranks()} <= {*worker_ranks} or line in rank.kept_lines:
-        return
-    # A framework's own calls need no warning, since its counters are restored. Accelerate is the
-    # exception: it only passes on the script's calls. `THROUGH` marks a call site at which the
-    # script calls a library that makes the collective.
-    is_framework_call = THROUGH in line and f"{THROUGH}accelerate" not in line
-    if not is_framework_call and read_marker() is None:
+    is_gather = operation.startswith(_GATHERS)
+    is_combining = is_gather or operation.startswith(_SUMS)
+    if not (is_combining and comm._operations.survives and _needs_other_workers(comm, line)):
+        return lambda givers: None
+    rank = _state.current().comm.rank
+    is_own = is_scripts_collective()
+
+    def object_to(kind: type[Exception], text: str) -> None:
+        if is_own:
+            raise kind(text)
+        if line not in _warned:
+            _warned.add(line)
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
+
+    def check_givers(givers: Sequence[int]) -> None:
+        if is_gather and len(givers) < comm.size and not is_alone(comm):
+            lost = [k for place, k in enumerate(comm._list_world_ranks()) if place not in givers]
+            object_to(
+                PeerLostError,
+                f"the {operation} at {line} lacks the values of the lost ranks {lost}; if the "
+                f"result is only logged, {_MARK}, or else pass --missing error",
+            )
+
+    if is_alone(comm):
         from dectool.optim._engine._registry import get_registry
 
-        advice = get_registry(rank.comm).advice
-        warn_of_missing_values(rank.comm.rank, operation, line, advice)
+        object_to(
+            ContractError,
+            f"rank {rank} is catching up, so the {operation} at {line} gets only its own value; "
+            f"if the result is only logged, {_MARK}. If the script keeps something of it, such as "
+            "a count of tokens or the best validation loss, also put that in a dict and "
+            f"{get_registry(_state.current().comm).advice}",
+        )
+    elif is_own and line not in _called:
+        _called.add(line)
+        _announce(comm, operation, line)
+    return check_givers
+
+
+def _needs_other_workers(comm: Communicator, line: str) -> bool:
+    """Return whether the script may depend on the values that a call gets from other workers."""
+    rank = _state.current()
+    # Calls within this worker, such as FSDP's or a sharded optimizer's, only serve its own step.
+    # `kept_lines` has the script's lines whose collectives were confined to the worker.
+    worker_ranks = rank.sharded.own._list_world_ranks() if rank.sharded else [rank.comm.rank]
+    if {*comm._list_world_ranks()} <= {*worker_ranks} or line in rank.kept_lines:
+        return False
+    # `THROUGH` marks a line that calls a framework. Accelerate only passes the script's calls on.
+    is_framework_call = THROUGH in line and f"{THROUGH}accelerate" not in line
+    return not is_framework_call and read_marker() is None
+
+
+def _announce(comm: Communicator, operation: str, line: str) -> None:
+    """Name a line that a fault would make raise; only the group's first live rank does."""
+    is_gather = operation.startswith(_GATHERS)
+    can_fail = cast(Fallible, comm._operations).can_shrink if is_gather else can_rejoin(comm)
+    if can_fail and {*range(comm.rank)} <= {*comm.gone}:
+        event = "a rank is lost" if is_gather else "a restarted rank replays it"
+        warnings.warn(
+            f"the {operation} at {line} needs the values of all ranks, and will raise an error if "
+            f"{event}; if its result is only logged, or kept in a registered object, {_MARK}",
+            AdviceWarning,
+            stacklevel=1,
+        )

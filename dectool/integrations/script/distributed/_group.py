@@ -92,10 +92,16 @@ def _operation(
             _clock.active.settle()
         # A site is the operation's name and the script's line that calls it.
         rank.count_call(site := (name, calling_line()), group.comm, args)
-        # Warn if a restarted rank, which replays the script alone, needs the other ranks here.
-        _dry_calls.check_not_alone(group.comm, *site)
+        check_givers = _dry_calls.check_call(group.comm, *site)
         with count_time(site), torch.no_grad():
-            work = ScriptWork(method(group, *args, **named), site, group)
+            started = method(group, *args, **named)
+
+        def finish(results: list[Any]) -> _Tensors:
+            if started.outputs:  # in a gather, only the root has any
+                check_givers(group.comm.members)
+            return started.finish(results)
+
+        work = ScriptWork(started._replace(finish=finish), site, group)
         if collective:
             in_flight.append(work)
         # Within a backward pass, wait for this call alone if its result is needed at once. Any
@@ -118,8 +124,8 @@ _message = functools.partial(_operation, collective=False)
 class ScriptProcessGroup(dist.ProcessGroup):
     """A process group of some ranks of the script's communicator.
 
-    In a run that survives faults, no collective fails for want of a rank: an unchanged script could
-    not catch the error. Each method gives its rule.
+    In a run that survives faults, each method has a rule for the values of a lost rank.
+    ``_dry_calls.check_call`` decides whether the caller may get such a result.
 
     Args:
         about: PyTorch's description of the group.
@@ -167,11 +173,14 @@ class ScriptProcessGroup(dist.ProcessGroup):
         """Start ``work(members, ranks, givers, *inputs)``; see :func:`start_among_survivors`."""
         return _dry_calls.start_among_survivors(self.comm, work, inputs)
 
-    def run_among_survivors(self, name: str, work: _dry_calls.Work[T]) -> T:
+    def run_among_survivors(
+        self, name: str, work: _dry_calls.Work[T], *, has_result: bool = True
+    ) -> T:
         """Run a blocking collective on the ranks that are alive; count and time it under ``name``.
 
         Returns ``work(members, ranks, givers)``: ``members`` is the communicator of the survivors,
-        ``ranks`` their ranks in this group, and ``givers`` those whose inputs count.
+        ``ranks`` their ranks in this group, and ``givers`` those whose inputs count. Without
+        ``has_result``, this rank only sends.
         """
         # The collectives of a group complete in the order in which they were started.
         finish_collectives(lambda other: other.group is self)
@@ -179,10 +188,13 @@ class ScriptProcessGroup(dist.ProcessGroup):
         if _clock.active is not None:
             _clock.active.settle()
         _state.current().count_call(site := (name, calling_line()), self.comm)
-        _dry_calls.check_not_alone(self.comm, *site)
+        check_givers = _dry_calls.check_call(self.comm, *site)
         with count_time(site):
-            run = _dry_calls.with_givers(self.comm, work)
-            return cast(T, self.comm._among_survivors(name, run))
+            run = _dry_calls.with_givers(self.comm, lambda *group: (work(*group), group[2]))
+            result, givers = self.comm._among_survivors(name, run)
+        if has_result:
+            check_givers(givers)
+        return cast(T, result)
 
     def _start_reduction(self, x: Tensor, op: str, *, scatter: bool) -> Request[Tensor]:
         """Start an all-reduce of ``x``, or with ``scatter`` a reduce-scatter of its rows.

@@ -153,7 +153,8 @@ def _collect(
         parts = {ranks[k]: x for k, x in received.items()} | {me: encoded}
         return {rank: x for rank, x in parts.items() if rank in givers}
 
-    gathered = group.run_among_survivors("allgather" if root is None else "gather", work)
+    name = "allgather" if root is None else "gather"
+    gathered = group.run_among_survivors(name, work, has_result=root in (None, me))
     # Ranks that only send leave `into` as it is.
     for rank in range(group.comm.size if root in (None, me) else 0):
         into[rank] = _decode(gathered.get(rank, gathered[min(gathered)]))

@@ -36,10 +36,14 @@ class Replicas(NamedTuple):
     Attributes:
         checksums: By step, a checksum of the weights after it.
         saves: By step, the line that saved the model, and its checksum then.
+        means: The checksums of the mean models that the script has read.
+        copies: For each saved copy with other weights, its note and the checksums that it may have.
     """
 
     checksums: dict[int, int | None]
     saves: dict[int, tuple[str, int | None]]
+    means: set[int | None] = set()  # noqa: RUF012
+    copies: list[tuple[str, set[int | None]]] = []  # noqa: RUF012
 
 
 class StepFindings(NamedTuple):
@@ -61,11 +65,13 @@ class Digest(NamedTuple):
         value: A hash of all its elements.
         is_frozen: Whether it is a parameter that requires no gradient.
         position: Which shard it is, if its values look random.
+        dtype: Its dtype, which a rank may have changed to export the model.
     """
 
     value: str
     is_frozen: bool
     position: str | None
+    dtype: str = ""
 
 
 class ModelDigests(NamedTuple):
@@ -116,7 +122,7 @@ class Observed(NamedTuple):
         doubts: Its warnings that the strategy may not be what ran.
         steps: The result of the check of its step counts.
         models: By rank, the digests of the models: its own, and in an elastic run everyone's.
-        has_saved_mean: Whether it has repeated the script's last save with the mean model.
+        has_saved_mean: Whether it has saved the mean model after the last step.
         step_count: Its steps, with those of a loaded checkpoint, if ranks must have equal counts.
         trial: In a run of a check, its record.
         readings: In a simulated study, what it has done with the time.
@@ -156,9 +162,17 @@ def findings(ranks: Sequence[Observed | None], *, in_study: bool = False) -> Ite
     alive = [observed for observed in ranks if observed is not None]
     if len(alive) > 1:
         doubts = dict.fromkeys(doubt for observed in alive for doubt in observed.doubts)
-        yield from (doubt for doubt in doubts if not (in_study and doubt.endswith(SAVED_COPY)))
+        common = _find_common_models(alive)
+        copies = (copy for observed in alive for copy in observed.replicas.copies)
+        # Whether the copy that a note is about was never the model of all ranks.
+        is_own = defaultdict[str, bool](bool)
+        for doubt, checksums in copies:
+            is_own[doubt] |= common.isdisjoint(checksums)
+        for doubt in doubts:
+            if is_own.get(doubt, True) and not (in_study and doubt.endswith(SAVED_COPY)):
+                yield doubt
         yield from _find_frequent_collectives(alive)
-        yield from _find_saved_replicas(ranks)
+        yield from _find_saved_replicas(ranks, common)
         yield from _find_unequal_steps(ranks)
     yield from _find_shifted_rounds(alive)
     models = {rank: own for observed in alive for rank, own in observed.models.items()}
@@ -204,10 +218,10 @@ def _group_peers(models: Mapping[int, Sequence[ModelDigests]]) -> list[_Peers]:
 
 def _find_differences(digests: Mapping[int, dict[str, Digest]]) -> Iterator[tuple[str, int, int]]:
     """Yield the name of each tensor that differs, with two ranks between which it does."""
-    first_holders: dict[str, int] = {}
+    first_holders: dict[tuple[str, str], int] = {}
     for rank, tensors in digests.items():
         for name, digest in tensors.items():
-            first = first_holders.setdefault(name, rank)
+            first = first_holders.setdefault((name, digest.dtype), rank)
             if digests[first][name].value != digest.value:
                 yield name, first, rank
 
@@ -233,7 +247,7 @@ def _find_repeated_shards(models: Mapping[int, Sequence[ModelDigests]]) -> Itera
     seen: dict[tuple[int, str, str], tuple[int, str]] = {}
     for rank in sorted(models):
         for index, model in enumerate(models[rank]):
-            for name, (value, _, position) in model.start.items():
+            for name, (value, _, position, _) in model.start.items():
                 if position is not None:
                     first, first_position = seen.setdefault((index, name, value), (rank, position))
                     if first_position != position:
@@ -334,12 +348,21 @@ def _find_frequent_collectives(ranks: Sequence[Observed]) -> Iterator[str]:
         )
 
 
-def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
+def _find_common_models(ranks: Sequence[Observed]) -> set[int | None]:
+    """Return the checksums of the models that all ranks have had after a step, and of means."""
+    histories = [{*observed.replicas.checksums.items()} for observed in ranks]
+    common = {checksum for _, checksum in set.intersection(*histories)}
+    return common.union(*(observed.replicas.means for observed in ranks))
+
+
+def _find_saved_replicas(
+    ranks: Sequence[Observed | None], common: Collection[int | None]
+) -> Iterator[str]:
     """Yield a warning if a rank saved its own model while those of its peers differed.
 
     Peers are the ranks that hold the same shard, or all ranks without FSDP. The checksum at the
     save is compared with theirs after the same step, latest save first; a missing one counts as
-    equal.
+    equal. A model with a ``common`` checksum is one that the script has restored.
     """
     saves = {
         number: observed.replicas.saves
@@ -355,7 +378,8 @@ def _find_saved_replicas(ranks: Sequence[Observed | None]) -> Iterator[str]:
                 if observed and number != rank and observed.shard == shard
             )
             others = [peer.replicas for peer in peers]
-            if all(step in replica.saves for replica in others):  # a checkpoint of every rank
+            # The latter is a checkpoint of every rank.
+            if checksum in common or all(step in replica.saves for replica in others):
                 continue
             if any(replica.checksums.get(step, checksum) != checksum for replica in others):
                 whose = "rank" if shard is None else "worker"

@@ -2,9 +2,11 @@
 
 A save cannot wait for the mean, since the other ranks may be in another collective. So when the
 script has ended, its file is loaded and saved again with the mean in place of the rank's weights.
-Files are recognized by their content, which follows renames, copies and writes from memory.
+Files are recognized by their content, which follows renames, copies and writes from memory. If a
+file has the weights in a form that cannot be replaced, the mean is written beside it.
 
-Invariant: a file changes only if it has the weights that the last step has left on this rank.
+Invariant: a file changes only if it has the weights that the last step has left on this rank, and
+then it keeps none of them.
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ import logging
 import os
 import pickle
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
@@ -26,11 +29,18 @@ import torch
 
 from dectool._io._atomic import written_whole
 from dectool._training._tensors import hash_sample
+from dectool._training.replay._dry_files import _is_own_call
+from dectool._training.replay._file_routes import locate
 from dectool._user_code._files import WRITES, to_absolute
 from dectool.integrations.script import _state
 from dectool.integrations.script._lines import calling_line
 from dectool.integrations.script.clock import _clock
 from dectool.integrations.script.findings import _saving
+from dectool.integrations.script.findings._contents import (
+    Contents,
+    has_weights_in_bytes,
+    inspect_value,
+)
 
 if TYPE_CHECKING:
     from dectool.optim._engine._step import StrategyStepper
@@ -38,32 +48,57 @@ if TYPE_CHECKING:
 
 _ELEMENTS = 1024
 """Size of the sample of a flat buffer."""
+_SUFFIX = ".mean.pt"
+
+
+class Format(NamedTuple):
+    """How to repeat a save.
+
+    Attributes:
+        load: Returns the value, given the file's content.
+        write: Saves a value to a path in the same way.
+    """
+
+    load: Callable[[bytes], Any]
+    write: Callable[[Any, Path], object]
 
 
 class _Save(NamedTuple):
-    """A save of the current weights.
+    """A save of the current weights that can be repeated.
 
     Attributes:
         line: The script's line.
-        path: Where it went; ``None`` for a buffer in memory.
         size: That of the result [byte].
-        load: Returns the value, given the file's content.
-        write: Saves a value to a path in the same way.
+        format: How to repeat it.
         main: The script's module, in which pickle looks for its classes.
     """
 
     line: str
-    path: str | None
     size: int
-    load: Callable[[bytes], Any]
-    write: Callable[[Any, Path], object]
+    format: Format
     main: ModuleType
+
+
+class _File(NamedTuple):
+    """A file that the script has written since the last step.
+
+    Attributes:
+        line: The script's line.
+        has_weights: Whether it is known to have current weights.
+        is_part: Whether it is known to be smaller than a model.
+    """
+
+    line: str
+    has_weights: bool = False
+    is_part: bool = False
 
 
 _saves: dict[bytes, _Save] = {}
 """The saves since the last step, by the SHA-256 of their result."""
-_paths: set[str] = set()
-"""The paths that were written since the first of them."""
+_files: dict[str, _File] = {}
+"""The files by their absolute path."""
+_has_saved_mean = False
+"""Whether the script itself has saved the mean since the last step, within ``averaged()``."""
 _samples: dict[object, list[torch.Tensor]] = {}
 """By replica, a few weights as its last step has left them."""
 
@@ -78,19 +113,26 @@ def _sample_weights(replica: Replica) -> list[torch.Tensor]:
 
 def note_update(replica: Replica) -> None:
     """Forget earlier saves, and sample the weights, to notice if the script replaces them."""
+    global _has_saved_mean
+    _has_saved_mean = False
     _saves.clear()
-    _paths.clear()
+    _files.clear()
     with _clock.pause_timing():
+        if replica not in _samples and _state.rank and _find_steppers(_state.rank):
+            _install_audit_hook()
         _samples[replica] = _sample_weights(replica)
 
 
 def _follow_files(event: str, args: tuple[Any, ...]) -> None:
-    """Note the paths to which a save may have moved; an audit hook."""
-    if _paths and event == "open" and args[2] & WRITES:
-        _paths.add(to_absolute(args[0]) or "")
-    elif _paths and event in ("os.link", "os.rename"):
+    """Note the files that the script writes, and where it moves them; an audit hook."""
+    if event == "open" and args[2] & WRITES:
+        if (path := to_absolute(args[0])) and not _is_own_call():
+            _files[path] = _File(calling_line())
+    elif event in ("os.link", "os.rename"):
         old, new = (f"{to_absolute(path)}" for path in args[:2])
-        _paths.update(new + p.removeprefix(old) for p in [old, *_paths] if p.startswith(old))
+        for path, file in [*_files.items()]:
+            if f"{path}/".startswith(f"{old}/"):
+                _files[new + path.removeprefix(old)] = file
 
 
 @functools.cache
@@ -107,62 +149,52 @@ def _find_steppers(rank: _state.RankContext) -> list[StrategyStepper]:
 
 
 @contextmanager
-def watch_save(
-    value: Any, file: Any, load: Callable[[bytes], Any], write: Callable[[Any, Path], object]
-) -> Iterator[None]:
-    """Remember the save in the block if it has the current weights; see :class:`_Save`."""
+def watch_save(value: Any, file: Any, format: Format | None) -> Iterator[None]:
+    """Remember the save in the block if it has the current weights.
+
+    Without a ``format``, its file is never changed.
+    """
+    global _has_saved_mean
     rank = _state.rank
+    # A loader's worker has an outdated copy of the model, and may be unable to use its GPU.
+    if rank is None or rank.pid != os.getpid() or rank.comm.rejoining:
+        yield
+        return
     with _clock.pause_timing():
-        steppers = _find_steppers(rank) if rank and not rank.comm.rejoining else []
-        is_current = steppers and _match(value, steppers)
-    if not is_current:
+        steppers = _find_steppers(rank)
+        contents = inspect_value(value, steppers) if steppers else None
+        if averaged := [o._stepper for o in rank.optimizers if o._is_averaged]:
+            _has_saved_mean |= inspect_value(value, averaged).has_weights
+    if contents is None or not contents.has_weights:
         yield
         return
     _install_audit_hook()
     path = to_absolute(file) or to_absolute(getattr(file, "name", None))
-    _paths.add(path or "")
     # An open file may hold other things before the model, which a new save would drop.
     is_alone = not hasattr(file, "seekable") or (file.seekable() and not file.tell())
     yield
+    if path is not None:
+        _files[path] = _File(calling_line(), has_weights=True, is_part=contents.is_part)
+    if format is None or not is_alone or not contents.is_recognized or any(map(_is_cast, steppers)):
+        return
     with _clock.pause_timing(), suppress(OSError):
         if isinstance(file, io.BytesIO) or os.path.isfile(path or ""):
             with io.BytesIO(file.getvalue()) if path is None else open(path, "rb") as content:
-                digest = hashlib.file_digest(content, "sha256").digest() if is_alone else b""
+                digest = hashlib.file_digest(content, "sha256").digest()
                 size = content.seek(0, os.SEEK_END)
-            _saves[digest] = _Save(calling_line(), path, size, load, write, sys.modules["__main__"])
+            _saves[digest] = _Save(calling_line(), size, format, sys.modules["__main__"])
 
 
-def _match(value: object, steppers: Sequence[StrategyStepper]) -> list[tuple[Any, torch.Tensor]]:
-    """Return the tensors in a value that equal a model's, each with the model's own.
-
-    A container counts if it has a whole model, or a part of one and no other weights. So an earlier
-    model does not count, even if some of its tensors have not changed since.
-    """
-    models = [{*_saving.select_dense(s.r.trained)} for s in steppers]
-    trained = set[torch.Tensor]().union(*models)
-    shapes = {p.shape for p in trained}
-    own = [x for s in steppers for x in (*s.model.names, *s.r.trained, *s.model.buffers())]
-    pairs: list[tuple[Any, torch.Tensor]] = []
-    for group in _saving.group_tensors([value]):
-        pool = dict.fromkeys(_saving.select_dense(own))
-        found = {}
-        for x in filter(torch.is_floating_point, group):
-            equal = (p for p in pool if p.shape == x.shape and torch.equal(x, p.detach().to(x)))
-            if (weight := next(equal, None)) is not None:
-                found[x] = weight
-                # Move it to the end, so that equal tensors are matched in their order.
-                pool[weight] = pool.pop(weight)
-        weights = {*found.values()}
-        is_part = all(x in found for x in group if x.is_floating_point() and x.shape in shapes)
-        if weights & trained and (is_part or any(model <= weights for model in models)):
-            pairs += found.items()
-    return pairs
+def _is_cast(stepper: StrategyStepper) -> bool:
+    """Return whether the script has changed the dtype of the model itself."""
+    return {p.dtype for p in stepper.r.trained} != {x.dtype for x in stepper.r.x.flats}
 
 
 def _is_unchanged(stepper: StrategyStepper) -> bool:
     """Return whether the script has left the weights and the state as the last step has."""
     stepper.lifecycle.finish_average()
     r = stepper.r
+    r.parameters.undo_conversion()
     if r not in _samples or r.parameters.is_converted() or stepper.lifecycle.awaits_resume:
         return False
     with torch.no_grad():
@@ -182,41 +214,82 @@ def allgather_json(rank: _state.RankContext, value: object) -> list[Any]:
 
 
 def save_mean(rank: _state.RankContext) -> bool:
-    """Repeat the last saves with the mean; collective. Return whether this rank has saved it.
+    """Put the mean into or beside the last saves; collective. Return whether it has been saved.
 
-    A line that several ranks have executed saves the state of each, so its files stay. The models
-    keep their weights.
+    Trained parameters keep their values, but get back the dtype and the device of their training.
     """
     if not (steppers := _find_steppers(rank)):
         return False
+    is_converted = any(s.r.parameters.is_converted() for s in steppers)
     unchanged = [*map(_is_unchanged, steppers)]
     tensors = (x for s in steppers for x in (*s.r.trained, *_samples.get(s.r, ())))
     weights = hash_sample(_saving.select_dense(tensors), 32)
-    rows = allgather_json(rank, [unchanged, weights, [*{save.line for save in _saves.values()}]])
-    votes, samples, lines = zip(*rows, strict=True)
-    sole = {line for own in lines for line in own if sum(line in other for other in lines) == 1}
+    files = dict(_find_files(steppers))
+    lines = {path: file.line for path, file in files.items()}
+    rows = allgather_json(rank, [int(rank.comm.rank), unchanged, weights, is_converted, lines])
+    ranks, votes, samples, conversions, all_lines = zip(*rows, strict=True)
     steppers = [s for s, *vote in zip(steppers, *votes, strict=False) if all(vote)]
-    if not sole or len({*samples}) == 1:
+    if len({*samples}) == 1:
+        if all(map(all, votes)):  # a cast may have made the common model look different
+            _saving.forget_saves(rank, ())
         return False
-    due = {digest: save for digest, save in _saves.items() if save.line in sole}
+    if not (due := _select_due(dict(zip(ranks, all_lines, strict=True)))):
+        return _has_saved_mean
+    files = {path: file for path, file in files.items() if path in due}
     if not steppers:
-        if due and all(unchanged):
+        if files and all(unchanged):
             _tell(rank, "saved its own model, not the mean: other ranks have replaced theirs since")
         return False
     # The files are loaded first, while their tensors can be compared with the model's.
-    loaded = dict(_load_files(due, steppers))
+    loaded = _load_files(files, steppers)
     with ExitStack() as stack:
         for stepper in steppers:
+            if any(conversions):
+                _align_buffers(stepper)
             stack.enter_context(stepper.averaged())
-        written = {path: file[0] for path, file in loaded.items() if _write_mean(path, *file)}
-        if written:
-            _tell(rank, f"saved {', '.join(written)} again, with the mean of the ranks' models")
-        for save in due.values():
-            if save in written.values():
-                _saving.forget_saves(save.line)
-            elif save.path and save.path not in written and os.path.isfile(save.path):
-                _write_beside(rank, save.path, steppers)
-    return bool(written)
+        written = [path for path, file in loaded.items() if _write_mean(path, *file)]
+        all_written = {path for own in allgather_json(rank, written) for path in own}
+        left = [path for path in files if path not in all_written and due[path] == rank.comm.rank]
+        beside = _write_beside(left, steppers)
+    _report(rank, written, beside)
+    if files and len(beside) == len(left):
+        saves = (*files.values(), *_saves.values())
+        _saving.forget_saves(rank, {save.line for save in saves})
+    return bool(written or beside)
+
+
+def _find_files(steppers: Sequence[StrategyStepper]) -> Iterator[tuple[str, _File]]:
+    """Yield the path and the record of each file that has current weights."""
+    # In a study, a file also has a path in the overlay.
+    paths = {locate(path): path for path in sorted([*_files], key=len, reverse=True)}
+    for path in filter(os.path.isfile, sorted(paths.values())):
+        file = _files[path]
+        if file.has_weights or _read_save(path) or has_weights_in_bytes(path, steppers):
+            yield path, file
+
+
+def _select_due(lines: Mapping[int, Mapping[str, str]]) -> dict[str, int]:
+    """Map the paths that stand for the model of all ranks to the first rank that has written each.
+
+    ``lines`` has the line that has written each path, by rank. A line that several ranks have
+    executed with different paths saves the state of each.
+    """
+    writers = Counter(path for own in lines.values() for path in own)
+    callers = Counter(line for own in lines.values() for line in {*own.values()})
+    return {
+        path: rank
+        for rank, own in reversed([*lines.items()])
+        for path, line in own.items()
+        if callers[line] == 1 or writers[path] > 1
+    }
+
+
+def _align_buffers(stepper: StrategyStepper) -> None:
+    """Give the buffers one dtype and device on all ranks, of which some have cast or moved them."""
+    weight = stepper.r.trained[0]
+    for buffer in stepper.model.buffers():
+        dtype = weight.dtype if buffer.is_floating_point() else buffer.dtype
+        buffer.data = buffer.to(weight.device, dtype)
 
 
 @contextmanager
@@ -233,43 +306,85 @@ def _attempt(save: _Save) -> Iterator[None]:
         sys.modules["__main__"] = main
 
 
+def _read_save(path: str) -> tuple[_Save, bytes] | None:
+    """Return the save whose result a file has, and that result."""
+    with suppress(OSError):
+        if os.path.getsize(path) in {save.size for save in _saves.values()}:
+            content = Path(path).read_bytes()
+            if (save := _saves.get(hashlib.sha256(content).digest())) is not None:
+                return save, content
+    return None
+
+
 def _load_files(
-    saves: dict[bytes, _Save], steppers: Sequence[StrategyStepper]
-) -> Iterator[tuple[str, tuple[_Save, object, list[tuple[Any, torch.Tensor]]]]]:
-    """Yield each path that has the result of a save, with the save, its value and the matches."""
-    for save in saves.values():
-        for path in sorted(_paths):
+    files: Mapping[str, _File], steppers: Sequence[StrategyStepper]
+) -> dict[str, tuple[_Save, object, Contents]]:
+    """Return the files that can get the mean, each with its save, its value and its contents."""
+    loaded = {}
+    for path in files:
+        # Only the very bytes that this process has written are unpickled.
+        if (found := _read_save(path)) is not None:
+            save, content = found
             with _attempt(save):
-                content = Path(path).read_bytes() if os.path.getsize(path) == save.size else b""
-                # Only the very bytes that this process has written are unpickled.
-                if saves.get(hashlib.sha256(content).digest()) is save:
-                    value = save.load(content)
-                    if pairs := _match(value, steppers):
-                        yield path, (save, value, pairs)
+                value = save.format.load(content)
+                if (contents := inspect_value(value, steppers)).is_recognized:
+                    loaded[path] = save, value, contents
+    # The parts of a model that one line has saved get the mean together, or not at all.
+    incomplete = {file.line for path, file in files.items() if file.is_part and path not in loaded}
+    parts = {path for path, file in files.items() if file.is_part and file.line in incomplete}
+    return {path: file for path, file in loaded.items() if path not in parts}
 
 
-def _write_mean(
-    path: str, save: _Save, value: object, pairs: list[tuple[Any, torch.Tensor]]
-) -> bool:
+def _write_mean(path: str, save: _Save, value: object, contents: Contents) -> bool:
     """Replace a file atomically, while the models are averaged; return whether that has worked."""
     is_written = False
     with _attempt(save):
-        for saved, weight in pairs:
+        for saved, weight in contents.pairs:
             saved.copy_(weight)
         with written_whole(path) as draft:
-            save.write(value, draft)
+            save.format.write(value, draft)
         is_written = True
     return is_written
 
 
-def _write_beside(rank: _state.RankContext, path: str, steppers: Sequence[StrategyStepper]) -> None:
-    """Write the averaged models to a new file, as a ``state_dict`` or a list of them."""
-    modules = dict.fromkeys(s.model.module for s in steppers)
+def _write_beside(paths: Sequence[str], steppers: Sequence[StrategyStepper]) -> list[str]:
+    """Write the averaged models beside files, as a ``state_dict`` or a list of them.
+
+    Returns the paths for which that has worked.
+    """
+    modules = dict.fromkeys(s.model.module for s in steppers if paths)
     states = [module.state_dict() for module in modules if module is not None]
     states = states or [{str(i): p.data for s in steppers for i, p in enumerate(s.r.trained)}]
-    with suppress(OSError, RuntimeError), written_whole(f"{path}.mean.pt") as draft:
-        torch.serialization.save(states if len(states) > 1 else states[0], draft)
-        _tell(rank, f"could not save {path} again; the mean of the ranks' models is {path}.mean.pt")
+    done: list[str] = []
+    for path in paths:
+        with suppress(OSError, RuntimeError):
+            # An export may have a file for each tensor, so the further ones get links.
+            if not (done and _link(done[0] + _SUFFIX, path + _SUFFIX)):
+                with written_whole(path + _SUFFIX) as draft:
+                    torch.serialization.save(states if len(states) > 1 else states[0], draft)
+            done.append(path)
+    return done
+
+
+def _link(source: str, target: str) -> bool:
+    """Replace a file by a hard link; return whether the file system allows that."""
+    with suppress(OSError):
+        Path(target).unlink(missing_ok=True)
+        os.link(source, target)
+        return True
+    return False
+
+
+def _report(rank: _state.RankContext, written: Sequence[str], beside: Sequence[str]) -> None:
+    """Say in one message where the mean is."""
+    texts = []
+    if written:
+        texts.append(f"saved {', '.join(written)} again, with the mean of the ranks' models")
+    if beside:
+        means = ", ".join(path + _SUFFIX for path in beside)
+        texts.append(f"left {', '.join(beside)} unchanged, and saved the mean model as {means}")
+    if texts:
+        _tell(rank, "; it ".join(texts))
 
 
 def _tell(rank: _state.RankContext, text: str) -> None:

@@ -188,7 +188,7 @@ def _digest(tensor: torch.Tensor) -> Digest:
 
     value = b"".join(map(digest_tensor, _find_plain_parts(local(tensor).detach()))).hex()
     is_frozen = isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
-    return Digest(value, is_frozen, _locate_random_shard(tensor))
+    return Digest(value, is_frozen, _locate_random_shard(tensor), str(tensor.dtype))
 
 
 def _find_plain_parts(tensor: Any) -> Iterator[torch.Tensor]:

@@ -6,8 +6,12 @@ step, and the checksums are compared when the run has ended.
 
 from __future__ import annotations
 
+import argparse
+import dataclasses
+import itertools
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -26,7 +30,7 @@ if TYPE_CHECKING:
 _ELEMENTS = 32
 """Size of the sample of a tensor."""
 
-replicas = Replicas({}, {})
+replicas = Replicas({}, {}, set(), [])
 
 _read_at: int | None = None
 """The last step after which the script has read a model's ``state_dict``."""
@@ -59,17 +63,24 @@ def _checksum(optimizer: DistributedOptimizer) -> int | None:
     It is taken in every step, where each operator costs more than the elements do.
     """
     trained = _trained(optimizer)
-    values: list[float] = []
-    for parameter in (*trained[:1], *trained[-1:]):
-        x = parameter.data
-        if type(x) is not torch.Tensor:
-            from dectool.optim._engine._fsdp import local
+    return _hash_samples([*map(_sample, (*trained[:1], *trained[-1:]))])
 
-            x = local(x)
-        if type(x) is torch.Tensor and not x.is_meta:
-            values += x.ravel()[:: 1 + x.numel() // _ELEMENTS].tolist()
+
+def _sample(tensor: torch.Tensor) -> list[float]:
+    """Return evenly spaced elements of a tensor or of its shard; none if it has no data."""
+    x = tensor.data
+    if type(x) is not torch.Tensor:
+        from dectool.optim._engine._fsdp import local
+
+        x = local(x)
+    has_data = type(x) is torch.Tensor and not x.is_meta
+    return x.ravel()[:: 1 + x.numel() // _ELEMENTS].tolist() if has_data else []
+
+
+def _hash_samples(samples: Sequence[list[float]]) -> int | None:
     # The hash of a number is the same in every process, except that of NaN.
-    return hash(tuple(value for value in values if value == value)) if values else None
+    values = (value for sample in samples for value in sample if value == value)
+    return hash(tuple(values)) if any(samples) else None
 
 
 def note_replica(rank: _state.RankContext) -> None:
@@ -90,8 +101,12 @@ def note_state_dict(module: torch.nn.Module) -> None:
     :func:`note_save` then recognizes copies of the weights that are saved before the next step.
     """
     global _read_at
-    if _replicas.is_model(module) and _state.rank and (optimizer := _find_watched(_state.rank)):
+    if not (_replicas.is_model(module) and _state.rank):
+        return
+    if optimizer := _find_watched(_state.rank):
         _read_at = optimizer._replica.timing.steps
+    # The script may save a copy of the mean after it has left averaged().
+    replicas.means.update(_checksum(o) for o in _state.rank.optimizers if o._is_averaged)
 
 
 def note_full_checkpoint() -> None:
@@ -119,10 +134,12 @@ def note_save(value: object) -> None:
         replicas.saves.setdefault(step, (calling_line(), _checksum(optimizer)))
 
 
-def forget_saves(line: str) -> None:
-    """Give no warning for a line whose last file has the mean."""
-    for step in [step for step, save in replicas.saves.items() if save[0] == line]:
-        del replicas.saves[step]
+def forget_saves(rank: _state.RankContext, lines: Collection[str]) -> None:
+    """Give no warning for the saves after the last step, nor for earlier ones of some lines."""
+    last = rank.optimizers[-1]._replica.timing.steps
+    for step, (line, _) in [*replicas.saves.items()]:
+        if step == last or line in lines:
+            del replicas.saves[step]
 
 
 def note_other_weights(value: object) -> None:
@@ -140,7 +157,17 @@ def note_other_weights(value: object) -> None:
             if optimizer._stepper.differs_between_ranks and optimizer._replica.timing.steps
         ]
         if models and any(_has_other_weights(saved, models) for saved in group_tensors(value)):
-            rank.doubts[f"{calling_line()} {SAVED_COPY}"] = None
+            rank.doubts[doubt := f"{calling_line()} {SAVED_COPY}"] = None
+            replicas.copies.append((doubt, _list_checksums(value, models[-1])))
+
+
+def _list_checksums(value: object, model: list[torch.Tensor]) -> set[int | None]:
+    """Return the checksums that a copy of a model in a value may have; its order is unknown."""
+    checksums: set[int | None] = set()
+    for saved in group_tensors(value):
+        ends = ([_sample(x) for x in saved if x.shape == p.shape] for p in model[:1] + model[-1:])
+        checksums.update(map(_hash_samples, itertools.product(*ends)))
+    return checksums
 
 
 def group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]:
@@ -149,17 +176,30 @@ def group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]
         value = [*value.parameters(), *value.buffers()]
     elif isinstance(value, Mapping) and "param_groups" not in value:
         value = [*value.values()]
+    elif isinstance(value, (argparse.Namespace, SimpleNamespace)):
+        value = [*vars(value).values()]
+    elif dataclasses.is_dataclass(type(value)):
+        value = [*getattr(value, "__dict__", {}).values()]
     if depth and isinstance(value, (list, tuple)):
-        value = [torch.from_numpy(x) if _is_float_array(x) else x for x in value]
+        value = [*map(_as_tensor, value)]
         if tensors := select_dense(x for x in value if isinstance(x, torch.Tensor)):
             yield tensors
         for item in value:
             yield from group_tensors(item, depth - 1)
 
 
-def _is_float_array(x: object) -> bool:
-    """Return whether a value is a NumPy array whose memory a tensor can share."""
-    return type(x) is np.ndarray and x.dtype in ("f2", "f4", "f8") and x.flags.carray
+def _as_tensor(x: object) -> object:
+    """Return a NumPy array or a sparse tensor as a dense tensor, and any other value as it is.
+
+    If the result cannot share its memory, it gets a further dimension. It then matches no weight,
+    and so is never taken for something that can be overwritten.
+    """
+    if type(x) is torch.Tensor and "sparse" in str(x.layout):
+        return x.to_sparse_coo().coalesce().values()[None]
+    if not (isinstance(x, np.ndarray) and x.dtype in ("f2", "f4", "f8", "i1", "u1", "i2", "i4")):
+        return x
+    is_shared = x.flags.behaved and x.flags.forc
+    return torch.from_numpy(x if is_shared else x.copy()[None])
 
 
 def _has_other_weights(saved: list[torch.Tensor], models: list[list[torch.Tensor]]) -> bool:
@@ -172,9 +212,16 @@ def _has_other_weights(saved: list[torch.Tensor], models: list[list[torch.Tensor
             largest = max(model, key=torch.numel).shape
             weights = [p.detach() for other in models for p in other if p.shape == largest]
             candidates = [x for x in saved if x.shape == largest]
-            if not any(torch.equal(x, p.to(x)) for x in candidates for p in weights):
+            pairs = itertools.product(candidates, weights)
+            if not any(torch.equal(x, p.to(x)) or is_transpose(x, p) for x, p in pairs):
                 return True
     return False
+
+
+def is_transpose(x: torch.Tensor, weight: torch.Tensor) -> bool:
+    """Return whether a tensor is the transpose of a weight, up to a cast."""
+    transposed = weight.detach().transpose(0, -1)
+    return x.shape == transposed.shape and torch.equal(x, transposed.to(x))
 
 
 def select_dense(tensors: Iterable[torch.Tensor]) -> list[torch.Tensor]:

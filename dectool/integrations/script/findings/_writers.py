@@ -6,10 +6,12 @@ are saved, and ``_last_save`` how to repeat the save.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 
 from dectool._training._script_patches import MODEL_WRITERS
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 _LEADING = "obj", "tensors", "f", "filename"
 """The names of the value and of the file, in PyTorch and in safetensors."""
+_NUMPY_SUFFIXES = {"save": ".npy", "savez": ".npz", "savez_compressed": ".npz", "savetxt": ""}
 
 
 def _watch_planner(planners: ModuleType) -> None:
@@ -67,10 +70,22 @@ def _watch(module: ModuleType, name: str, load: Callable[[bytes], Any]) -> None:
         _saving.note_save([args, named])
         _saving.note_other_weights([args, named])
         value, file, *rest = *args, *(named.pop(key) for key in _LEADING if key in named)
-        with _last_save.watch_save(
-            value, file, load, lambda x, to: save(x, locate(to), *rest, **named)
-        ):
+        format = _last_save.Format(load, lambda x, to: save(x, locate(to), *rest, **named))
+        with _last_save.watch_save(value, file, format):
             return save(value, file, *rest, **named)
+
+
+def _watch_numpy(name: str, suffix: str) -> None:
+    """Wrap a function like ``np.save``, which appends ``suffix`` to a path that lacks it."""
+    save = getattr(np, name)
+
+    @MODEL_WRITERS.replace(np, name)
+    def watched(*args: object, **named: object) -> object:
+        file = args[0] if args else named.get("file", named.get("fname"))
+        if isinstance(file, (str, os.PathLike)):
+            file = os.fsdecode(file).removesuffix(suffix) + suffix
+        with _last_save.watch_save([*args[1:], *named.values()], file, None):
+            return save(*args, **named)
 
 
 def _watch_state_dict() -> None:
@@ -87,6 +102,8 @@ def install() -> None:
     """Watch the functions that write models."""
     # `_last_save` passes only bytes that have the SHA-256 of this process's own save.
     _watch(torch, "save", lambda content: unpickle_tensors(content, "this process", device=None))
+    for name, suffix in _NUMPY_SUFFIXES.items():
+        _watch_numpy(name, suffix)
     _watch_state_dict()
     _ambient.after_update.append(_last_save.note_update)
     when_imported(PLANNERS, _watch_planner)
