@@ -45,7 +45,7 @@ def find_difference(
             return f"{path} has the type {kinds[0]}, but would be restored as {kinds[1]}"
         if type(old) is np.ndarray:
             arrays.append((path, old, new))
-        elif not isinstance(old, (*_ATOMS, tuple, frozenset, np.generic, np.dtype)):
+        elif not isinstance(old, (*_ATOMS, tuple, frozenset, np.generic, np.dtype, PurePath)):
             # The entries keep temporary parts alive, so that no id is used twice.
             entry = path, old, new
             first = seen[0].setdefault(id(old), entry), seen[1].setdefault(id(new), entry)

@@ -123,6 +123,11 @@ def test_each_way_to_save_gives_the_mean_and_other_files_stay(backend, tmp_path)
     assert (tmp_path / "two.pt").read_bytes().startswith(b"header")
 
 
+def assert_warns_only_of_best(output):
+    assert output.count("Warning") == 1
+    assert "saved its own model after step 6" in output
+
+
 EXPORTS = """
     def export(name, value):
         torch.save(value, f"{name}.pt")
@@ -169,7 +174,7 @@ def test_an_export_keeps_one_model_and_gets_the_mean_beside_it(backend, tmp_path
     for state in (load("shared.pt"), load_file("same_bytes.safetensors")):
         torch.testing.assert_close(state["2.bias"], mean["2.bias"])
     assert output.count("saved the mean model as") == 1
-    assert "Warning" not in output
+    assert_warns_only_of_best(output)
 
 
 @pytest.mark.nightly
@@ -193,8 +198,8 @@ def test_files_with_the_common_model_get_no_warning(tmp_path):
         torch.save(net.half().state_dict(), "cast.pt")
     """
     output = run(tmp_path, ending)
-    assert "Warning" not in output
-    assert "mean" not in output
+    assert_warns_only_of_best(output)
+    assert not [*tmp_path.glob("*.mean.pt")]
 
 
 def test_weights_that_the_script_has_restored_stay(tmp_path):

@@ -105,8 +105,9 @@ def run_script(
 
         - With ``torch.multiprocessing.spawn``, all ranks run the code before the call, and only the
           first runs the code after it. All get the first rank's arguments; tensors and queues among
-          them are shared, which needs one node. Lightning's ``Fabric`` may start the ranks too, but
-          ``multiprocessing.Process`` may not.
+          them are shared, which needs one node. The call returns when the workers are done, even
+          with ``join=False``, so collect large results with a ``Queue``, not a ``SimpleQueue``.
+          Lightning's ``Fabric`` may start the ranks too, but ``multiprocessing.Process`` may not.
         - A rank's children are forked, except on macOS. A spawned child of a script without a main
           guard gets its definitions by value, so the globals that they use must be picklable.
         - The process group lacks ``split_group``, ``shrink_group`` and ``get_backend_impl``. Its
@@ -197,7 +198,7 @@ def run_script(
         - A broadcast or scatter of up to 1 MiB repeats what the run has sent. With
           ``missing="error"``, all ranks replay together, and their collectives are real.
         - Dry values can reach other ranks through ``send``, the collectives of ``comm`` and
-          unregistered sums. They enter no curve or report, but the script's own log may get the
+          marked sums. They enter no curve or report, but the script's own log may get the
           last dry loss.
         - Writes are real for files that are created before the model is first called, caches, lock
           files, ``tempfile``, calls with ``dir_fd``, and descriptors that ``os.open`` has opened

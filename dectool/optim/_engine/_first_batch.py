@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from dectool._training._tensors import hash_sample, map_tensors
+from dectool._training._tensors import find_tensors, hash_sample, map_tensors
 from dectool._utils._warnings import Advice, warn
 from dectool.communicator import Communicator, _ambient
 from dectool.errors import UnsupportedOperation
@@ -24,6 +24,8 @@ from dectool.optim._params._hooks import ModuleHook, bind_weakly
 from dectool.optim._strategy import Strategy
 
 _FRAMEWORKS = ("accelerate", "lightning", "pytorch_lightning", "transformers")
+_MOST_CALLS = 100
+"""Calls of a model and its children that are watched; one that never steps keeps its hooks."""
 
 
 def check_for_ddp(modules: Iterable[Any], strategy: Strategy, size: int) -> None:
@@ -95,6 +97,7 @@ class FirstBatch:
         # With dropout, gradients differ between ranks even if their data are equal.
         self._is_deterministic = model is not None and not any(map(_has_dropout, model.modules()))
         self._needs_gradient = False
+        self._calls = 0
         watched = _ambient.script is not None or not sys.modules.keys().isdisjoint(_FRAMEWORKS)
         if model is not None and watched:
             hook = ModuleHook(bind_weakly(self._record), optional=True)
@@ -114,10 +117,8 @@ class FirstBatch:
 
     def _watch_output(self, module: torch.nn.Module, inputs: object, output: object) -> None:
         """Wait for the first gradient that reaches an output of this pass; a forward hook."""
-        self._needs_gradient = self._is_deterministic
-        outputs: list[torch.Tensor] = []
-        map_tensors(outputs.append, output if self._needs_gradient else None)
-        for x in outputs:
+        self._needs_gradient = self._is_deterministic and self._calls < _MOST_CALLS
+        for x in find_tensors(output) if self._needs_gradient else ():
             if type(x) is torch.Tensor and x.grad_fn is not None:
                 self._handles.append(x.register_hook(bind_weakly(self._record_gradient)))
 
@@ -132,8 +133,9 @@ class FirstBatch:
         It is a forward pre-hook. The hash goes into ``digest``, by which :meth:`compare` detects
         ranks that train on the same data.
         """
-        if not torch.is_grad_enabled():
+        if not torch.is_grad_enabled() or self._calls >= _MOST_CALLS:
             return
+        self._calls += 1
         tensors: list[torch.Tensor] = []
         map_tensors(tensors.append, inputs)  # which also looks into dataclasses
         is_first = not self.digest
