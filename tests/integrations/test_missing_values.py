@@ -59,6 +59,7 @@ def test_a_sum_in_a_replay_raises_and_is_named_before(tmp_path):
     output = run(tmp_path, "        dist.all_reduce(x * 1)", RESTART, succeeds=False)
     assert output.count("line 10 needs the values of all ranks") == 1
     assert "rank 1 is catching up, so the allreduce at" in output
+    assert "call model.register(name=...) with it on the DDP wrapper" in " ".join(output.split())
 
 
 @pytest.mark.nightly

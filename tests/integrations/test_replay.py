@@ -295,6 +295,6 @@ def test_every_collective_has_a_rule_while_its_root_is_lost():
         ["[0, 1, 2]"] * 2 + ["[1, 2]"] * 3 + ["[0, 1, 2]"] * 2
     )
     assert re.findall(r"dry (\d.*)", output) == ["1 ['']"] * 2 + ["2 ['a']"] * 2
-    assert "call model.register(name=...) with it on the DDP wrapper" in " ".join(output.split())
+    assert "dectool: metric" not in output
     first, *others = re.findall(r"set-up (.*)", output)
     assert others == [first] * 2

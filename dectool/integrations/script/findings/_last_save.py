@@ -126,8 +126,9 @@ def note_update(replica: Replica) -> None:
 def _follow_files(event: str, args: tuple[Any, ...]) -> None:
     """Note the files that the script writes, and where it moves them; an audit hook."""
     if event == "open" and args[2] & WRITES:
-        if (path := to_absolute(args[0])) and not _is_own_call():
-            _files[path] = _File(calling_line())
+        with suppress(OSError):  # the working directory may be gone
+            if (path := to_absolute(args[0])) and not _is_own_call():
+                _files[path] = _File(calling_line())
     elif event in ("os.link", "os.rename"):
         old, new = (f"{to_absolute(path)}" for path in args[:2])
         for path, file in [*_files.items()]:
