@@ -156,18 +156,16 @@ def note_other_weights(value: object) -> None:
             for optimizer in rank.optimizers
             if optimizer._stepper.differs_between_ranks and optimizer._replica.timing.steps
         ]
-        if models and any(_has_other_weights(saved, models) for saved in group_tensors(value)):
-            rank.doubts[doubt := f"{calling_line()} {SAVED_COPY}"] = None
-            replicas.copies.append((doubt, _list_checksums(value, models[-1])))
+        for saved in group_tensors(value) if models else ():
+            if _has_other_weights(saved, models):
+                rank.doubts[doubt := f"{calling_line()} {SAVED_COPY}"] = None
+                replicas.copies.append((doubt, _list_checksums(saved, models[-1])))
 
 
-def _list_checksums(value: object, model: list[torch.Tensor]) -> set[int | None]:
-    """Return the checksums that a copy of a model in a value may have; its order is unknown."""
-    checksums: set[int | None] = set()
-    for saved in group_tensors(value):
-        ends = ([_sample(x) for x in saved if x.shape == p.shape] for p in model[:1] + model[-1:])
-        checksums.update(map(_hash_samples, itertools.product(*ends)))
-    return checksums
+def _list_checksums(saved: list[torch.Tensor], model: list[torch.Tensor]) -> set[int | None]:
+    """Return the checksums that a copy of a model may have; the order of its tensors is unknown."""
+    ends = ([_sample(x) for x in saved if x.shape == p.shape] for p in model[:1] + model[-1:])
+    return {*map(_hash_samples, itertools.product(*ends))}
 
 
 def group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]:
