@@ -258,6 +258,8 @@ def _shift_seeds(set_seed: Callable[..., object]) -> Callable[..., object]:
         isolation = None if active is None or rank is None else rank.options.isolation
         if isolation is None or not (shift := _SEED_STRIDE * isolation.seed):
             return set_seed(*args, **named)
+        if sys._getframe(1).f_globals is vars(torch.random):  # it passes a shifted seed to the GPUs
+            return set_seed(*args, **named)
 
         def shifted(value: object) -> object:
             return (int(value) + shift) % 2**32 if isinstance(value, (int, np.integer)) else value
