@@ -32,7 +32,9 @@ _GROUPS = {mark: re.compile(rf"[{'.' if mark == ',' else ','}{_SPACES}]") for ma
 _WITH_UNIT = re.compile(
     rf"([$€£¥]|USD|EUR|GBP|CHF)?\s*[+-]?\d[\d.,{_SPACES}]*([^\W\d_]{{1,4}}|[%°][CF]?|[$€£¥])?"
 )
-_THREE = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}")
+_CURRENCIES = {"USD": "$", "EUR": "€", "GBP": "£"}
+THREE_DIGITS = re.compile(r"[+-]?[1-9]\d{0,2}[.,]\d{3}")
+"""A number whose mark may be a decimal mark or a thousands separator."""
 
 
 def is_missing(cell: str) -> bool:
@@ -87,6 +89,18 @@ class Unit(NamedTuple):
     def strip(self, cell: str) -> str:
         """Return the cell without the prefix and suffix."""
         return cell.strip().removeprefix(self.before).removesuffix(self.after).strip()
+
+
+def simplify_unit(unit: str) -> str:
+    """Return one spelling for a unit; case counts only where it tells mW from MW, or kb from kB.
+
+    Example:
+        >>> simplify_unit("[KG]"), simplify_unit("EUR"), simplify_unit("MW")
+        ('kg', '€', 'MW')
+    """
+    unit = unicodedata.normalize("NFKC", unit).strip("[]() ")
+    unit = _CURRENCIES.get(unit, unit)
+    return unit if re.fullmatch(r"m.*|.*b", unit, re.IGNORECASE) else unit.lower()
 
 
 def is_quantity(cell: str) -> bool:
@@ -146,7 +160,7 @@ def marks(cells: Iterable[str]) -> Marks:
         if "," not in cell and ("." not in cell or "sure ." in found):
             continue
         text = cell.strip()
-        if _THREE.fullmatch(text):
+        if THREE_DIGITS.fullmatch(text):
             found.setdefault("point" if "." in text else "either", text)
             continue
         by = [mark for mark in ".," if number(text, mark) is not None]

@@ -23,12 +23,14 @@ class TableHeader(NamedTuple):
         skip: Number of lines before the first data record.
         data: The data records.
         row_names: Whether the first column contains row names and has no header cell.
+        units: The cells of a further row below the names, or empty.
     """
 
     names: tuple[str, ...]
     skip: int
     data: list[Record]
     row_names: bool
+    units: tuple[str, ...] = ()
 
 
 def width_of(found: Sequence[Record]) -> int:
@@ -68,7 +70,7 @@ def find_header(
     """
     if wanted is False:
         return TableHeader((), found[0][0] - 1, found, False)
-    found = found[_count_titles(found, width) :]
+    found = _drop_repetitions(found[_count_titles(found, width) :])
     if comment is not None and len(comment[1]) == width and not any(map(is_number, comment[1])):
         return TableHeader(_tidy(comment[1]), found[0][0] - 1, found, False)
     line, first = found[0]
@@ -86,10 +88,43 @@ def find_header(
         # blanks or repeats.
         names = max(rows, key=lambda row: len({cell.strip() for cell in row[1]} - {""}))
         notes.append(f"line {names[0]} is the header")
-        return TableHeader(_tidy(names[1][:width]), rows[-1][0], found[len(rows) :], False)
+        units = () if rows[-1][1] == names[1] else _tidy(rows[-1][1])
+        return TableHeader(_tidy(names[1][:width]), rows[-1][0], found[len(rows) :], False, units)
     if wanted or _is_header(name, found, width, notes, search):
         return TableHeader(_tidy(first[:width]), line, found[1:], False)
     return TableHeader((), line - 1, found, False)
+
+
+def check_repetition(name: str, header: Sequence[str], found: Iterable[Record]) -> None:
+    """Raise a ``DataError`` if one of some records repeats the header, in any order."""
+    names = _list_names(header)
+    if not names or all(map(is_number, header)):  # a sample may have the same numbers
+        return
+    word = max(" ".join(names).split(), key=len)
+    for line, cells in found:
+        is_like = word in "".join(cells) and _list_names(cells) == names
+        if is_like and not all(map(is_number, cells)):
+            raise DataError(
+                f"{name}, line {line}, repeats the header, as in files that were concatenated; "
+                "remove that line, and check that the columns below it have the same order"
+            )
+
+
+def _list_names(cells: Sequence[str]) -> list[str]:
+    """Return the sorted names in a header, which may be a comment or begin with a BOM."""
+    return sorted(filter(None, (cell.lstrip("\ufeff#%/ ").strip('"') for cell in _tidy(cells))))
+
+
+def _drop_repetitions(found: list[Record]) -> list[Record]:
+    """Return the records without the copies of a first line that may be a header."""
+    first = found[0][1]
+    if any(map(is_number, first)):
+        return found
+    rest = [record for record in found[2:] if _list_names(record[1]) != _list_names(first)]
+    has_numbers = any(is_number(cell) for _, cells in rest for cell in cells)
+    # Among words alone, a line that is as common as the others is a sample.
+    commonest = max(Counter(cells[-1] for _, cells in found[1:2] + rest).values(), default=0)
+    return found[:2] + rest if has_numbers or len(found) - len(rest) - 1 < commonest else found
 
 
 def _tidy(cells: Sequence[str]) -> tuple[str, ...]:

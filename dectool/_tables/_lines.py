@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from dectool._io._source import Source
-from dectool._tables._cells import is_quantity
+from dectool._tables._cells import is_number, is_quantity
 from dectool.errors import DataError
 
 Record = tuple[int, list[str]]
@@ -142,6 +142,12 @@ def preamble(lines: Sequence[str]) -> Preamble:
     return Preamble(skip, delimiter, comment)
 
 
+def _has_other_delimiter(words: Sequence[str]) -> bool:
+    """Return whether a line that is split at spaces has names such as those in "Rack 1,Rack 2"."""
+    unquoted = (word for word in words if " " not in word)
+    return not is_number(words[0]) and any(re.search(r"[,;](?!\d)", word) for word in unquoted)
+
+
 def find_delimiter(lines: Sequence[str], name: str) -> str:
     """Detect the delimiter that gives the most consistent row width and the most numeric cells."""
     best, chosen = 0.0, ","
@@ -160,6 +166,8 @@ def find_delimiter(lines: Sequence[str], name: str) -> str:
         numbers = sum(map(is_quantity, cells)) / max(len(cells), 1)
         # "red;0,5" must be split at the semicolon, not into "red;0" and "5".
         whole = sum(not _STRONG & set(cell) for cell in cells) / max(len(cells), 1)
+        if delimiter == " " and all(map(_has_other_delimiter, alike)):
+            continue
         score = len(alike) / len(found) * (0.1 + numbers) * whole
         # Near ties go to the delimiter that comes first in DELIMITERS.
         if score > best * 1.001:

@@ -6,8 +6,9 @@ import functools
 import itertools
 import math
 import os
+import sys
 import unicodedata
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,13 +16,16 @@ from numpy.typing import NDArray
 
 from dectool._io._source import Source
 from dectool._tables._cells import column, is_missing, number
+from dectool._tables._header import check_repetition
 from dectool._tables._lines import records
+from dectool._tables._missing import sort_marks
 from dectool._tables._shape import Shape
 from dectool.errors import DataError
 
 _BLOCK = 4096
 _LARGE = 4_000_000
 """File size [byte] from which a table is read in bulk."""
+_MISSING = "which marks a missing value"
 _SWAPPED_MARKS = str.maketrans(",.", ".,")
 
 
@@ -38,7 +42,12 @@ class Columns(NamedTuple):
 
 
 def read(
-    source: Source, shape: Shape, numbers: Sequence[int], texts: Sequence[int], *, gaps: bool
+    source: Source,
+    shape: Shape,
+    numbers: Sequence[int],
+    texts: Mapping[int, Collection[str]],
+    *,
+    gaps: bool,
 ) -> Columns:
     """Read selected columns of a table.
 
@@ -46,16 +55,16 @@ def read(
         source: The file.
         shape: Format of the table.
         numbers: Indices of the numeric columns.
-        texts: Indices of the text columns to return.
+        texts: Indices of the text columns to return, each with the names that it is known to have.
         gaps: Whether values may be missing.
 
     Raises:
         DataError: A line has too many or too few cells, a cell is not a number, or a value is
-            missing. The message gives the file, the line, the offending value and the fix.
+            or may be missing. The message gives the file, the line, the value and the fix.
     """
     is_large = not source.plain or os.path.getsize(source.plain) >= _LARGE
-    if is_large and shape.delimiter != " " and len(texts) <= 1:
-        columns = _read_in_bulk(source, shape, numbers, texts)
+    if is_large and shape.delimiter != " " and len(texts) <= 1 and not shape.na_values:
+        columns = _read_in_bulk(source, shape, numbers, [*texts])
         if columns is not None:
             return columns
     return _read_by_line(source, shape, numbers, texts, gaps)
@@ -72,7 +81,8 @@ def _read_in_bulk(
     @functools.cache
     def code(cell: str) -> float:
         name = unicodedata.normalize("NFC", cell.translate(swap).strip())
-        if is_missing(name) or name.startswith('"'):  # NumPy keeps quotes that follow a space
+        # NumPy keeps quotes that follow a space.
+        if is_missing(name) or name.startswith('"') or name in shape.names[-1:]:
             raise ValueError(name)
         return float(names.setdefault(name, len(names)))
 
@@ -103,30 +113,63 @@ def _read_in_bulk(
 
 
 def _read_by_line(
-    source: Source, shape: Shape, numbers: Sequence[int], texts: Sequence[int], gaps: bool
+    source: Source,
+    shape: Shape,
+    numbers: Sequence[int],
+    texts: Mapping[int, Collection[str]],
+    gaps: bool,
 ) -> Columns:
     blocks: list[NDArray[np.float64]] = []
-    named: list[list[str]] = [[] for _ in texts]
-    known: dict[str, str] = {}
+    named: dict[int, list[str]] = {place: [] for place in texts}
+    first_lines: dict[int, dict[str, int]] = {place: {} for place in texts}
     with source.text() as stream:
         lines = itertools.islice(stream, shape.skip, None)
         found = records(lines, shape.delimiter, source.name, shape.skip)
         while block := list(itertools.islice(found, _BLOCK)):
+            check_repetition(source.name, shape.names, block)
             for line, cells in block:
                 _check_width(source, shape, line, cells)
             faults: list[tuple[int, int, str, str]] = []
             blocks.append(_parse_numbers(shape, block, numbers, gaps, faults))
-            for place, words in zip(texts, named, strict=True):
-                for line, cells in block:
-                    word = unicodedata.normalize("NFC", cells[place].strip())
-                    if is_missing(word):
-                        if not gaps:
-                            faults.append((line, place, word, "which is not a valid name"))
-                        word = ""
-                    words.append(known.setdefault(word, word))
             if faults:
                 raise _cell_error(source, shape, *min(faults))
-    return Columns(np.concatenate(blocks), named)
+            for place, words in named.items():
+                for line, cells in block:
+                    word = sys.intern(unicodedata.normalize("NFC", cells[place].strip()))
+                    first_lines[place].setdefault(word, line)
+                    words.append(word)
+    for place, missing in _find_missing(source, shape, first_lines, texts, gaps).items():
+        named[place] = ["" if word in missing else word for word in named[place]]
+    return Columns(np.concatenate(blocks), [*named.values()])
+
+
+def _find_missing(
+    source: Source,
+    shape: Shape,
+    first_lines: dict[int, dict[str, int]],
+    known: Mapping[int, Collection[str]],
+    gaps: bool,
+) -> dict[int, set[str]]:
+    """Return the missing values of each text column, given the first line of each of its cells."""
+    missing = {}
+    doubts = []
+    for place, lines in first_lines.items():
+        missing[place], doubtful = sort_marks(lines, known[place], shape.na_values)
+        doubts += [(lines[word], place, word) for word in doubtful]
+    faults = [
+        (first_lines[j][word], j, word) for j in missing for word in missing[j] & {*first_lines[j]}
+    ]
+    if doubts:
+        line, place, word = min(doubts)
+        sure = sorted({word for *_, word in faults} - {""})
+        raise DataError(
+            f"{source.name}, line {line}: {word!r} in {shape.column(place)} may be a name or a "
+            f"missing value; pass na_values={sure} if it is a name, or na_values={[*sure, word]} "
+            "if it is missing (--na-values)"
+        )
+    if faults and not gaps:
+        raise _cell_error(source, shape, *min(faults), _MISSING)
+    return missing
 
 
 def _check_width(source: Source, shape: Shape, line: int, cells: list[str]) -> None:
@@ -147,19 +190,25 @@ def _parse_numbers(
 ) -> NDArray[np.float64]:
     """Parse the numeric columns of a block; add the first error of each column to ``faults``."""
     table = np.empty((len(block), len(numbers)))
+    listed = shape.na_values or ()
+    codes = set(map(number, listed)) - {None}  # -999 is also -999.0
     for k, place in enumerate(numbers):
         unit = shape.units[place]
         cells = [
             record[place] if unit is None else unit.strip(record[place]) for _, record in block
         ]
-        plain = column(cells, shape.decimal)
+        plain = None if listed else column(cells, shape.decimal)
         if plain is not None:
             table[:, k] = plain
             continue
         for row, cell in enumerate(cells):
             value = number(cell, shape.decimal)
-            if value is None and gaps and is_missing(cell):
+            is_listed = block[row][1][place].strip() in listed or value in codes
+            if gaps and (is_listed or (value is None and is_missing(cell))):
                 value = math.nan
+            elif is_listed:
+                faults.append((block[row][0], place, cell.strip(), _MISSING))
+                break
             elif value is None or not math.isfinite(value):
                 faults.append((block[row][0], place, cell.strip(), _describe_invalid(cell)))
                 break
@@ -179,9 +228,12 @@ def _cell_error(
     source: Source, shape: Shape, line: int, place: int, cell: str, why: str
 ) -> DataError:
     what = f"contains {cell!r}, {why}" if cell else "is empty"
-    fix = "write a finite number there, or remove the line"
-    if is_missing(cell):
+    is_text = shape.kinds[place] == "text"
+    fix = f"write a {'name' if is_text else 'finite number'} there, or remove the line"
+    if is_missing(cell) or why == _MISSING:
         fix += "; missing='drop' (--gaps drop) drops such lines"
+        if is_text and cell and shape.na_values is None:
+            fix += ", and na_values=[] (--na-values '') reads it as a name"
     elif number(cell, "," if shape.decimal == "." else ".") is not None:
         fix += f"; the decimal mark of the other values is {shape.decimal!r}"
     return DataError(f"{source.name}, line {line}: column {place + 1} {what}; {fix}")

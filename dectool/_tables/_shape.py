@@ -3,24 +3,37 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from dectool._io._source import Source
-from dectool._tables._cells import TRUTHS, Unit, is_missing, marks, number, unit_of
+from dectool._tables._cells import (
+    THREE_DIGITS,
+    TRUTHS,
+    Unit,
+    is_missing,
+    marks,
+    number,
+    simplify_unit,
+    unit_of,
+)
 from dectool._tables._header import counts, find_header, width_of
 from dectool._tables._lines import (
     COMPARED,
+    DELIMITERS,
     find_delimiter,
     preamble,
     read_head,
     records,
     search_records,
 )
+from dectool._tables._missing import find_signs
 from dectool.errors import ArgumentError, DataError
 
-_INDEX_NAMES = frozenset(["index", "id", "no", "no.", "nr", "row", "row_id", "rowid", "rownames"])
+INDEX_NAMES = frozenset(["index", "id", "no", "no.", "nr", "row", "row_id", "rowid", "rownames"])
+_GRADES = 5
+"""Number of classes in the scale --, -, 0, +, ++."""
 _COUNTED = 5
 """Minimum number of records for an unnamed column of consecutive integers to count as an index."""
 
@@ -35,10 +48,16 @@ class Shape:
         skip: Number of lines before the first data record.
         names: Names of the columns, or empty.
         width: Number of cells in a record.
-        kinds: Kind of each column: "number", "truth", "text" or "empty".
+        kinds: Kind of each column: "number", "truth", "text", "empty", or "missing" if it has
+            only marks such as "?".
         units: Prefix and suffix of the numbers of each column, such as "$" or "cm".
         index: Position of the row index column, if there is one.
         notes: Descriptions of what was guessed.
+        decimal_basis: "known"; "assumed" if a point was read as the decimal mark, but may separate
+            thousands; or "unused" if no number shows the mark.
+        unit_names: The unit of each column, from its cells or from below its name; "" if it has
+            none, and ``None`` if it has no numbers.
+        na_values: The cells that the user has declared missing.
     """
 
     delimiter: str
@@ -50,6 +69,9 @@ class Shape:
     units: tuple[Unit | None, ...]
     index: int | None
     notes: tuple[str, ...]
+    decimal_basis: str
+    unit_names: tuple[str | None, ...]
+    na_values: tuple[str, ...] | None
 
     def column(self, place: int) -> str:
         """Return the name of a column for messages."""
@@ -63,8 +85,12 @@ def shape(
     delimiter: str | None = None,
     decimal: str | None = None,
     header: bool | None = None,
+    na_values: tuple[str, ...] | None = None,
+    usual: tuple[str | None, str] | None = None,
 ) -> Shape:
     """Detect the format of a table; arguments that are not None override the detection.
+
+    ``usual`` has the name of the delimiter and the decimal mark of a related file.
 
     Raises:
         DataError: The file is empty, or its numbers are ambiguous.
@@ -93,43 +119,95 @@ def shape(
             f"{source.name} contains a header only; it must contain one sample per line"
         )
     columns = [[cells[j] for _, cells in top.data if j < len(cells)] for j in range(width)]
+    if na_values:
+        columns = [["?" if cell.strip() in na_values else cell for cell in c] for c in columns]
+    if len(found) == COMPARED:
+        _find_late_values(source, delimiter, found[-1][0], columns, na_values or ())
     units = tuple(map(unit_of, columns))
     for place, unit in enumerate(units):
         if unit is not None:
             columns[place] = [unit.strip(cell) for cell in columns[place]]
-    decimal = decimal or _detect_decimal(source.name, columns, delimiter)
+    basis = "known"
+    if decimal is None:
+        decimal, basis = _detect_decimal(source.name, columns, delimiter, usual)
+    kinds = tuple(_detect_kind(column, decimal) for column in columns)
     return Shape(
         delimiter,
         decimal,
         top.skip,
         top.names,
         width,
-        tuple(_detect_kind(column, decimal) for column in columns),
+        kinds,
         units,
         0 if top.row_names else _detect_index(top.names, columns, notes),
         tuple(notes),
+        basis,
+        tuple(_name_units(kinds, units, top.units)),
+        na_values,
     )
 
 
-def _detect_decimal(name: str, columns: Sequence[Sequence[str]], delimiter: str) -> str:
+def _find_late_values(
+    source: Source, delimiter: str, skip: int, columns: list[list[str]], na_values: Sequence[str]
+) -> None:
+    """Add values from further down to the columns that have none in the first lines."""
+    wanted = {j: COMPARED for j, column in enumerate(columns) if all(map(is_missing, column))}
+    with source.text() as stream:
+        lines = itertools.islice(stream, skip, None) if wanted else ()
+        for _, cells in records(lines, delimiter, source.name, skip):
+            for j in [j for j in wanted if j < len(cells)]:
+                if not (is_missing(cells[j]) or cells[j].strip() in na_values):
+                    columns[j].append(cells[j])
+                    wanted[j] -= 1
+            if not any(wanted.values()):
+                return
+            wanted = {j: left for j, left in wanted.items() if left}
+
+
+def _name_units(
+    kinds: Sequence[str], units: Sequence[Unit | None], below: Sequence[str]
+) -> Iterator[str | None]:
+    for place, (kind, unit) in enumerate(zip(kinds, units, strict=True)):
+        name = "".join(unit or below[place : place + 1])
+        yield simplify_unit("" if is_missing(name) else name) if kind == "number" else None
+
+
+def _detect_decimal(
+    name: str,
+    columns: Sequence[Sequence[str]],
+    delimiter: str,
+    usual: tuple[str | None, str] | None,
+) -> tuple[str, str]:
+    """Return the decimal mark, and :attr:`Shape.decimal_basis`."""
     point, comma, either = marks(cell for column in columns for cell in column)
     if comma is not None and point is None:
-        return ","
-    if either is not None and point is None and comma is None and delimiter != ",":
+        return ",", "known"
+    if point is not None and not THREE_DIGITS.fullmatch(point):
+        return ".", "known"
+    if usual is not None:
+        # Commas between cells go with a decimal point, and semicolons often with a decimal comma.
+        differs = usual[0] != DELIMITERS.get(delimiter, delimiter)
+        if not (differs and (delimiter, usual[1]) in ((",", ","), (";", "."))):
+            return usual[1], "known"
+    if delimiter == ",":
+        return ".", "known" if point or either else "unused"
+    if either is not None and point is None:
         raise DataError(
             f"{name}: {either!r} may be {either.replace(',', '.')} or {either.replace(',', '')}, "
             "and no other number resolves the ambiguity; specify which with decimal=',' or "
             "decimal='.' (--decimal)"
         )
-    return "."
+    return ".", "assumed" if point else "unused"
 
 
 def _detect_kind(column: Sequence[str], decimal: str) -> str:
-    given = [cell for cell in column if not is_missing(cell)]
+    signs = find_signs([cell.strip() for cell in column])
+    given = [cell for cell in column if not is_missing(cell) or cell.strip() in signs]
     if not given:
-        return "number" if any(cell.strip() for cell in column) else "empty"
+        return "missing" if any(cell.strip() for cell in column) else "empty"
     numbers = sum(number(cell, decimal) is not None for cell in given)
-    if 2 * numbers >= len(given):
+    is_scale = signs and len(set(given)) <= _GRADES
+    if 2 * numbers >= len(given) and not is_scale:
         return "number"
     return "truth" if all(cell.strip().lower() in TRUTHS for cell in given) else "text"
 
@@ -147,7 +225,7 @@ def _detect_index(
         name = names[place].lower() if names else None
         if place == 0 and name is not None and (not name or name.startswith("unnamed: 0")):
             return place
-        numbers = name in _INDEX_NAMES and all(cell.isdigit() for cell in cells)
+        numbers = name in INDEX_NAMES and all(cell.isdigit() for cell in cells)
         if numbers or (name is not None and name.endswith("id") and counts(cells)):
             notes.append(f"column {place + 1} ({names[place]}) is a row index and is ignored")
             return place

@@ -46,6 +46,14 @@ Gaps = Annotated[
         "--gaps",
     ),
 ]
+NaValues = Annotated[
+    str | None,
+    make_option(
+        "CELLS",
+        "The cells that are missing among names, such as None,?; '' keeps every name.",
+        "--na-values",
+    ),
+]
 Categories = Annotated[
     str, make_option("error|one-hot", "How to handle categorical (string) features.")
 ]
@@ -65,6 +73,7 @@ class FileOptions(NamedTuple):
     gaps: str = "error"
     categories: str = "error"
     encoding: str | None = None
+    na_values: str | None = None
 
     def arguments(self) -> dict[str, Any]:
         r"""Return the options as arguments of :func:`dectool.problems.load_data`.
@@ -102,6 +111,7 @@ class FileOptions(NamedTuple):
             "decimal": self.decimal,
             "header": None if self.header is None else _ANSWERS[self.header.lower()],
             "missing": gaps,
+            "na_values": None if self.na_values is None else _split_list(self.na_values),
             "categories": self.categories,
             "encoding": self.encoding,
         }

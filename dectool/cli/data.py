@@ -31,6 +31,7 @@ def data(
     decimal: data_options.Decimal = None,
     header: data_options.Header = None,
     gaps: data_options.Gaps = "error",
+    na_values: data_options.NaValues = None,
     categories: data_options.Categories = "error",
     encoding: data_options.Encoding = None,
     as_json: options.Json = False,
@@ -38,7 +39,7 @@ def data(
 ) -> None:
     """Show how a data FILE is parsed: its format, label and features."""
     form = data_options.FileOptions(
-        label, features, delimiter, decimal, header, gaps, categories, encoding
+        label, features, delimiter, decimal, header, gaps, categories, encoding, na_values
     )
     found = load(file, form)
     about = _summarize_dataset(found)

@@ -80,6 +80,7 @@ def solve(
     decimal: data_options.Decimal = None,
     header: data_options.Header = None,
     gaps: data_options.Gaps = "error",
+    na_values: data_options.NaValues = None,
     categories: data_options.Categories = "error",
     encoding: data_options.Encoding = None,
     topology: options.Graph = "ring",
@@ -227,7 +228,7 @@ def solve(
     names, ranks = options.split_hosts(hosts, specs.count_ranks(network_model, _RANKS))
     graph = specs.parse_topology(topology, n, weights=weights, default=ranks)
     form = data_options.FileOptions(
-        label, features, delimiter, decimal, header, gaps, categories, encoding
+        label, features, delimiter, decimal, header, gaps, categories, encoding, na_values
     )
     choices = _problems.Choices(loss, l2, partition, objective, bias, standardize, seed, form)
     name = problem or ("breast_cancer" if kind.uses_gradient else "averaging")

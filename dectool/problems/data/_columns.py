@@ -5,13 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import zip_longest
 
 from dectool._io._source import Source
 from dectool._tables import Shape
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, DataError
-from dectool.problems.data._reading import Column, Reading
+from dectool.problems.data._reading import Column
 
 _LABELS = frozenset(
     "label labels target targets class y outcome response diagnosis species".split()  # noqa: SIM905
@@ -112,11 +111,17 @@ def find_features(
     return chosen
 
 
-def follow_categories(shape: Shape, known: Reading) -> Shape:
-    """Return a shape with the categorical columns of another file, even if they lack words here."""
-    names = {column.name for column in known.columns if column.kind == "text"} - {""}
-    columns = zip_longest(shape.names, shape.kinds, fillvalue="")
-    return replace(shape, kinds=tuple("text" if name in names else kind for name, kind in columns))
+def settle_kinds(shape: Shape, label: int, *, fills_means: bool, has_categories: bool) -> Shape:
+    """Return a shape in which the columns without a value have the kind to read them as."""
+    kinds = [*shape.kinds]
+    for j, kind in enumerate(kinds):
+        name = shape.names[j] if shape.names else ""
+        if kind == "missing" or (kind == "empty" and j == label):
+            may_have_names = j == label or (has_categories and shape.na_values is not None)
+            kinds[j] = "text" if may_have_names else "number"
+        elif kind == "empty" and fills_means and name and not name.startswith("Unnamed: "):
+            kinds[j] = "number"  # a feature that was not measured, which must not vanish
+    return replace(shape, kinds=tuple(kinds))
 
 
 def describe_categorical(source: Source, shape: Shape, place: int, label: int) -> str:

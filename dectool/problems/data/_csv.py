@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -12,20 +14,22 @@ from numpy.typing import NDArray
 from dectool import _tables as tables
 from dectool._io._source import FilePath, Source
 from dectool._tables import Shape
-from dectool.errors import ArgumentError, DataError
+from dectool.errors import ArgumentError, ArgumentTypeError, DataError
 from dectool.problems._memory import check_memory
+from dectool.problems.data._agreement import check_label
 from dectool.problems.data._columns import (
     describe,
     describe_categorical,
     find_features,
     find_label,
-    follow_categories,
     is_position,
+    settle_kinds,
 )
 from dectool.problems.data._dataset import Dataset
-from dectool.problems.data._names import align_to, simplify_name
-from dectool.problems.data._reading import Reading, tidy_labels
-from dectool.problems.data._unsupported import check_not_json
+from dectool.problems.data._like import find_means, find_reading, follow_kinds, list_categories
+from dectool.problems.data._names import align_to
+from dectool.problems.data._reading import Reading, simplify_name, tidy_labels
+from dectool.problems.data._unsupported import check_not_json, check_one_label
 
 
 def load_csv(
@@ -38,6 +42,7 @@ def load_csv(
     encoding: str | None = None,
     features: Sequence[int | str] | None = None,
     missing: str | float = "error",
+    na_values: str | Sequence[str | float] | None = None,
     categories: str = "error",
     like: Dataset | None = None,
 ) -> Dataset:
@@ -63,11 +68,15 @@ def load_csv(
         features: The feature columns, specified like ``label_column`` or as ranges such as "2-5";
             ``None`` for all others.
         missing: How to handle missing values: "error", "drop" to skip the line, "mean" to impute
-            the column mean, or a number to impute. Lines without a label are dropped.
+            the column mean, which is that of ``like`` if given, or a number to impute. Lines
+            without a label are dropped.
+        na_values: The cells that are missing among class names and categories, besides empty ones;
+            ``[]`` keeps every name. In other columns they are missing as well as the usual marks.
+            By default, a cell that may be either, such as ``None`` among names, raises an error.
         categories: How to handle categorical features: "error", or "one-hot" for one indicator
             column per category.
-        like: A dataset whose classes and columns the result gets, such as the training set; see
-            :doc:`/reference/file_formats`.
+        like: A dataset whose classes and columns the result gets, such as the training set. It
+            also settles ``decimal`` and ``na_values``; see :doc:`/reference/file_formats`.
 
     Returns:
         The dataset, with class names if the labels are strings.
@@ -75,7 +84,8 @@ def load_csv(
     Raises:
         DataError: The file is empty, or a line is malformed (missing, extra or non-numeric value,
             NaN or infinity). The message gives the file, the line number, the offending value and
-            the fix. Also if the file has another encoding, or its header or label is ambiguous.
+            the fix. Also if the file has another encoding, its header, its label or a name is
+            ambiguous, or ``missing="mean"`` finds no value in a column.
         ArgumentError: There is no such label column, the one-hot encoding exceeds the memory, or
             the file does not match ``like``.
         FileNotFoundError: There is no such file.
@@ -88,14 +98,18 @@ def load_csv(
         >>> data, data.X.tolist(), data.reading.delimiter
         (Dataset(tiny, 2 samples, 1 features, classes: cat, dog), [[1.5], [2.5]], 'semicolon')
     """
+    source = Source(path, encoding)
+    if delimiter is None:
+        check_one_label(source)
     return read_table(
-        Source(path, encoding),
+        source,
         label_column,
         header=header,
         delimiter=delimiter,
         decimal=decimal,
         features=features,
         missing=missing,
+        na_values=na_values,
         categories=categories,
         like=like,
     )
@@ -110,6 +124,7 @@ def read_table(
     decimal: str | None,
     features: Sequence[int | str] | None,
     missing: str | float,
+    na_values: str | Sequence[str | float] | None,
     categories: str,
     like: Dataset | None = None,
 ) -> Dataset:
@@ -120,53 +135,74 @@ def read_table(
             raise ArgumentError(f"label_column={label_column!r} needs header=True")
         header = True
     check_not_json(source)
-    shape = tables.shape(source, delimiter=delimiter, decimal=decimal, header=header)
+    known = find_reading(like)
+    shape = tables.shape(
+        source,
+        delimiter=delimiter,
+        decimal=decimal,
+        header=header,
+        na_values=known._na_values if na_values is None else _check_na_values(na_values),
+        usual=(known.delimiter, known.decimal) if known._decimal_basis == "known" else None,
+    )
     if shape.width < 2:
         raise DataError(
             f"{source.name}, line {shape.skip + 1}: one value, where features and a label are "
             f"expected (delimiter {shape.delimiter!r}); pass the delimiter of the file, or add "
             "the missing columns"
         )
-    if (known := getattr(like, "reading", None)) is not None:
-        shape = follow_categories(shape, known)
-        if label_column is None and known._label and known._label in shape.names:
-            label_column = shape.names.index(known._label)
+    shape = follow_kinds(shape, known)
+    if label_column is None and known._label and known._label in shape.names:
+        label_column = shape.names.index(known._label)
     notes = list(shape.notes)
     label = find_label(source, shape, label_column, notes)
-    chosen = find_features(source, shape, label, features)
-    words = [j for j in chosen if shape.kinds[j] == "text"]
-    if words and categories == "error":
-        raise DataError(describe_categorical(source, shape, words[0], label))
-    numbers = [j for j in chosen if shape.kinds[j] == "number"]
-    named = shape.kinds[label] in ("text", "truth")
-    texts = [j for j in chosen if shape.kinds[j] != "number"]
-    columns = tables.read(
-        source,
-        shape,
-        numbers if named else [*numbers, label],
-        [*texts, label] if named else texts,
-        gaps=missing != "error",
+    has_no_label = shape.kinds[label] == "empty"
+    shape = settle_kinds(
+        shape, label, fills_means=missing == "mean", has_categories=categories != "error"
     )
-    table, cells = columns
-    if named:
-        X, names = table, np.array(cells.pop())
-        y, lacks = names, names == ""
-    else:
-        X, y = table[:, :-1], table[:, -1]
-        lacks = np.isnan(y)
-    titles = [shape.names[j] if shape.names else f"x{j + 1}" for j in chosen]
-    if texts:
-        by_place = dict(zip(texts, cells, strict=True))
-        if words:
-            _check_encoding_fits(source, shape, {j: by_place[j] for j in words})
-        X, titles = _encode_categorical(X, by_place, shape, chosen, titles)
-    if missing != "error":
-        X, lacks = _handle_missing(X, lacks, missing)
-        X, y = X[~lacks], y[~lacks]
-        if not len(X):
+    chosen = find_features(source, shape, label, features)
+    reading = _describe_table(source, shape, label, chosen, notes)
+    check_label(reading, known, source.name)
+    if has_no_label:
+        raise _no_label_error(source, shape, label)
+    X, y, titles = _read_samples(source, shape, label, chosen, missing != "error", categories, like)
+    named = y.dtype.kind == "U"
+    lacks = y == "" if named else np.isnan(y)
+    if lacks.all():
+        raise _no_label_error(source, shape, label)
+    gaps = np.isnan(X)
+    if missing == "drop":
+        _check_values(source, titles, gaps.all(axis=0), "")
+        lacks |= gaps.any(axis=1)
+        if lacks.all():
             raise DataError(f"{source.name}: a value is missing in every line; pass missing='mean'")
+    with np.errstate(all="ignore"):  # a column without a value has the mean NaN
+        counted = ~(gaps | lacks[:, None]) if missing == "drop" else ~gaps
+        means = np.sum(X, axis=0, where=counted) / counted.sum(axis=0)
+    if missing != "error":
+        X = np.where(gaps, np.nan_to_num(means) if isinstance(missing, str) else missing, X)
+        X, y, gaps = X[~lacks], y[~lacks], gaps[~lacks]
     if named:
         _warn_similar_classes(source, y)
+    classes, labels = np.unique(y, return_inverse=True) if named else ((), tidy_labels(y))
+    has_titles = shape.names or any(shape.kinds[j] != "number" for j in chosen)
+    names = tuple(titles) if has_titles else ()
+    data = Dataset(X, labels, source.title, tuple(map(str, classes)), names, reading)
+    data = align_to(data, like)
+    if like is not None and (found := find_means(like, titles)) is not None:
+        means, places = found
+        gaps = gaps[:, places]
+        titles = [titles[place] for place in places]
+    if missing == "mean":
+        fix = "pass like=, a dataset that has its mean, or "
+        _check_values(source, titles, np.isnan(means) & gaps.any(axis=0), fix)
+        data = replace(data, X=np.where(gaps, means, data.X))
+    vars(reading).update(dropped=int(lacks.sum()), _means=tuple(means.tolist()))
+    return data
+
+
+def _describe_table(
+    source: Source, shape: Shape, label: int, chosen: Sequence[int], notes: list[str]
+) -> Reading:
     reading = Reading(
         source.name,
         "table",
@@ -176,19 +212,65 @@ def read_table(
         shape.decimal,
         shape.skip if shape.names else None,
         tuple(describe(shape, j, label, chosen) for j in range(shape.width)),
-        int(lacks.sum()),
-        tuple(notes),
+        notes=tuple(notes),
     )
-    classes, labels = np.unique(y, return_inverse=True) if named else ((), tidy_labels(y))
-    data = Dataset(
-        X,
-        labels,
-        source.title,
-        tuple(map(str, classes)),
-        tuple(titles) if shape.names or texts else (),
-        reading,
+    return reading._replace(
+        _decimal_basis=shape.decimal_basis, _units=shape.unit_names, _na_values=shape.na_values
     )
-    return align_to(data, like)
+
+
+def _read_samples(
+    source: Source,
+    shape: Shape,
+    label: int,
+    chosen: Sequence[int],
+    gaps: bool,
+    categories: str,
+    like: Dataset | None,
+) -> tuple[NDArray[np.float64], NDArray[Any], list[str]]:
+    """Return the features, the labels and the features' names; a gap is NaN, or "" in a name."""
+    words = [j for j in chosen if shape.kinds[j] == "text"]
+    if words and categories == "error":
+        raise DataError(describe_categorical(source, shape, words[0], label))
+    titles = {j: shape.names[j] if shape.names else f"x{j + 1}" for j in chosen}
+    numbers = [j for j in [*chosen, label] if shape.kinds[j] == "number"]
+    texts = {j: list_categories(like, titles[j]) for j in chosen if shape.kinds[j] != "number"}
+    if shape.kinds[label] != "number":
+        texts[label] = [] if like is None else [*like.classes]
+    X, columns = tables.read(source, shape, numbers, texts, gaps=gaps)
+    cells = dict(zip(texts, columns, strict=True))
+    X, y = (X, np.array(cells.pop(label))) if label in cells else (X[:, :-1], X[:, -1])
+    if not cells:
+        return X, y, [*titles.values()]
+    if words:
+        _check_encoding_fits(source, shape, {j: cells[j] for j in words})
+    X, names = _encode_categorical(X, cells, shape, chosen, [*titles.values()])
+    return X, y, names
+
+
+def _no_label_error(source: Source, shape: Shape, label: int) -> DataError:
+    return DataError(
+        f"{source.name} lacks the label: {shape.column(label)} contains no values; fill it, or "
+        "select another column with label_column= (--label)"
+    )
+
+
+def _check_values(source: Source, titles: Sequence[str], is_empty: Any, fix: str) -> None:
+    for place in np.flatnonzero(is_empty):
+        raise DataError(
+            f"{source.name}: a value is missing in every line of the column "
+            f"{titles[place].removesuffix('=')!r}; {fix}select the other columns with features= "
+            "(--features)"
+        )
+
+
+def _check_na_values(given: Any) -> tuple[str, ...]:
+    values = [given] if isinstance(given, str) or not np.iterable(given) else [*given]
+    if isinstance(given, Mapping) or not all(isinstance(value, str | Real) for value in values):
+        raise ArgumentTypeError(
+            f"na_values={given!r} must be a list of strings or numbers, such as ['None', -999]"
+        )
+    return tuple(str(value).strip() for value in values)
 
 
 def _warn_similar_classes(source: Source, names: NDArray[Any]) -> None:
@@ -256,17 +338,5 @@ def _encode_column(cells: list[str], kind: str) -> tuple[NDArray[np.float64], li
     words, codes = np.unique(cells, return_inverse=True)
     columns = np.equal.outer(codes, np.arange(len(words))).astype(np.float64)
     columns[np.array(cells) == ""] = np.nan
-    kept = words != ""
+    kept = (words != "") | (len(words) == 1)  # without any value, it remains as a column of gaps
     return columns[:, kept], words[kept].tolist()
-
-
-def _handle_missing(
-    X: NDArray[np.float64], lacks: NDArray[np.bool_], missing: str | float
-) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
-    """Return features with missing values filled in, and the mask of lines to drop."""
-    gaps = np.isnan(X)
-    if missing == "drop":
-        return X, lacks | gaps.any(axis=1)
-    counts = np.maximum((~gaps).sum(axis=0), 1)
-    values = np.where(gaps, 0.0, X).sum(axis=0) / counts if missing == "mean" else float(missing)
-    return np.where(gaps, values, X), lacks

@@ -12,6 +12,7 @@ from dectool.problems.data._csv import read_table
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._libsvm import read_libsvm
 from dectool.problems.data._names import align_to
+from dectool.problems.data._unsupported import check_one_label
 
 _PAIRS = re.compile(r"[^\s:,;]+((\s+(qid:\S+|\d+:\S+))*)\s*(#.*)?")
 _LINES = 50
@@ -27,6 +28,7 @@ def load_data(
     encoding: str | None = None,
     features: int | Sequence[int | str] | None = None,
     missing: str | float = "error",
+    na_values: str | Sequence[str | float] | None = None,
     categories: str = "error",
     like: Dataset | None = None,
 ) -> Dataset:
@@ -44,6 +46,7 @@ def load_data(
         encoding: Text encoding, such as "cp1252" or "utf-16"; ``None`` for UTF-8.
         features: For a table, the feature columns; for sparse data, the number of features.
         missing: How to handle missing values in a table.
+        na_values: The cells of a table that are missing values.
         categories: How to handle categorical features in a table.
         like: A dataset whose classes and columns the result gets, such as the training set; see
             :doc:`/reference/file_formats`.
@@ -61,6 +64,8 @@ def load_data(
         Dataset(heart_scale, 2 samples, 3 features, no class names)
     """
     source = Source(path, encoding)
+    if delimiter is None:
+        check_one_label(source)
     if not _is_libsvm(source):
         if isinstance(features, int):
             raise ArgumentError(
@@ -75,6 +80,7 @@ def load_data(
             decimal=decimal,
             features=features,
             missing=missing,
+            na_values=na_values,
             categories=categories,
             like=like,
         )
@@ -84,6 +90,7 @@ def load_data(
         ("delimiter", delimiter),
         ("decimal", decimal),
         ("missing", None if missing == "error" else missing),
+        ("na_values", na_values),
         ("categories", None if categories == "error" else categories),
     ):
         if given is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -18,11 +19,13 @@ from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._matrix import freeze
 from dectool.problems.data._names import align_to
 from dectool.problems.data._reading import Reading, at_line, number_fault, tidy_labels
-from dectool.problems.data._unsupported import check_not_json
+from dectool.problems.data._unsupported import ONE_LABEL, check_not_json, check_one_label
 
 _SMALL = 2**26
 _HIGHEST = 2**31 - 1
 """The highest index that scikit-learn can read."""
+_CONTENT = re.compile(r"\s*(?:[^\W\d]\S*)?[^#]*")
+"""A line up to its comment; a "#" in a class name, such as C#, is text."""
 
 
 def load_libsvm(
@@ -96,6 +99,7 @@ def read_libsvm(
             # Keep the file's indices as they are; the base is detected and subtracted below.
             X, y = sets.load_svmlight_file(lines, zero_based=True)
         except (ValueError, OverflowError) as error:
+            check_one_label(source)
             raise (
                 _find_line_error(source, names, zero_based) or _unreadable_error(source, error)
             ) from None
@@ -164,12 +168,12 @@ def _has_names(source: Source) -> bool:
 def _encode_labels(lines: Iterable[str], names: dict[str, int]) -> Iterator[str]:
     """Yield lines with numbers in place of label names, which are added to ``names``."""
     for line in lines:
-        label, *pairs = line.split("#", 1)[0].split(None, 1) or [""]
-        yield f"{names.setdefault(label, len(names))} {''.join(pairs)}\n" if label else "\n"
+        label, *pairs = _words(line) or [""]
+        yield f"{names.setdefault(label, len(names))} {' '.join(pairs)}\n" if label else "\n"
 
 
 def _words(line: str) -> list[str]:
-    return line.split("#", 1)[0].split()
+    return _CONTENT.findall(line)[0].split() if "#" in line else line.split()
 
 
 def _stays_sparse(rows: Any, wanted: bool | None) -> bool:
@@ -202,16 +206,18 @@ def _find_line_error(
         for number, line in enumerate(stream, start=1):
             words = _words(line)
             if words:
-                fault = _label_fault(words[0], names is not None)
+                fault = _label_fault(words[0], names is not None, is_alone=":" not in line)
                 fault = fault or _pairs_fault(words[1:], int(zero_based is False))
                 if fault:
                     return at_line(source.name, number, *fault)
     return None
 
 
-def _label_fault(word: str, named: bool) -> tuple[str, str] | None:
+def _label_fault(word: str, named: bool, *, is_alone: bool) -> tuple[str, str] | None:
     if ":" in word:
         return f"it starts with {word!r}", "a line must start with its label"
+    if "," in word and not is_alone:
+        return f"the label is {word!r}", ONE_LABEL
     if "," in word or ";" in word:
         return (
             f"the label is {word!r}, which is not a number",

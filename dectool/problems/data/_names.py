@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import combinations
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -14,7 +14,9 @@ from scipy import sparse
 
 from dectool._utils._text import listing
 from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool.problems.data._agreement import check_label, check_numbers
 from dectool.problems.data._dataset import Dataset
+from dectool.problems.data._reading import simplify_name
 
 _CATEGORY = re.compile(r"(?<![<>!=])=.*", re.DOTALL)
 """The end of the name of a one-hot column, as in "color=red"."""
@@ -44,7 +46,9 @@ def find_names(data: Any) -> Names | None:
     if len(labels) != len(data.classes):  # a subset that lacks classes
         labels = [*range(len(data.classes))]
     classes = dict(zip(data.classes, labels, strict=True))
-    return Names(classes, data.features, data.X.shape[1], data.reading)
+    # Processes exchange the result, and the means are a rank's data.
+    reading = data.reading and data.reading._replace(_means=())
+    return Names(classes, data.features, data.X.shape[1], reading)
 
 
 def unite(shards: Iterable[Names | None]) -> Names | None:
@@ -52,6 +56,10 @@ def unite(shards: Iterable[Names | None]) -> Names | None:
     found = [names for names in shards if names is not None]
     if not found:
         return None
+    readings = [names.reading for names in found if names.reading is not None]
+    formats = {(r.columns, r.delimiter, r.decimal, r._decimal_basis, r._units): r for r in readings}
+    for pair in combinations(formats.values(), 2):
+        check_numbers(*pair)
     # One index 0 shows that all LIBSVM files are zero-based.
     first = max(found, key=lambda names: _get_base(names) == 0)
     width = max(
@@ -63,8 +71,8 @@ def unite(shards: Iterable[Names | None]) -> Names | None:
         labels = {name: label for label, name in enumerate(sorted(classes))}
     features = _merge([names.features for names in found])
     if tuple(features) != first.features:
-        titles = [*dict.fromkeys(map(_get_title, features))]
-        features.sort(key=lambda name: (titles.index(_get_title(name)), name))
+        titles = [*dict.fromkeys(map(get_title, features))]
+        features.sort(key=lambda name: (titles.index(get_title(name)), name))
     return Names(labels, tuple(features), len(features) or width, first.reading)
 
 
@@ -74,11 +82,14 @@ def align(data: Any, names: Names | None, argument: str) -> Any:
     A category or a LIBSVM index that only one of the two has is left out, or is a column of zeros.
 
     Raises:
-        ArgumentError: ``data`` has an unknown class, lacks a column, or has another index base.
+        ArgumentError: ``data`` has an unknown class, lacks a column, or has other units or another
+            index base.
     """
     if names is None or (own := find_names(data)) is None:
         return data
-    _check_label(own, names, argument)
+    if own.reading is not None and names.reading is not None:
+        check_label(own.reading, names.reading, argument)
+        check_numbers(own.reading, names.reading)
     changes: dict[str, Any] = {}
     # A file whose class names happen to be numbers has no classes.
     has_classes = own.classes or (own.reading and names.reading)
@@ -99,13 +110,7 @@ def align_to(data: Dataset, like: Dataset | None) -> Dataset:
     return aligned
 
 
-def simplify_name(name: str) -> str:
-    """Return a name without its case, Unicode form and trailing periods; a letter stays."""
-    plain = unicodedata.normalize("NFKC", name).casefold().rstrip(" .")
-    return plain if len(plain) > 1 else name
-
-
-def _locate(wanted: Iterable[str], known: Sequence[str]) -> list[int]:
+def locate(wanted: Iterable[str], known: Sequence[str]) -> list[int]:
     """Return the position of each name, or -1; another spelling counts if it is not taken."""
     wanted = [*wanted]
     exact = {name: j for j, name in enumerate(known)}
@@ -117,29 +122,15 @@ def _locate(wanted: Iterable[str], known: Sequence[str]) -> list[int]:
 def _merge(lists: list[tuple[str, ...]]) -> list[str]:
     merged: list[str] = []
     for names in dict.fromkeys(lists):
-        merged += [name for name, j in zip(names, _locate(names, merged), strict=True) if j < 0]
+        merged += [name for name, j in zip(names, locate(names, merged), strict=True) if j < 0]
     return merged
-
-
-def _check_label(own: Names, names: Names, argument: str) -> None:
-    """Raise if a table has the other one's label column, but takes its labels from another."""
-    if own.reading is None or names.reading is None:
-        return
-    label = names.reading._label
-    if label and any(
-        column.name == label and column.role == "feature" for column in own.reading.columns
-    ):
-        raise ArgumentError(
-            f"{argument} has its labels from the column {own.reading._label!r}, but "
-            f"{names.reading.file} from {label!r}; load both with the same label_column="
-        )
 
 
 def _relabel(data: Dataset, own: Names, names: Names, argument: str) -> NDArray[Any]:
     present, inverse = np.unique(data.y, return_inverse=True)
     by_label = {label: name for name, label in own.classes.items()}
     wanted = [by_label.get(label, str(label)) for label in present.tolist()]
-    places = _locate(wanted, [*names.classes])
+    places = locate(wanted, [*names.classes])
     if unknown := [name for name, j in zip(wanted, places, strict=True) if j < 0]:
         raise ArgumentError(
             f"{argument} has the classes {listing(unknown)}, which are not among the known ones, "
@@ -149,7 +140,7 @@ def _relabel(data: Dataset, own: Names, names: Names, argument: str) -> NDArray[
     return cast("NDArray[Any]", np.array([*names.classes.values()])[places][inverse])
 
 
-def _get_title(name: str) -> str:
+def get_title(name: str) -> str:
     """Return the name of a column, or "color=" for that of a category such as "color=red"."""
     return _CATEGORY.sub("=", name)
 
@@ -159,9 +150,9 @@ def _select_columns(X: Any, own: Names, names: Names, argument: str) -> Any:
     endings = [[_CATEGORY.findall(name) for name in one.features] for one in (own, names)]
     if len(has_header) == 2 and endings[0] == endings[1]:  # one has the titles x1, x2, ...
         return X
-    places = np.array(_locate(names.features, own.features))
-    titles = {*map(_get_title, own.features)}
-    wanted = dict.fromkeys(_get_title(names.features[j]) for j in np.flatnonzero(places < 0))
+    places = np.array(locate(names.features, own.features))
+    titles = {*map(get_title, own.features)}
+    wanted = dict.fromkeys(get_title(names.features[j]) for j in np.flatnonzero(places < 0))
     missing = [title.removesuffix("=") for title in wanted if title not in titles]
     if missing or len({*own.features}) < own.width:
         fault = f"lacks the columns {listing(missing)}" if missing else "has a column name twice"

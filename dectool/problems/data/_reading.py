@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import os
-from dataclasses import dataclass, field, replace
+import unicodedata
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -60,6 +62,11 @@ class Reading:
     # The keys of stored runs have only the fields of the constructor.
     first_index: int | None = field(default=None, init=False)
     last_index: int | None = field(default=None, init=False)
+    # What other files are read and compared with; see _tables.Shape.
+    _decimal_basis: str = field(default="unused", init=False, repr=False)
+    _units: tuple[str | None, ...] = field(default=(), init=False, repr=False)
+    _na_values: tuple[str, ...] | None = field(default=None, init=False, repr=False)
+    _means: tuple[float, ...] = field(default=(), init=False, repr=False, compare=False)
 
     @property
     def _label(self) -> str:
@@ -68,14 +75,30 @@ class Reading:
 
     def with_indices(self, first: int | None, last: int) -> Reading:
         """Return the record of a LIBSVM file with the range of its indices."""
-        reading = replace(self)
-        vars(reading).update(first_index=first, last_index=last)
+        return self._replace(first_index=first, last_index=last)
+
+    def _replace(self, **fields: Any) -> Reading:
+        """Return a copy with other values, also for fields that the constructor does not take."""
+        reading = copy.copy(self)
+        vars(reading).update(fields)
         return reading
+
+    def _list_used(self) -> list[int]:
+        """Return the places of the label column and of the feature columns, in that order."""
+        roles = [column.role for column in self.columns]
+        return [j for used in ("label", "feature") for j, role in enumerate(roles) if role == used]
 
     def as_dict(self) -> dict[str, Any]:
         """Return the record as a dictionary for JSON."""
         columns = [column._asdict() for column in self.columns]
-        return {**vars(self), "columns": columns, "notes": list(self.notes)}
+        public = {name: value for name, value in vars(self).items() if not name.startswith("_")}
+        return {**public, "columns": columns, "notes": list(self.notes)}
+
+
+def simplify_name(name: str) -> str:
+    """Return a name without its case, Unicode form and trailing periods; a letter stays."""
+    plain = unicodedata.normalize("NFKC", name).casefold().rstrip(" .")
+    return plain if len(plain) > 1 else name
 
 
 def at_line(path: FilePath, line: int, what: str, fix: str) -> DataError:

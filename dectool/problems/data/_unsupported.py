@@ -1,7 +1,8 @@
-"""Recognition of JSON datasets, which would otherwise be misread as tables."""
+"""Recognition of datasets in unsupported formats, which would otherwise be misread as tables."""
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 from contextlib import suppress
@@ -13,6 +14,45 @@ _HEAD = 1 << 16
 """Number of characters from which JSON is recognized."""
 _JSON = re.compile(r'(\[\s*)?\{\s*"[^"]*"\s*:|\[\s*\[\s*[-\d"\[]')
 _LEAF = re.compile(r'"(users|num_samples|hierarchies)"\s*:\s*\[|"user_data"\s*:\s*\{')
+_SPARSE = re.compile(
+    r"(?P<labels>[^\s:,;]+(?:, ?[^\s:,;]+)*)?(?P<pairs>(?:(?:^|\s+)(?:qid|\d+):[^\s:,;]+)*)"
+)
+"""A line of a LIBSVM file with any number of labels."""
+_SIZES = re.compile(r"\d+ \d+ \d+")
+"""The numbers of samples, features and labels, with which multi-label files may start."""
+_LINES = 50
+ONE_LABEL = (
+    "multi-label data are not supported, since a sample has one label: read the file with "
+    "sklearn.datasets.load_svmlight_file(path, multilabel=True), and pass one label per sample "
+    "to problems.Dataset"
+)
+
+
+def check_one_label(source: Source) -> None:
+    """Raise a ``DataError`` if a file has LIBSVM's pairs, but several labels or none in a line."""
+    with source.text() as stream:
+        head = [line.partition("#")[0].strip() for line in itertools.islice(stream, _LINES)]
+    matches = {
+        line: _SPARSE.fullmatch(text)
+        for line, text in enumerate(head, start=1)
+        if text and not (line == 1 and _SIZES.fullmatch(text))
+    }
+    found = {line: match for line, match in matches.items() if match}
+    labels = {line: match["labels"] or "" for line, match in found.items()}
+    pairs = max((match["pairs"].count(":") for match in found.values()), default=0)
+    # A table may end in a time, as in "3,Mon 10:30".
+    is_numeric = all(re.fullmatch(r"[-+\d, ]*", label) for label in labels.values())
+    if len(found) < len(matches) or pairs < (1 if is_numeric else 2):
+        return
+    for line, label in labels.items():
+        if "," in label:
+            raise DataError(f"{source.name}, line {line}: the label is {label!r}; {ONE_LABEL}")
+    for line, label in labels.items():
+        if not label:
+            raise DataError(
+                f"{source.name}, line {line}, has index:value pairs, but no label; a line of a "
+                "LIBSVM file must start with its label"
+            )
 
 
 def check_not_json(source: Source) -> None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -20,32 +19,33 @@ from dectool._tables import (
     preamble,
     records,
 )
-from dectool._tables._lines import SPREADSHEET_ERRORS, is_comment
+from dectool._tables._lines import SPREADSHEET_ERRORS
 from dectool.errors import DataError
 from dectool.topology._repair import is_stochastic
 from dectool.topology._validation import as_csr
+from dectool.topology.io._comments import (
+    check_comment_lines,
+    drop_comment_lines,
+    simplify,
+    strip_remarks,
+)
 from dectool.topology.io._counts import Counted, split_counts
+from dectool.topology.io._edge_columns import (
+    LISTED,
+    ask_for_columns,
+    find_columns,
+    may_be_node,
+    names_edges,
+    names_nodes,
+)
 from dectool.topology.io._labels import Named, match_columns
 from dectool.topology.io._listed import Link, Listed, mix_links
 from dectool.topology.io._unsupported import check_structure
 
-_SOURCES = {
-    *("source", "src", "from", "from_node", "fromnode", "fromnodeid", "sender", "tail", "start"),
-    *("u", "i", "node1", "node_1", "vertex1"),
-}
-_TARGETS = {
-    *("target", "tgt", "dst", "dest", "destination", "to", "to_node", "tonode", "tonodeid"),
-    *("receiver", "head", "end", "v", "j", "node2", "node_2", "vertex2"),
-}
-_WEIGHTS = {"weight", "weights", "w", "w_ij", "wij", "value", "strength"}
 _BRACKETS = re.compile(r"\[([^\[\]]+)\]")
-_RULE = re.compile(r"[\s|:+-]*--[\s|:+-]*")
-"""The separator below the header of a Markdown table."""
 _ATTRIBUTE = re.compile(r"""["']weight["']: *(?:np\.\w+\()?["']?([^,})"']+)""")
 _ABOVE = 5
 """Number of leading records that may be titles."""
-_LISTED = 3
-"""Largest number of columns of an edge list; a table this narrow may also be a matrix."""
 
 
 def read_text(name: str, text: str) -> Listed | Named:
@@ -60,20 +60,22 @@ def read_text(name: str, text: str) -> Listed | Named:
     """
     if text.lstrip().startswith("["):  # a printed NumPy matrix, or nested JSON lists
         text = "\n".join(row.replace("\n", " ") for row in _BRACKETS.findall(text))
-    lines = text.split("\n")
-    above = preamble(lines)
-    lines = [_strip_comment(line) for line in lines]
+    given = text.split("\n")
+    above = preamble(given)
+    lines = drop_comment_lines(given)
+    uncounted = [line for line in map(simplify, lines) if not line.strip().isdecimal()]
+    delimiter = above.delimiter or find_delimiter(uncounted, name)
+    lines = strip_remarks(name, lines, delimiter)
     check_structure(name, text, lines)
     if any("{" in line for line in lines):
         return _parse_networkx(name, lines)
     if above.delimiter:
         lines[: above.lines] = [""] * above.lines
-    uncounted = [line for line in lines if not line.strip().isdecimal()]
-    delimiter = above.delimiter or find_delimiter(uncounted, name)
     found = [
         (line, [unicodedata.normalize("NFC", cell.strip()) for cell in cells])
         for line, cells in records((f"{line}\n" for line in lines), delimiter, name)
     ]
+    check_comment_lines(name, given, found, delimiter)
     if not found:
         raise DataError(f"{name} is empty; it must contain edges, or a matrix")
     found = found[_count_titles(found) :]
@@ -81,8 +83,9 @@ def read_text(name: str, text: str) -> Listed | Named:
     found = counted.records
     mark = marks(cell for _, cells in found for cell in cells)
     decimal = "," if mark.comma is not None and mark.point is None else "."
-    if not _names_edges(found[0][1]):
+    if not names_edges(found[0][1]):
         if (matrix := _parse_matrix(found, decimal)) is not None:
+            _check_not_indexed(name, found, matrix.values)
             return matrix
         _check_entries(name, found, decimal)
     return _parse_edges(name, counted, decimal)
@@ -91,35 +94,12 @@ def read_text(name: str, text: str) -> Listed | Named:
 def _count_titles(found: Sequence[Record]) -> int:
     """Return the number of records above the header, or else above the data."""
     for place, (_, cells) in enumerate(found[:_ABOVE]):
-        if _names_nodes(cells):
+        if names_nodes(cells):
             return place
     for place, (_, cells) in enumerate(found[:_ABOVE]):
         if sum(map(bool, cells)) != 1 or number(max(cells)) is not None:
             return place
     return 0
-
-
-def _names_nodes(cells: Iterable[str]) -> bool:
-    names = {_normalize_header(cell) for cell in cells}
-    return bool(names & _SOURCES and names & _TARGETS)
-
-
-def _names_edges(cells: Iterable[str]) -> bool:
-    """Return whether column names are those of an edge list; one of the columns may be missing."""
-    names = {_normalize_header(cell) for cell in cells}
-    return _names_nodes(cells) or bool(names & (_SOURCES | _TARGETS) and names & _WEIGHTS)
-
-
-def _normalize_header(name: str) -> str:
-    return name.lower().replace(" ", "_")
-
-
-def _strip_comment(line: str) -> str:
-    start = line.lstrip()
-    is_error = start.partition(" ")[0] in SPREADSHEET_ERRORS  # a label may follow it
-    if (is_comment(start) and not is_error) or _RULE.fullmatch(line):
-        return ""
-    return line.partition(" #")[0].partition("\t#")[0]
 
 
 def _parse_networkx(name: str, lines: Sequence[str]) -> Listed:
@@ -169,10 +149,21 @@ def _parse_matrix(found: Sequence[Record], decimal: str) -> Named | None:
     return None
 
 
+def _check_not_indexed(name: str, found: Sequence[Record], values: Any) -> None:
+    """Raise if a matrix of three nodes may as well be three weighted edges with a row index."""
+    if values.shape != (LISTED, LISTED) or [cells[0] for _, cells in found[1:]] != [*"012"]:
+        return
+    is_binary = np.isin(values, (0, 1)).all()
+    is_usual = is_binary or (values == values.T).all() or is_stochastic(as_csr(values))
+    has_nodes = (values[:, :2] % 1 == 0).all() and (values[:, 0] != values[:, 1]).all()
+    if has_nodes and values[:, 2].all() and not is_usual:
+        raise ask_for_columns(name, "the table may be a matrix, or edges with a row index")
+
+
 def _check_entries(name: str, found: Sequence[Record], decimal: str) -> None:
     """Reject a square table with a few non-numeric cells; the error names the first."""
     width = len(found[0][1])
-    if width <= _LISTED or len(found) != width:
+    if width <= LISTED or len(found) != width:
         return
     first = found[0][1]
     named = int(not first[0] or sum(number(cell, decimal) is None for cell in first) > 1)
@@ -199,8 +190,8 @@ def _parse_square(
     of_columns = _parse_labels(table[0][names:]) if header else counted
     if len(set(of_rows)) < len(rows) or len(set(of_columns)) < len(rows):
         return None
-    narrow = len(table[0]) <= _LISTED + (names > header)
-    if narrow and all(_may_be_node(cell, decimal) for row in table[header:] for cell in row[:2]):
+    narrow = len(table[0]) <= LISTED + (names > header)
+    if narrow and all(may_be_node(cell, decimal) for row in table[header:] for cell in row[:2]):
         # It could also be an edge list.
         if not ((values == 0) | (values == 1)).all() and not is_stochastic(as_csr(values)):
             return None
@@ -212,11 +203,6 @@ def _parse_square(
 
 def _parse_entry(cell: str, decimal: str) -> float | None:
     return TRUTHS[cell.lower()] if cell.lower() in TRUTHS else number(cell or "0", decimal)
-
-
-def _may_be_node(cell: str, decimal: str) -> bool:
-    value = number(cell, decimal)
-    return value is None or value == round(value)
 
 
 def _parse_labels(cells: Sequence[str]) -> tuple[Any, ...]:
@@ -234,13 +220,9 @@ def _to_int(cell: str) -> int | None:
 
 
 def _parse_edges(name: str, counted: Counted, decimal: str) -> Listed:
-    found = counted.records
-    width = Counter(len(cells) for _, cells in found[1:] or found).most_common(1)[0][0]
-    header = _find_header(found, width, decimal)
-    lines = found if header is None else found[1:]
-    if not lines:
-        raise DataError(f"{name} contains only a header; it must contain edges")
-    first, second, weight, kind = _find_columns(name, header, width, len(found))
+    lines, width, has_header, first, second, weight, kind = find_columns(
+        name, counted.records, decimal
+    )
     for line, cells in lines:
         if len(cells) <= max(first, second, kind or 0) or any(cells[width:]):
             raise DataError(
@@ -270,7 +252,7 @@ def _parse_edges(name: str, counted: Counted, decimal: str) -> Listed:
         (arcs if one_way else edges).append(Link(u, v, value, line))
     if nodes[::2] == nodes[1::2]:
         raise DataError(f"{name} has no edge between two nodes; add edges, or provide a matrix")
-    if header is None and len(lines) > width == _LISTED and _are_signs(lines):
+    if not has_header and len(lines) > width == LISTED and _are_signs(lines):
         raise DataError(
             f"{name} has {len(lines)} lines of 3 values that are 0 or ±1, like an incidence "
             "matrix, which is not supported; write a square adjacency matrix, or an edge list"
@@ -285,42 +267,3 @@ def _are_signs(lines: Sequence[Record]) -> bool:
 
 def _is_none(node: str) -> bool:
     return is_missing(node) or node.startswith(SPREADSHEET_ERRORS)
-
-
-def _find_header(found: Sequence[Record], width: int, decimal: str) -> list[str] | None:
-    """Return the names of the columns, if the first line has them."""
-    first = [_normalize_header(cell) for cell in found[0][1]]
-    if _names_nodes(first):
-        return ["", *first] if len(first) == width - 1 else first
-    rest = [cells for _, cells in found[1:] if len(cells) == width]
-    if not rest or any(number(cell, decimal) is not None for cell in first):
-        return None
-    numbers = (all(number(cells[j], decimal) is not None for cells in rest) for j in range(width))
-    return first if any(numbers) else None
-
-
-def _find_columns(
-    name: str, header: Sequence[str] | None, width: int, lines: int
-) -> tuple[int, int, int | None, int | None]:
-    """Return the column indices of both nodes, of the weight, and of the word "directed"."""
-    places = {title: place for place, title in enumerate(header or ())}
-
-    def place(known: Iterable[str]) -> int | None:
-        return next((places[title] for title in places if title in known), None)
-
-    first, second = place(_SOURCES), place(_TARGETS)
-    if first is not None and second is not None:
-        return first, second, place(_WEIGHTS), place(["type"])
-    if width == 2 and places.keys() & _WEIGHTS and (first is None) != (second is None):
-        raise DataError(
-            f"{name} has the columns {' and '.join(places)}, so edges lack one of their "
-            "nodes; add its column, such as source,target,weight"
-        )
-    if width not in (2, _LISTED):
-        raise DataError(
-            f"{name} has {lines} lines of {width} values, which is neither a square matrix "
-            "(with or without names) nor a list of edges; remove totals and comments from a "
-            "matrix, and name the columns of a list in its first line, such as "
-            "source,target,weight. Adjacency lists and incidence matrices are not supported"
-        )
-    return 0, 1, 2 if width == _LISTED else None, None
