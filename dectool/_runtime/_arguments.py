@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import os
+import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from dectool._utils._checks import check_int, check_seconds
+from dectool._utils._memory import ALWAYS_FITS, find_node_limit, memory_limit
+from dectool._utils._text import format_size
 from dectool.backends._table import backend_of
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.fault_report import FaultReport
@@ -14,6 +18,14 @@ from dectool.topology import Schedule, Topology
 
 if TYPE_CHECKING:
     from dectool.sim import Fault
+
+_RANK_BYTES = {"stacked": 32, "sim": 3000}
+"""Memory that a run takes for each rank, as measured with a program that does nothing."""
+_PROCESS_BYTES = 20 << 20
+_OF_CLUSTERS = re.compile(
+    r"(SLURM|PBS|LSB|PE|HYDRA|I_MPI|OMPI|PMIX?|PALS|TORCHELASTIC)_|WORLD_SIZE"
+)
+"""The variables of the schedulers and launchers that may place ranks on other nodes."""
 
 
 def check_program(program: Any) -> None:
@@ -52,6 +64,26 @@ def checked_size(n: int | None, topology: Topology | Schedule | None) -> int:
             f"build the topology for {n}"
         )
     return size
+
+
+def check_ranks_fit(size: int, backend: str, *, starts_processes: bool) -> None:
+    """Raise an ``ArgumentError`` if even ranks that do nothing would exceed the memory.
+
+    Args:
+        size: Number of ranks.
+        backend: Name of the backend.
+        starts_processes: Whether the run starts a process for each rank, without naming hosts.
+    """
+    is_local = starts_processes and not any(map(_OF_CLUSTERS.match, os.environ))
+    needed = size * (_PROCESS_BYTES if is_local else _RANK_BYTES.get(backend, _RANK_BYTES["sim"]))
+    if needed > ALWAYS_FITS and needed > (
+        limit := find_node_limit() if is_local else memory_limit()
+    ):
+        raise ArgumentError(
+            f"n={size} does not fit in memory: a rank of backend {backend!r} needs at least "
+            f"{format_size(needed // size)}, and {format_size(limit)} are available; use at most "
+            f"{limit * size // needed:,} ranks"
+        )
 
 
 def checked_local_size(ranks_per_node: Any, node_sizes: tuple[int, ...] | None) -> int | None:

@@ -10,6 +10,7 @@ from dectool._display._html import display, outline, panel, picture_of, table_of
 from dectool._display._users_traceback import UsersTraceback
 from dectool._runtime._arguments import (
     check_program,
+    check_ranks_fit,
     check_timeout,
     checked_faults,
     checked_local_size,
@@ -284,6 +285,8 @@ def start(
 
         topology = seed_schedule(topology, check_int("seed", seed, 0))
     size = checked_size(n, topology)
+    starts_processes = isinstance(backend, str) and "processes" in chosen.offers and not machines
+    check_ranks_fit(size, chosen.name, starts_processes=starts_processes)
     network = fit_network(network, size)
     node_sizes = None if network is None else network.node_sizes
     settings = Settings(

@@ -59,7 +59,8 @@ def seed_schedule(schedule: Schedule, seed: int, *, is_copied: bool = True) -> S
     if is_copied and is_short and schedule is given:
         for k in range(schedule.period or 0):  # the copies have the steps that the caller sees
             schedule.at(k)
-        return schedule._freeze()
+        if not schedule._has_global_draws:  # those follow the run's seed instead
+            return schedule._freeze()
     make = _SeededSteps(schedule._make, seed)
     seeded = schedule._with_steps(make)
     repeated = min(_REPEATED, schedule.period or _REPEATED) if make.generators.unseeded else 0

@@ -109,6 +109,7 @@ def collect_sources(sources: Sources) -> Iterator[None]:
             files.add(name)
         for path in sources.checkpoints:
             files.digests.pop(str(path), None)
+            files.digests.pop(f"{path}{SEPARATOR}", None)
             for name in [*files.digests]:
                 if Path(name).parent.name == f"{path.name}.parts":
                     del files.digests[name]

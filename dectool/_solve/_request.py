@@ -133,7 +133,9 @@ class Request:
     def _check_task(self, problem: Problem | None) -> None:
         """Check the algorithm, the problem, the topology and the length."""
         options, given = self.options, self._given
-        topology = None if options.topology is None else convert_topology(options.topology)
+        topology = options.topology
+        if topology is not None:
+            topology = convert_topology(topology, connected=options.check)
         if problem is None:
             problem = stand_in(given.x0, topology, given.resume, options.batch_size)
         self.problem = problem

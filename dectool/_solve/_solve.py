@@ -139,7 +139,8 @@ def solve(
             run.
         trace: Whether to keep the timeline of :func:`dectool.run` as ``history.trace``.
         check: Whether to raise if the topology or the local functions violate the algorithm's
-            assumptions, or if ``resume`` holds another run, and to warn of likely mistakes.
+            assumptions, if a graph or a matrix is not connected, or if ``resume`` holds another
+            run, and to warn of likely mistakes.
         progress: Whether to show a progress bar with the latest metrics; default: on a terminal and
             in a notebook. Elsewhere, ``True`` prints lines.
         resume: A history to resume from, or the path of a saved history or checkpoint. It must have

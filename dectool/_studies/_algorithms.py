@@ -69,6 +69,7 @@ from dectool.problems._samplers import PHILOX, SAMPLERS, check_sampler
 from dectool.problems.objectives._absent import NoProblem
 from dectool.topology import Schedule, ring
 from dectool.topology._study_seed import use_study_seeds
+from dectool.topology.io._argument import convert_topology
 
 _OF_SIZE = (
     "to sweep the number of ranks, pass functions of n, as in compare(algorithms, lambda n: ..., "
@@ -169,7 +170,8 @@ def _solve_all(
         graph = places["topologies"][name]
         if graph is None:
             return ring(n)  # as in solve
-        return _create_graph(name, graph, n, seed) if callable(graph) else graph
+        graph = _create_graph(name, graph, n, seed) if callable(graph) else graph
+        return graph if options["check"] else convert_topology(graph, connected=False)
 
     if tolerance is None and "distance" in options.get("metrics", ()):
         limits = dict(OWN_TOLERANCE)

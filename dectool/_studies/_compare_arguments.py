@@ -52,7 +52,7 @@ class CompareArguments:
         self.execution = Execution(**self._pick("processes", "executor", "progress", "directory"))
         settings = self.settings = dict(given.pop("settings"))
         self.places = {
-            many: _dimension(many, given[many], one, settings, none)
+            many: _dimension(many, given[many], one, settings, none, check=given["check"])
             for many, one, none in (
                 ("topologies", "topology", "ring"),
                 ("networks", "network", "ideal"),
@@ -79,7 +79,7 @@ class CompareArguments:
 
 
 def _dimension(
-    what: str, many: Any, one: str, settings: dict[str, Any], none: str
+    what: str, many: Any, one: str, settings: dict[str, Any], none: str, *, check: bool
 ) -> dict[str, Any]:
     """Return the topologies or models by name, which may also be given as a single one."""
     if one in settings and not (many is None or many == (None,)):
@@ -88,9 +88,9 @@ def _dimension(
         many = [settings.pop(one, None)]
     if one == "topology":
         if isinstance(many, Mapping):
-            many = {name: _convert_graph(graph) for name, graph in many.items()}
+            many = {name: _convert_graph(graph, check) for name, graph in many.items()}
         elif isinstance(many, list | tuple) or getattr(many, "ndim", None) == 3:
-            graphs = [*map(_convert_graph, many)]
+            graphs = [_convert_graph(graph, check) for graph in many]
             pairs = zip(graphs, many, strict=True)
             names = [graph.name for graph, given in pairs if graph is not given]
             many = graphs
@@ -112,9 +112,9 @@ def fit_networks(places: Mapping[str, Mapping[str, Any]], size: int) -> dict[str
     return {**places, "networks": networks}
 
 
-def _convert_graph(graph: Any) -> Any:
+def _convert_graph(graph: Any, check: bool) -> Any:
     with suppress(ArgumentTypeError):  # a function or None, or else the checks name the argument
-        return convert_topology(graph)
+        return convert_topology(graph, connected=check)
     return graph
 
 

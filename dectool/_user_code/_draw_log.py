@@ -75,6 +75,10 @@ class DrawLog:
         """Return whether the latest call with this index has drawn random numbers."""
         return index in self._starts
 
+    def has_global_draws(self, index: int) -> bool:
+        """Whether the latest call with an index has drawn from a global generator."""
+        return index in self._starts and bool(self._starts[index].shared)
+
     def note_edit(self) -> None:
         """Search for the function's generators again at the next call."""
         self._generators = None

@@ -4,7 +4,8 @@ A file's *digest* is the hash of its contents, followed by "@" and its size and 
 spare a check from reading the file, and the hash tells a copied or touched file from an edited one.
 The digest of a missing file is empty, and that of a search is the hash of the names that it finds.
 
-Environment variables (``_environment.py``) and modules (``_imported.py``) count as input files too.
+Environment variables (``_environment.py``), modules (``_imported.py``) and tests for a path
+(``_existence.py``) count as input files too.
 """
 
 from __future__ import annotations
@@ -23,7 +24,13 @@ from typing import Any, final
 
 from dectool._user_code._code import is_user_module
 from dectool._user_code._environment import VariableWatch, digest_variable, is_variable
-from dectool._user_code._imported import find_module_inputs, note_execution, note_input
+from dectool._user_code._existence import digest_test, find_tester, is_test, report_tests
+from dectool._user_code._imported import (
+    find_module_inputs,
+    forget_input,
+    note_execution,
+    note_input,
+)
 from dectool._user_code._searches import EVENTS, MOST_NAMES, SEPARATOR, hash_names, read_search
 from dectool._utils._installed import is_installed
 from dectool._utils._origin import is_dectool
@@ -40,7 +47,7 @@ _HASHED_TO_STORE = 1 << 30
 """Size up to which the files of a block are hashed for a stored run [byte]."""
 _NO_DATA = ("/proc/", "/sys/", os.path.join(os.path.dirname(os.path.dirname(__file__)), ""))
 _ABSENT = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
-_EVENTS = frozenset({"open", "sqlite3.connect", "os.rename", *EVENTS})
+_EVENTS = frozenset({"open", "sqlite3.connect", "os.rename", "os.mkdir", *EVENTS})
 _READERS = (
     "dectool._io",
     "dectool.problems.data",
@@ -50,6 +57,8 @@ _READERS = (
 """The packages that read a file for their caller."""
 
 _watching: list[ReadFiles] = []  # not a context variable, since a loader may read in threads
+_guards: set[tuple[str, CodeType, int]] = set()
+"""The tests, with their code and line, after which a block has created or removed the path."""
 
 
 @final
@@ -76,6 +85,8 @@ class ReadFiles:
         "_other_threads",
         "_relative",
         "_skipped",
+        "_test_count",
+        "_tests",
         "_with_sources",
         "digests",
         "is_partial",
@@ -95,6 +106,8 @@ class ReadFiles:
         self._only_users = only_users
         self._skipped: set[str] = set()
         self._missing: list[str] = []
+        self._tests: dict[str, tuple[str, CodeType, int]] = {}  # those of the running block
+        self._test_count = 0
         self._other_threads: set[int | None] = set()
         self._relative: dict[str, str] = {}  # the path for which each relative name has stood
         self._folder = ""
@@ -125,6 +138,16 @@ class ReadFiles:
             for path in filter(os.path.exists, self._missing):  # a cache, written outside Python
                 self._note_write(path)
             self._missing.clear()
+            self._drop_guards()
+
+    def _drop_guards(self) -> None:
+        """Forget the tests of paths that the block has created or removed, also outside Python."""
+        while self._tests:
+            test, (found, *line) = self._tests.popitem()
+            if digest_test(test) != found:
+                self._skip(test)
+                forget_input(test)
+                _guards.add((test, *line))
 
     def find_changed(self) -> str | None:
         """Return a file that has other contents now; one that is gone or unreadable is no edit.
@@ -161,7 +184,7 @@ class ReadFiles:
         """Add a file that a block may have read unseen, unless it has written that file."""
         path = _locate(name)
         is_new = path not in self.digests and path not in self._skipped
-        if is_new and len(self.digests) < MOST_FILES:
+        if is_new and not self._is_full():
             with suppress(OSError):
                 self._note_contents(path)
 
@@ -179,7 +202,7 @@ class ReadFiles:
             self._on_change(path, digest)
 
     def _note_read(self, name: str, event: str, caller: FrameType) -> None:
-        if self.is_partial and len(self.digests) >= MOST_FILES:
+        if self.is_partial and self._is_full():
             return
         path = _locate(name)
         if path in self.digests or path in self._skipped:
@@ -194,7 +217,7 @@ class ReadFiles:
             return
         if not (is_missing or is_search or os.path.isfile(path)) or is_installed(path):
             return
-        if len(self.digests) >= MOST_FILES:
+        if self._is_full():
             self.is_partial = True
             return
         if name != path and os.getcwd() == self._folder:  # else the code has chosen the folder
@@ -208,6 +231,27 @@ class ReadFiles:
             self._note_contents(path)
         if path in self.digests:
             self._announce(path, self.digests[path])
+
+    def _is_full(self) -> bool:
+        return len(self.digests) - self._test_count >= MOST_FILES
+
+    def _note_test(self, test: str, tester: FrameType) -> None:
+        line = tester.f_code, tester.f_lineno
+        if test in self.digests or test in self._skipped or (test, *line) in _guards:
+            return
+        if test.startswith(_NO_DATA) or is_installed(test):
+            return
+        if self._test_count >= MOST_NAMES:
+            self.is_partial = True
+            return
+        self._test_count += 1
+        self.digests[test] = found = digest_test(test)
+        self._tests[test] = found, *line
+        note_input(test, found)
+
+    def _skip(self, path: str) -> None:
+        self.digests.pop(path, None)
+        self._skipped.add(path)
 
     def _note_search(self, search: str) -> None:
         if self._names_left < 0:
@@ -229,8 +273,8 @@ class ReadFiles:
             self.digests[path] = _hash(path, status) + dates
 
     def _note_write(self, path: str) -> None:
-        self.digests.pop(path, None)
-        self._skipped.add(path)
+        self._skip(path)
+        self._skip(path + SEPARATOR)
         if self._on_change is not None:
             self._on_change(path, None)
 
@@ -238,6 +282,7 @@ class ReadFiles:
 @functools.cache
 def _install_hook() -> None:
     sys.addaudithook(_audit)
+    report_tests(_hear_test)
     bootstrap: Any = importlib._bootstrap
     import_by_name = bootstrap._gcd_import
 
@@ -248,6 +293,15 @@ def _install_hook() -> None:
         if _watching:
             _note_modules(find_module_inputs([getattr(module, "__name__", name)]))
         return module
+
+
+def _hear_test(path: Any, caller: FrameType) -> None:
+    if _watching and (tester := find_tester(caller)) is not None:
+        with suppress(OSError, TypeError, ValueError):  # as in _audit
+            test = os.path.abspath(os.fsdecode(path)) + SEPARATOR
+            for files in _watching[:]:
+                if threading.get_ident() not in files._other_threads:
+                    files._note_test(test, tester)
 
 
 def _note_modules(digests: Mapping[str, str]) -> None:
@@ -275,6 +329,8 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
         for files in _watching[:]:
             if is_write:
                 files._note_write(_locate(name))
+            elif event == "os.mkdir":
+                files._skip(_locate(name) + SEPARATOR)
             elif threading.get_ident() not in files._other_threads:
                 files._note_read(name, event, caller)
 
@@ -301,7 +357,7 @@ def _locate(name: str) -> str:
 
 def is_readable(path: str) -> bool:
     """Return whether this process can read a file, or finds any name in a search."""
-    if is_variable(path):
+    if is_variable(path) or is_test(path):  # for a test, the absence of a file is a result too
         return True
     return bool(_search(path)[0]) if SEPARATOR in path else os.access(path, os.R_OK)
 
@@ -358,6 +414,8 @@ def has_changed(path: str, known: str) -> bool:
 
 def _search(search: str) -> tuple[str, int]:
     """Return :func:`hash_names`; the dates of a single folder spare listing it again."""
+    if is_test(search):
+        return digest_test(search), 0
     folder, _, pattern = search.partition(SEPARATOR)
     with suppress(OSError):
         status = os.stat(folder)

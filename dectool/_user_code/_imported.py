@@ -49,6 +49,12 @@ def note_input(path: str, digest: str) -> None:
         _inputs[frame.f_code.co_filename][path] = digest
 
 
+def forget_input(path: str) -> None:
+    """Remove an input from those of all modules."""
+    for digests in [*_inputs.values()]:
+        digests.pop(path, None)
+
+
 def find_module_inputs(names: Iterable[str]) -> dict[str, str]:
     """Return the inputs of the user's modules with some names, and of those that they import."""
     digests: dict[str, str] = {}

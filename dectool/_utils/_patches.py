@@ -156,6 +156,11 @@ READ_VARIABLES = Patch(
     "computed from them.",
     "a study; caching a result of your function, such as a shard or an optimum",
 )
+TESTED_PATHS = Patch(
+    ("os.stat", "os.lstat", "os.access"),
+    "Notes the paths that your code tests, as with `os.path.exists`, for the same reason.",
+    "a study; caching a result of your function, such as a shard or an optimum",
+)
 NAMED_IMPORTS = Patch(
     ("importlib._bootstrap._gcd_import",),
     "Notes your modules that `importlib.import_module` returns, for the same reason.",
@@ -191,6 +196,12 @@ RECORDED_WARNINGS = Patch(
     "Collects each `RuntimeWarning`, which the calling process then issues or reports.",
     "a worker process of `run_script`, `compare` or `plan`",
     undone="when its job ends",
+)
+MUTED_LOGS = Patch(
+    ("logging.Logger.handle",),
+    "Drops the log records of a step that is repeated for the spot check.",
+    "the spot check",
+    undone="after the repeated call",
 )
 NETWORKX = Patch(
     ("networkx.from_numpy_matrix", "networkx.to_numpy_matrix"),

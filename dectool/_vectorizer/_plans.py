@@ -200,11 +200,12 @@ class BatchedCalls:
         steps: int,
         algorithm_of: Callable[[int], Algorithm] | None = None,
         *,
+        first: int = 0,
         keeps_states: bool = True,
     ) -> None:
         reached = find_reachable(algorithm)
         outer = {*map(id, reached)}
-        self.spot = SpotCheck(algorithm, comm, steps, keeps_states=keeps_states)
+        self.spot = SpotCheck(algorithm, comm, steps, first=first, keeps_states=keeps_states)
         self._algorithm_of = algorithm_of
         self._plan = plan
         self._algorithm_at = algorithm_at

@@ -1,13 +1,14 @@
 """Decides whether a further call of a user's code can be hidden, and hides it.
 
-Prints and warnings are muted, and changes to lists, attributes and variables are undone. Code that
-may do anything else, such as log, write a file or advance an iterator, is not called again.
+Prints, logs and warnings are muted, and changes to lists, attributes and variables are undone. Code
+that may do anything else, such as write a file or advance an iterator, is not called again.
 """
 
 from __future__ import annotations
 
 import array
 import io
+import logging
 import re
 import sys
 import threading
@@ -16,7 +17,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from functools import lru_cache
-from types import CodeType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, cast, final
 
 import numpy as np
@@ -32,7 +33,9 @@ from dectool._user_code._code import (
 )
 from dectool._user_code._effects import find_data
 from dectool._user_code._undo import prepare_undo
+from dectool._user_code._walk import walk
 from dectool._utils._optional import is_tensor
+from dectool._utils._patches import MUTED_LOGS
 from dectool._utils._scopes import set_attribute
 
 _PACKAGES = frozenset({
@@ -43,10 +46,13 @@ _PACKAGES = frozenset({
     "torch", "types", "typing", "warnings", "weakref", "zlib",
 })  # fmt: skip
 """Packages whose functions have no lasting effect, unless ``_EFFECTS`` matches their names."""
+_CLOCKS = frozenset({"datetime", "time", "timeit"})
+_MUTED = _CLOCKS | {"logging"}
+"""Packages of which a repeated call leaves no trace, though a run that starts over would."""
 _EFFECTS = re.compile(
     r"save(z|z_compressed|txt|mat|_npz)?|dump|dump_\w+_file|(mm|hb_)?write(lines|_\w+)?|\w*Writer|"
     r"(open_)?memmap|open|(to|from_|netcdf_)file|export|draw_networkx\w*|fetch_\w+|hub|"
-    r"distributed|modules|stdin|__std\w+__"
+    r"\w*Handler|distributed|modules|stdin|__std\w+__"
 )
 _KEYWORDS = frozenset({"checkpoint", "disp", "iprint"})
 """The options with which a solver writes a file, or prints from native code."""
@@ -69,12 +75,37 @@ _MOST_BYTES = 1 << 23
 """Size of the data that is copied around each repeated call."""
 
 
-def may_repeat(reached: list[Any], changeable: list[Any]) -> bool:
+def find_audible(code: Any) -> tuple[list[Any], bool]:
+    """Return the objects of some code without its logs and clocks, and whether it has a clock."""
+    found = walk(code, lambda value, _: not issubclass(type(value), logging.Logger)).values()
+    packages = [(part.value, _name_package(part.value)) for part in found]
+    reached = [value for value, package in packages if package not in _MUTED]
+    names = {package for _, package in packages}
+    names.update(*(_list_imports(value.__code__) for value in reached if is_written(value)))
+    return reached, not _CLOCKS.isdisjoint(names)
+
+
+def _name_package(value: Any) -> str | None:
+    """Return the module of a value, unless it is or makes a handler, which writes when called."""
+    kind = type(value)
+    if issubclass(kind, logging.Logger):
+        return "logging"
+    if kind is ModuleType:
+        return str(value.__name__)
+    owner = (
+        value if issubclass(kind, (type, BuiltinFunctionType, FunctionType, MethodType)) else kind
+    )
+    is_handler = isinstance(owner, type) and issubclass(owner, logging.Handler)
+    return None if is_handler else getattr(owner, "__module__", None)
+
+
+def may_repeat(reached: list[Any], changeable: list[Any], *, is_muted: bool = False) -> bool:
     """Return whether :func:`hide_effects` hides all that a call of some code does.
 
     Args:
         reached: The objects that the code refers to.
         changeable: Those that it may change.
+        is_muted: Whether the code may import the modules of logs and clocks.
     """
     codes = [value.__code__ for value in reached if is_written(value)]
     names = {name for code in codes for name in names_in(code)}
@@ -88,6 +119,8 @@ def may_repeat(reached: list[Any], changeable: list[Any]) -> bool:
     if "pop" in names and set in map(type, changeable):
         return False
     imports = {name for code in codes for name in _list_imports(code)}
+    if is_muted:
+        imports -= _MUTED
     if any(map(_names_effect, codes)) or not all(map(_is_known, imports)):
         return False
     return all(map(_is_restorable, reached)) and count_changeable(changeable) <= _MOST_BYTES
@@ -166,7 +199,15 @@ class _Muted:
 
 @contextmanager
 def hide_effects(changeable: list[Any]) -> Iterator[None]:
-    """Mute the prints and warnings of a block, and undo its changes to some objects."""
+    """Mute the prints, logs and warnings of a block, and undo its changes to some objects."""
+    MUTED_LOGS.check("handle")
+    thread = threading.get_ident()
+    handle = logging.Logger.handle
+
+    def handle_others(logger: logging.Logger, record: logging.LogRecord) -> None:
+        if threading.get_ident() != thread:
+            handle(logger, record)
+
     with ExitStack() as stack:
         stack.callback(prepare_undo(changeable))
         with (
@@ -174,5 +215,7 @@ def hide_effects(changeable: list[Any]) -> Iterator[None]:
             redirect_stderr(cast(Any, _Muted(sys.stderr))),
             # A change of the filters would let Python show earlier warnings again.
             set_attribute(warnings, "showwarning", lambda *args, **options: None),
+            # Unlike logging.disable, this leaves the result of isEnabledFor as it is.
+            set_attribute(logging.Logger, "handle", handle_others),
         ):
             yield

@@ -22,11 +22,16 @@ from dectool._batched._values import Batched
 from dectool._device_arrays._placement import current_device
 from dectool._user_code._global_generators import GLOBAL, changed_since, global_states
 from dectool._user_code._undo import prepare_undo
-from dectool._user_code._walk import find_reachable
 from dectool._utils._origin import is_vectorized
 from dectool._utils._types import T
 from dectool._vectorizer._one_row import list_parts
-from dectool._vectorizer._repeatable import count_changeable, hide_effects, is_constant, may_repeat
+from dectool._vectorizer._repeatable import (
+    count_changeable,
+    find_audible,
+    hide_effects,
+    is_constant,
+    may_repeat,
+)
 from dectool._vectorizer._roles import Roles
 from dectool._vectorizer._rounding import Rounding
 from dectool._vectorizer._tape import LONGEST, Recording, Tape
@@ -58,6 +63,7 @@ class SpotCheck:
         algorithm: The algorithm.
         comm: The communicator of all rows.
         steps: Number of steps, at most.
+        first: The step at which the run begins.
         keeps_states: Whether each call gets the state that the last one has returned.
 
     Attributes:
@@ -66,7 +72,13 @@ class SpotCheck:
     """
 
     def __init__(
-        self, algorithm: Algorithm, comm: Communicator, steps: int, *, keeps_states: bool = True
+        self,
+        algorithm: Algorithm,
+        comm: Communicator,
+        steps: int,
+        *,
+        first: int = 0,
+        keeps_states: bool = True,
     ) -> None:
         self.calls = 0
         self._roles = Roles()
@@ -75,6 +87,7 @@ class SpotCheck:
         self._size = comm.size
         (self._rows,) = comm._operations.lead
         self._steps = steps
+        self._last = first + steps - 1
         self._keeps_states = keeps_states
         self._tapes: list[Tape] = []
         self._recorded: list[Tape] = []  # those of a running call for all rows
@@ -84,6 +97,7 @@ class SpotCheck:
         device = current_device.get()
         self._rounding = None if device is None else Rounding(device)
         self._is_pure = False
+        self._reads_clock = False
         self._generators = global_states()
 
     @property
@@ -114,6 +128,8 @@ class SpotCheck:
                 return True
             k = self.calls
         self.calls += 1
+        if self._is_on and k == self._last:  # a fault that has begun late still shows here
+            return True
         if not (self._is_on and (self.calls <= FIRST_CALLS or k in _LATER_STEPS)):
             return False
         is_affordable = self._spent < self._allowed or not self.has_checked
@@ -136,10 +152,12 @@ class SpotCheck:
         Raises:
             Mismatch: A rank does something else on plain values.
         """
-        reached = [] if self._is_pure else find_reachable(algorithm_of(0))
+        reached = []
+        if not self._is_pure:
+            reached, self._reads_clock = find_audible(algorithm_of(0))
         is_pure = self._is_pure or is_constant(reached)
         changeable = [] if is_pure else reached
-        self._was_repeatable = may_repeat(reached, changeable)
+        self._was_repeatable = may_repeat(reached, changeable, is_muted=True)
         if not self._was_repeatable:
             self.close()
             self._is_on = self.calls < FIRST_CALLS  # a call may import the user's module
@@ -148,7 +166,7 @@ class SpotCheck:
         for table in reached if self.calls == 1 else ():
             if type(table) in (list, tuple) or (type(table) is np.ndarray and table.ndim):
                 self._roles.note(range(self._size), table)
-        self._choose_rows()
+        self._choose_rows(is_last=k == self._last)
         undo = prepare_undo(changeable)
         try:
             result = call()
@@ -165,10 +183,12 @@ class SpotCheck:
             self.close()
         return result
 
-    def _choose_rows(self) -> None:
+    def _choose_rows(self, *, is_last: bool) -> None:
         """Add the rows of this check; those of the last one stay, with their own states."""
         # An object that all ranks share by mistake harms the last rank most.
         rows = [self._rows - 1 if self.calls <= FIRST_CALLS else self.calls * 7919 % self._rows]
+        if is_last and self.calls > FIRST_CALLS and self._rows > 1:  # no later check tries others
+            rows.append((rows[0] - 1) % self._rows)
         rows += self._roles.choose(rows, _RARE_ROWS)
         middle = max(rows[0] - 1 - self._rows // 4 * 2, 0)  # it has the other parity
         has_middle = self.calls <= 2 and middle not in rows
@@ -210,6 +230,7 @@ class SpotCheck:
             tapes.append(Tape(rows[-1], rows[-1] % self._size, self._rounding))
             self._tapes += tapes
         for tape in tapes:
+            tape.reads_clock = self._reads_clock
             tape.start(state, rows.index(tape.row))
         if self.calls == 1 and type(state) is not Batched:  # a resumed state may have the roles
             for _, given, _ in list_parts(state, 0, "", _FIELDS):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from contextlib import nullcontext
+from datetime import date, timedelta
 from functools import partial
 from itertools import zip_longest
 from typing import Any, NamedTuple, final
@@ -42,6 +43,7 @@ _MOST_BYTES = 1 << 29
 """The values and the bytes of a rank's call, above which it goes unchecked."""
 
 _ABSENT: Any = "", (None, None)
+_TIMES = (float, int, str, date, timedelta)
 _METHOD = object()
 _UNCHANGED = object()
 """The answer of a call that returns its first argument itself."""
@@ -67,6 +69,7 @@ class Tape:
     Attributes:
         place: The row's position in the batched values of the call.
         is_usable: Whether the call can be repeated.
+        reads_clock: Whether a single number in the state may be a time, which no call repeats.
         longest: The number of values at which it no longer can.
         count: Number of calls on the tape, or of those that the repeated call has made.
         values: Number of values in them.
@@ -78,6 +81,7 @@ class Tape:
         self.rank = rank
         self._rounding = rounding
         self.is_usable = True
+        self.reads_clock = False
         self.longest = LONGEST
         self.clear()
 
@@ -119,6 +123,8 @@ class Tape:
             return []
 
     def _describe_part(self, part: Part) -> tuple[Any, Any]:
+        if self.reads_clock and part.path.startswith("state") and isinstance(part.own, _TIMES):
+            return type(part.own), None
         rounded = None if self._rounding is None else self._rounding.describe(part.own)
         return rounded or describe(part.own)
 

@@ -82,8 +82,8 @@ def _reject_file_options(name: str, options: FileOptions) -> None:
     for field, given, default in zip(options._fields, options, FileOptions(), strict=True):
         if given != default:
             raise ArgumentError(
-                f"--{field} {given} applies to files, but {name} is built in; omit it, or pass the "
-                "path of a file"
+                f"--{field.replace('_', '-')} {given} applies to files, but {name} is built in; "
+                "omit it, or pass the path of a file"
             )
 
 

@@ -9,7 +9,8 @@ from typing import Any, cast
 import numpy as np
 
 from dectool._utils._checks import check_seconds
-from dectool.errors import ArgumentError, ArgumentTypeError
+from dectool._utils._optional import is_tensor
+from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology import Schedule, Topology, ring
 from dectool.topology.io._one_graph import convert_graph
 
@@ -27,7 +28,16 @@ def check_topology_size(topology: Any, size: int, argument: str = "topology") ->
                 f"{argument} is a schedule ({topology.name}), but a single topology is required: "
                 f"pass {argument}=schedule.at(k)"
             )
-        topology = convert_graph(topology, argument, connected=False)
+        try:
+            topology = convert_graph(topology, argument, connected=False)
+        except (TopologyError, TypeError) as error:
+            if not is_tensor(topology):
+                raise
+            raise TopologyError(
+                f"{error}. To use any tensor as the weights, such as a learned matrix, make the "
+                "call inside `with comm.differentiable():`, also under torch.no_grad(); the call "
+                "must be blocking and uncompressed, on a network without imperfections or faults"
+            ) from None
     if topology.size != size:
         raise ArgumentError(
             f"{argument} is a {topology.name} with {topology.size} ranks, but the "

@@ -26,6 +26,7 @@ from dectool.algorithms import Algorithm, State
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.problems import Problem
+from dectool.problems._memory import check_memory
 from dectool.problems._oracle import Batch, Oracle
 from dectool.theory._arguments import is_floats
 from dectool.theory._coin import Coin, create_step_error
@@ -161,6 +162,12 @@ class PeriodMap:
         # The messages in transit repeat once the longest delay has passed twice.
         filling = 0 if self._links is None else 2 * int(self._links.longest.max(initial=0)) + 2
         self._warm = self.least_warm = WARM + -(-filling // self.period)
+        if self._links is not None:  # the warm-up keeps each state, with all messages in transit
+            check_memory(
+                int(self._warm * self.period * self._links.places * 8 * (model.dim + 1)),
+                f"a prediction with delays of up to {self._links.longest.max(initial=0):,} steps",
+                "pass a shorter delay, or measure the run with dectool.solve",
+            )
         self._settled: set[str] = set()
         self._stepper = Stepper(comm, algorithm, schedule, partial(_ProbingOracle, self), coin)
 

@@ -19,6 +19,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._runtime._run import run
+from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._solve.arguments._start import starting_points
 from dectool._utils._origin import is_builtin
 from dectool._utils._types import Floats
@@ -146,6 +147,8 @@ def probe_algorithm(
             "it; pass a topology or a periodic schedule, or use theory.rate, mean_square_error, "
             "steady_state, largest_stable_lr or transient_time, which predict the mean square"
         )
+    if schedule._is_editable:
+        schedule = seed_schedule(schedule, 0)  # the graphs of a run with the default seed
     start = check_setting(algorithm, problem, x0, noise)
     period = math.lcm(schedule.period, algorithm.period)
     if seconds == math.inf:

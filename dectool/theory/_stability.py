@@ -127,7 +127,7 @@ def _search_period(
         return _search_large(compute, algorithm, problem, x0, graphs, unit)
     # Each trial step size needs the eigenvalues of every decoupled part.
     links = find_links(graphs)
-    rows = problem.size + (0 if links is None else int(links.longest.sum()) + links.longest.size)
+    rows = problem.size + (0 if links is None else int(links.places))
     if not _is_quick(rows * parts[0].dim, len(parts)) and not (
         len(parts) == 1 and _has_small_blocks(slow, parts[0], x0, graphs)
     ):

@@ -72,7 +72,7 @@ class Schedule(CacheOwner):
             any step can be requested, in any order, by every rank. In a run, the generators that
             it draws from are seeded by the run's seed and k. Creating one without a seed
             raises a ``TopologyError``, since the ranks would disagree. Up to 64 steps of a period
-            are drawn once, by the caller.
+            are drawn once, by the caller, unless they come from a global generator.
         size: Number of ranks, the same at every step.
         period: Number of steps after which the schedule repeats, or None if it does not.
         name: Name for messages.
@@ -153,6 +153,11 @@ class Schedule(CacheOwner):
         return False
 
     @cached_property
+    def _has_global_draws(self) -> bool:
+        """Whether a cached graph comes from a global generator; unlike the log, copies keep it."""
+        return False
+
+    @cached_property
     def _draws(self) -> DrawLog:
         return DrawLog()
 
@@ -199,7 +204,7 @@ class Schedule(CacheOwner):
         if "_draws" in vars(self):
             self._draws.note_edit()
         self._law = vars(self).pop("_given_law", self._law)
-        drop_properties(self, "positions", "_by_seed", "_follows_study")
+        drop_properties(self, "positions", "_by_seed", "_follows_study", "_has_global_draws")
 
     def _freeze(self) -> Schedule:
         """Return a copy with the present graphs, which never checks for edits."""
@@ -350,6 +355,8 @@ class Schedule(CacheOwner):
         if found is None:
             stays = self._is_editable and self.period is not None and self.period <= _CACHED
             found = self._draws.call(self._make_step, step) if stays else self._make_step(step)
+            if stays and self._draws.has_global_draws(step):
+                self._has_global_draws = True
             if len(self._cache) >= _CACHED:
                 self._cache.pop(next(iter(self._cache)), None)
             self._cache[step] = found

@@ -178,8 +178,9 @@ def check_connected(
     remedy = explain_largest_component(directed=(support != support.T).nnz > 0)
     raise TopologyError(
         f"{name} is not connected: {number} components {listing(shown, most=4)}; information must "
-        "be able to flow from every rank to every other. Add edges between them, or pass "
-        "require_connected=False for one member of a schedule. The largest has "
+        "be able to flow from every rank to every other. Add edges between them. If it is "
+        "intended, as for a baseline without communication, pass check=False to solve or compare, "
+        "or require_connected=False to the function that builds a topology. The largest has "
         f"{max(map(len, groups)):,} of {len(member):,} nodes. {remedy}"
     )
 

@@ -8,7 +8,7 @@ import pytest
 from scipy import sparse
 
 import dectool
-from dectool import algorithms, problems, sim, topology
+from dectool import algorithms, problems, sim, theory, topology
 from dectool.algorithms import State
 from dectool.errors import ArgumentError, DectoolError, TopologyError, UnsupportedOperation
 
@@ -270,3 +270,37 @@ def test_a_resume_on_another_graph_of_the_same_name_is_refused():
     )
     with pytest.raises(ArgumentError, match="differs in topology"):
         solve(topology=other, steps=8, resume=solve(topology=first))
+
+
+def test_a_backward_pass_through_an_exchange_is_refused_by_name():
+    import torch
+
+    def average(comm, s, k):
+        x = torch.tensor(s.x, requires_grad=True)
+        with comm.differentiable():
+            return comm.neighbor_allreduce(x).sum()
+
+    solve(Calling(average))
+    with pytest.raises(UnsupportedOperation, match=r"not differentiable .* topology.imperfect"):
+        solve(Calling(lambda *args: average(*args).backward()))
+
+
+def exchange_twice(comm, s, k):
+    comm.neighbor_allreduce(s.x)
+    comm.neighbor_allreduce(-s.x)
+
+
+@pytest.mark.parametrize("backend", ["stacked", "sim"])
+def test_the_messages_of_all_ranks_and_exchanges_must_fit_together(backend, monkeypatch):
+    # One exchange takes 26 MB on all ranks, and 3 MB on each.
+    monkeypatch.setattr("dectool.communicator.imperfect._inbox.memory_limit", lambda: 40_000_000)
+    options = {"topology": create(delay=20_000), "backend": backend, "steps": 1}
+    solve(**options)
+    with pytest.raises(ArgumentError, match=r"up to 20000 steps.*shorter delay"):
+        solve(Calling(exchange_twice), **options)
+
+
+@pytest.mark.parametrize("name", ["rate", "predict", "fixed_point", "largest_stable_lr"])
+def test_a_prediction_refuses_a_delay_beyond_memory(name):
+    with pytest.raises(ArgumentError, match=r"delays of up to 1,000,000 steps.*shorter delay"):
+        getattr(theory, name)(algorithms.DGD(0.05), PROBLEM, create(delay=10**6))

@@ -190,7 +190,7 @@ def test_a_file_without_the_label_says_so(load, first, second):
 
 
 def test_a_libsvm_file_without_labels_says_so(load):
-    with pytest.raises(DataError, match="line 1, has index:value pairs, but no label"):
+    with pytest.raises(DataError, match=r"line 1: .* lacks the label"):
         load("1:0.5 3:2\n2:1\n")
 
 

@@ -1,4 +1,4 @@
-"""A name that looks like a missing value is kept, or refused until ``na_values`` says what it is."""
+"""A name that looks like a missing value is kept, or refused until ``na_values`` settles it."""
 
 import json
 

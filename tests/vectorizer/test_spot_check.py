@@ -6,6 +6,7 @@ import math
 import subprocess
 import sys
 import textwrap
+import time
 import warnings
 import weakref
 from collections import deque
@@ -386,7 +387,7 @@ def test_a_step_with_pytorch_is_checked():
     assert "spot check" in solve(lambda *args: scale(*args) * count_axes(*args)).about["fallback"]
 
 
-@pytest.mark.parametrize(("n", "steps", "calls"), [(8, 13, 10), (500, 13, 10), (8, 1300, 18)])
+@pytest.mark.parametrize(("n", "steps", "calls"), [(8, 13, 11), (500, 13, 11), (8, 1300, 20)])
 def test_the_repetitions_grow_only_with_the_logarithm_of_the_steps(n, steps, calls, repeated):
     solve(lambda comm, x, k: 1, n, steps=steps)
     assert len(repeated) == calls
@@ -424,7 +425,7 @@ def test_a_warning_that_python_shows_once_stays_so():
 @pytest.mark.filterwarnings("ignore::dectool.errors.AdviceWarning")
 def test_code_with_other_effects_is_not_repeated(tmp_path, repeated):
     path = str(tmp_path / "log")
-    logger = logging.getLogger("a step")
+    handler = logging.NullHandler()
     tick = count().__next__
     square = cache(math.sqrt)
     buffer = bytearray()
@@ -447,7 +448,7 @@ def test_code_with_other_effects_is_not_repeated(tmp_path, repeated):
         write,
         visit,
         import_os,
-        logger.info,
+        handler.handle,
         square,
         buffer.append,
         lambda k: np.save(path, k),
@@ -456,6 +457,61 @@ def test_code_with_other_effects_is_not_repeated(tmp_path, repeated):
         about = solve(lambda comm, x, k, effect=effect: (effect(k), 1)[1]).about
         assert not about.get("checked")
     assert repeated == []
+
+
+def import_clock():
+    import datetime
+
+    return datetime.datetime.now()
+
+
+LOGGER = logging.getLogger("a step")
+ADAPTER = logging.LoggerAdapter(LOGGER)
+
+
+@pytest.mark.parametrize(
+    ("effect", "logs"),
+    [
+        (lambda k: LOGGER.info("step %d", k), True),
+        (lambda k: logging.getLogger("a step").info("step %d", k), True),
+        (lambda k: ADAPTER.info("step %d", k), True),
+        (lambda k, info=LOGGER.info: info("step %d", k), True),
+        (lambda k: time.perf_counter(), False),
+        (lambda k, clock=time.monotonic: clock(), False),
+        (lambda k: import_clock(), False),
+    ],
+)
+def test_logs_and_clocks_leave_the_check_on(effect, logs, caplog):
+    caplog.set_level(logging.INFO, "a step")
+    assert solve(lambda comm, x, k: (effect(k), 1)[1]).about["checked"]
+    assert caplog.messages == [f"step {k}" for k in range(6) if logs]
+    about = solve(lambda comm, x, k: (effect(k), count_axes(comm, x, k))[1]).about
+    assert "spot check" in about["fallback"]
+
+
+class Timed(Scaled):
+    def init(self, comm, x, grad):
+        return State(x=x, seconds=0.0)
+
+    def step(self, comm, s, grad):
+        start = time.perf_counter()
+        x = Scaled.step(self, comm, s, grad).x
+        return State(x=x, seconds=s.seconds + time.perf_counter() - start)
+
+
+def test_a_time_in_the_state_is_no_fault():
+    about = solve(Timed(lambda *_: 1)).about
+    assert (about["execution"], about["checked"]) == ("batched", True)
+    assert "spot check" in solve(Timed(count_axes)).about["fallback"]
+
+
+def test_the_last_step_is_checked_also_after_a_resume():
+    def scale(comm, x, k):
+        return count_axes(comm, x, k) if k >= 20 else 1
+
+    assert "step 23" in solve_as_on_sim(scale, steps=24)["fallback"]
+    resumed = solve(scale, steps=24, x0=None, resume=solve(scale, steps=13))
+    assert "step 23" in resumed.about["fallback"]
 
 
 def test_nothing_outlives_the_run_without_the_garbage_collector(monkeypatch):

@@ -250,7 +250,9 @@ class Program:
         call: Callable[[int, str, Any], Any] = call_plainly
         if batched:
             seen = subset or VectorizedOracle(grad)
-            calls = BatchedCalls(self.plan, algorithm_at, algorithm, comm, seen, self.count_steps())
+            calls = BatchedCalls(
+                self.plan, algorithm_at, algorithm, comm, seen, self.count_steps(), first=self.first
+            )
             stack.callback(calls.close)
             call = calls.call
         elif self.device is not None and self.device.is_tentative:

@@ -18,6 +18,7 @@ from dectool.communicator.derivatives import _weights
 from dectool.communicator.derivatives._adjoints import Adjoint, find_adjoint
 from dectool.communicator.derivatives._scope import list_tracked
 from dectool.communicator.derivatives._tensors import flatten, list_floats, map_leaves
+from dectool.communicator.imperfect._operations import ImperfectOperations
 from dectool.errors import ContractError, DeadlockError, UnsupportedOperation
 
 if TYPE_CHECKING:
@@ -112,6 +113,7 @@ def _find_obstacle(
         "with compression": given.get("compressor") is not None or is_payload(x),
         f"with op={given.get('op')!r}": given.get("op", "sum") not in ("sum", "mean"),
         "with respect to its weights": has_weights and name not in _WEIGHTED,
+        "in a step on topology.imperfect": isinstance(comm._operations, ImperfectOperations),
         "in a run with faults or a channel": unaltered(comm) is not comm
         or comm._operations.survivors is not None,
     }

@@ -21,6 +21,25 @@ from dectool.topology.schedules._links import Links
 _BLOCK = 1 << 14
 """The number of draws that are made at once."""
 _MOST_STEPS = 64
+_INDEX_BYTES = 48
+"""Size of the steps and indices that go with a place while it is saved."""
+
+
+def check_transit(links: Links, places: float, messages: Sequence[Sequence[Array]]) -> None:
+    """Raise an ``ArgumentError`` unless the messages in transit fit into memory.
+
+    Args:
+        links: The network.
+        places: Number of places for an exchange, on all ranks that share this memory.
+        messages: The buffers of each exchange of a step, each (edges, elements).
+    """
+    sizes = [sum(rows.shape[1] * rows.itemsize for rows in message) for message in messages]
+    needed = places * sum(2 * size + _INDEX_BYTES for size in sizes)  # a run's result has a copy
+    if needed > ALWAYS_FITS and needed > memory_limit():
+        raise ArgumentError(
+            f"with delays of up to {links.longest.max()} steps, the messages in transit take "
+            f"{format_size(needed)}, which does not fit into memory; pass a shorter delay"
+        )
 
 
 @final
@@ -86,18 +105,9 @@ class Inbox:
 
     Attributes:
         held: The newest message of each edge, or the sum of the unread ones.
-
-    Raises:
-        ArgumentError: The messages in transit do not fit into memory.
     """
 
     def __init__(self, rings: Rings, first: Sequence[Array], k: int, *, adds: bool) -> None:
-        needed = rings.size * (8 + sum(rows.shape[1] * rows.itemsize for rows in first))
-        if needed > ALWAYS_FITS and needed > memory_limit():
-            raise ArgumentError(
-                f"with delays of up to {rings.longest - 1} steps, the messages in transit take "
-                f"{format_size(needed)}, which does not fit into memory; pass a shorter delay"
-            )
         self.rings = rings
         self.adds = adds
         self.held = [np.zeros_like(rows) if adds else rows.copy() for rows in first]

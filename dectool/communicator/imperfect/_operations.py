@@ -13,7 +13,7 @@ from dectool._utils._types import Array, Ints
 from dectool.communicator.altered._access import unaltered
 from dectool.communicator.arrays._arrays import BFLOAT16
 from dectool.communicator.arrays._packing import Layout, own as copy_buffers, pack
-from dectool.communicator.imperfect._inbox import InBlocks, Inbox, Rings
+from dectool.communicator.imperfect._inbox import InBlocks, Inbox, Rings, check_transit
 from dectool.communicator.operations import Operations
 from dectool.communicator.operations._plans import kept_plan
 from dectool.errors import UnsupportedOperation
@@ -338,6 +338,7 @@ class ImperfectOperations:
         if self._links.has_noise:
             sent = [self._add_noise(call, index, rows) for index, rows in enumerate(sent)]
         if call.position not in self._inboxes:
+            self._check_memory(rings, sent)
             self._inboxes[call.position] = Inbox(rings, sent, self._k, adds=call.rule == "sum")
         inbox = self._inboxes[call.position]
         forms = [[(rows.shape, rows.dtype) for rows in value] for value in (sent, inbox.held)]
@@ -353,6 +354,14 @@ class ImperfectOperations:
             waits = self.is_idle[rings.receivers] if np.ndim(self.is_idle) else bool(self.is_idle)
             return inbox.take_sums(waits), None
         return inbox.held, inbox.take_unread()
+
+    def _check_memory(self, rings: Rings, first: _Value) -> None:
+        """Raise unless a further inbox fits, on all ranks that share this process or node."""
+        links = self._links
+        places = float(rings.size) * (1 if self.lead else self.local_size)
+        if self.backend.startswith("sim"):
+            places = links.places
+        check_transit(links, places, [first, *(inbox.held for inbox in self._inboxes.values())])
 
     def _add_noise(self, call: _Call, index: int, rows: Array) -> Array:
         if rows.dtype.kind not in "fc":

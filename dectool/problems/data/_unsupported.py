@@ -50,8 +50,8 @@ def check_one_label(source: Source) -> None:
     for line, label in labels.items():
         if not label:
             raise DataError(
-                f"{source.name}, line {line}, has index:value pairs, but no label; a line of a "
-                "LIBSVM file must start with its label"
+                f"{source.name}, line {line}: it starts with {head[line - 1].split()[0]!r}, so it "
+                "lacks the label; a line must start with its label"
             )
 
 

@@ -72,8 +72,9 @@ def from_functions(
     function does not create itself are seeded from ``seed`` and the rank, so that a shard is the
     same on every backend. If their draws select the samples, and the shards overlap, loading raises
     an error; see :doc:`/custom_algorithms`. An elastic run loads all shards in the calling process
-    too, if its algorithm is asynchronous or ``missing`` is not "error". For a server, the function
-    may return arrays without rows; its local function is then 0.
+    too, if its algorithm is asynchronous or ``missing`` is not "error".
+
+    The shard of a server may be arrays without rows; its local function is then 0.
 
     Shards that are each a `Dataset` are :doc:`matched by name </reference/file_formats>`.
 
@@ -140,8 +141,8 @@ def from_functions(
         supersede(loader, data)
         return OnDemand(create, loader, n, sizes, minimizer, curvature, name)
     shards = _check_shards(data, n, partition, seed)
-    for rank in filter(lambda rank: _has_no_rows(shards[rank]), range(len(shards))):
-        raise ArgumentError(f"data[{rank}] has no samples; each rank needs at least one")
+    if all(map(_has_no_rows, shards)):
+        raise ArgumentError("data has no samples for any rank; at least one shard needs some")
     return FromFunctions(loss, grad, hessian, shards, sizes, minimizer, curvature, name, check)
 
 

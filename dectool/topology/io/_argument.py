@@ -9,11 +9,11 @@ from dectool.topology._topology import Topology
 from dectool.topology.io._one_graph import convert_graph
 
 
-def convert_topology(given: Any) -> Topology | Schedule:
+def convert_topology(given: Any, *, connected: bool = True) -> Topology | Schedule:
     """Convert a graph or a matrix, as :func:`as_schedule` describes; keep a topology or schedule.
 
     Raises:
         ArgumentTypeError: It is none of these.
-        TopologyError: The graph is not connected, or the matrix is not a valid one.
+        TopologyError: The graph must be ``connected`` and is not, or the matrix is not a valid one.
     """
-    return given if isinstance(given, Schedule) else convert_graph(given)
+    return given if isinstance(given, Schedule) else convert_graph(given, connected=connected)

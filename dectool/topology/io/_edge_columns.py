@@ -133,14 +133,14 @@ def _has_index(
     is_distinct = len(set(first)) == len(first)
     # As nodes, equal weights would make a star whose center has an edge to itself.
     is_weight = len(set(third)) == 1 and third[0] in second
-    is_named = header[2] in _WEIGHTS or _QUANTITY.search(header[2])
     if _INDEX.fullmatch(header[0]):
         if header[2] not in _WEIGHTS and not (is_short and (is_weight or not is_distinct)):
             return True
-    elif is_named or is_weight or header[0] in _SOURCES or header[1] in _TARGETS:
-        return False
-    elif not (counts(first) or (is_distinct and header[0] in INDEX_NAMES)):
-        return False
+    else:
+        has_weight = is_weight or header[2] in _WEIGHTS or _QUANTITY.search(header[2])
+        may_be_index = counts(first) or (is_distinct and header[0] in INDEX_NAMES)
+        if has_weight or header[0] in _SOURCES or header[1] in _TARGETS or not may_be_index:
+            return False
     raise ask_for_columns(name, "the first column may be a row index, or the sources of the edges")
 
 

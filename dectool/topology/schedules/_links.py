@@ -64,6 +64,11 @@ class Links:
         longest = max(delay[0], delay[-1]) if isinstance(delay, range) else delay.max(0)
         return np.broadcast_to(longest, self.graph._edge_ends[0].shape)
 
+    @cached_property
+    def places(self) -> float:
+        """The most messages of one exchange that can be in transit, on all edges."""
+        return float(self.longest.sum(dtype=float)) + self.longest.size
+
     def draw_active(self, steps: Ints, ranks: Ints) -> Array:
         """Return whether ranks take some steps, (steps, ranks)."""
         uniform = to_uniform(self._draw(_RANK, ranks, steps))
