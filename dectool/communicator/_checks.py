@@ -30,7 +30,7 @@ def check_topology_size(topology: Any, size: int, argument: str = "topology") ->
             )
         try:
             topology = convert_graph(topology, argument, connected=False)
-        except (TopologyError, TypeError) as error:
+        except (TopologyError, TypeError, RuntimeError) as error:  # PyTorch raises the last two
             if not is_tensor(topology):
                 raise
             raise TopologyError(

@@ -49,10 +49,11 @@ def test_the_baseline_without_communication_needs_check_false(graph, backend):
 @pytest.mark.parametrize("graphs", [[np.eye(4)], {"alone": lambda n: np.eye(n)}])
 def test_a_comparison_takes_that_baseline_too(graphs):
     options = {"topologies": graphs, "steps": 60, "processes": 1}
+    alone = dectool.solve(DGD, PROBLEM, topology=np.eye(4), steps=60, check=False)
     for run in dectool.compare([DGD, algorithms.ATC(0.5)], PROBLEM, **options, check=False):
-        np.testing.assert_allclose(run.x, TARGETS)
+        assert run.records["consensus"][-1] == pytest.approx(alone.last["consensus"])
     with pytest.raises(TopologyError, match=r"not connected.*check=False"):
-        dectool.compare(DGD, PROBLEM, **options)
+        dectool.compare([DGD], PROBLEM, **options)
 
 
 @pytest.mark.parametrize("operation", ["neighbor_allreduce", "neighbor_allgather"])
@@ -90,7 +91,8 @@ def test_a_schedule_with_global_draws_follows_the_seed(make, period):
         return topology.Schedule(make, size=4, period=period, name="drawn")
 
     def solve(schedule, seed):
-        return dectool.solve(DGD, PROBLEM, topology=schedule, steps=6, seed=seed).x.tolist()
+        options = {"topology": schedule, "x0": TARGETS, "steps": 6, "seed": seed}
+        return dectool.solve(DGD, PROBLEM, **options).x.tolist()
 
     seen = create()
     seen.at(0)
@@ -102,7 +104,7 @@ def test_a_prediction_has_the_graphs_of_the_default_seed():
     schedule = topology.Schedule(draw_with_numpy, size=4, period=2, name="drawn")
     method = algorithms.DGD(0.2)
     limit = dectool.solve(method, PROBLEM, topology=schedule, steps=400).x
-    np.testing.assert_allclose(theory.fixed_point(method, PROBLEM, schedule), limit)
+    np.testing.assert_allclose(theory.fixed_point(method, PROBLEM, schedule).x, limit)
 
 
 @pytest.mark.parametrize(

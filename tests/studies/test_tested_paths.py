@@ -113,7 +113,7 @@ def test_cached_shards_follow_a_tested_path():
 
     def compare():
         options = {"steps": 1, "directory": "study", "processes": 1}
-        return dectool.compare(algorithms.DGD(0.5), problem, **options)[0].x.flat[0]
+        return dectool.compare([algorithms.DGD(0.5)], problem, **options)[0].records["objective"][0]
 
     assert compare() == 0
     Path("flag").touch()
