@@ -181,12 +181,13 @@ def test_a_repeated_sample_of_words_is_no_header(load):
         ("a,b,y\n1,2,0\n", "b,a\n1,2\n"),
         ("a,b,y\n1,2,0\n", "a,b,y\n1,2,\n"),
         ("a,b,y\n1,2,0\n", "a,b,y\n1,2,?\n"),
+        ("a,b,y\n1,2,cat\n", "a,b,y\n1,2,?\n"),
         ("5,2,0\n7,2,1\n", "5,2\n7,2\n"),
     ],
 )
 def test_a_file_without_the_label_says_so(load, first, second):
     with pytest.raises((ArgumentError, DataError), match="lacks the label"):
-        load(second, like=load(first), missing="drop")
+        load(second, like=load(first))
 
 
 def test_a_libsvm_file_without_labels_says_so(load):

@@ -51,9 +51,18 @@ def test_a_comparison_takes_that_baseline_too(graphs):
     options = {"topologies": graphs, "steps": 60, "processes": 1}
     alone = dectool.solve(DGD, PROBLEM, topology=np.eye(4), steps=60, check=False)
     for run in dectool.compare([DGD, algorithms.ATC(0.5)], PROBLEM, **options, check=False):
-        assert run.records["consensus"][-1] == pytest.approx(alone.last["consensus"])
+        assert run.records["objective"][-1] == pytest.approx(alone.last["objective"])
     with pytest.raises(TopologyError, match=r"not connected.*check=False"):
-        dectool.compare([DGD], PROBLEM, **options)
+        dectool.compare([DGD], PROBLEM, topologies=[np.eye(4)], steps=1)
+
+
+def solve_alone(method, lr, seed):
+    return dectool.solve(algorithms.DGD(lr), PROBLEM, topology=np.eye(4), steps=99, check=False)
+
+
+def test_a_study_takes_that_baseline_too():
+    for run in dectool.study(solve_alone, {"dgd": {"lr": [0.5, 0.6]}}, processes=1):
+        np.testing.assert_allclose(run.x, TARGETS)
 
 
 @pytest.mark.parametrize("operation", ["neighbor_allreduce", "neighbor_allgather"])
@@ -85,7 +94,7 @@ def draw_in_one_step(k):
 
 
 @pytest.mark.parametrize("make", [draw_with_numpy, draw_in_one_step])
-@pytest.mark.parametrize("period", [1, 4, 100, None])
+@pytest.mark.parametrize("period", [1, 4, pytest.param(100, marks=pytest.mark.nightly), None])
 def test_a_schedule_with_global_draws_follows_the_seed(make, period):
     def create():
         return topology.Schedule(make, size=4, period=period, name="drawn")

@@ -40,6 +40,7 @@ def try_stat():
         return False
 
 
+@pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("test", "create"),
     [
@@ -83,6 +84,7 @@ def confirm_folder():
     return os.path.isdir("made")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("create", [create_folder, create_file, create_unseen, confirm_folder])
 def test_a_path_that_the_study_creates_does_not_count(create):
     first = study(create)
@@ -91,6 +93,7 @@ def test_a_path_that_the_study_creates_does_not_count(create):
     assert study(create) == first
 
 
+@pytest.mark.nightly
 def test_data_that_only_a_library_has_tested_may_be_deleted():
     Path("data.txt").write_text("3")
 
@@ -102,6 +105,7 @@ def test_data_that_only_a_library_has_tested_may_be_deleted():
     assert study(read) == first
 
 
+@pytest.mark.nightly
 def test_cached_shards_follow_a_tested_path():
     problem = problems.from_functions(
         lambda x, a: np.mean((x - a) ** 2),
@@ -113,7 +117,8 @@ def test_cached_shards_follow_a_tested_path():
 
     def compare():
         options = {"steps": 1, "directory": "study", "processes": 1}
-        return dectool.compare([algorithms.DGD(0.5)], problem, **options)[0].records["objective"][0]
+        (run,) = dectool.compare([algorithms.DGD(0.5)], problem, **options)
+        return run.records["objective"][0]
 
     assert compare() == 0
     Path("flag").touch()

@@ -63,6 +63,7 @@ def test_a_matrix_may_have_such_names(load):
     assert load(nx.to_pandas_adjacency(nx.Graph(STAR)).to_csv()) == as_set(STAR)
 
 
+@pytest.mark.sample(10)
 @pytest.mark.parametrize("delimiter", [",", " ", "\t"])
 @pytest.mark.parametrize("nodes", ["abcd", (5, 6, 7, 8)])
 @pytest.mark.parametrize("remark", [" # slow, old", " #slow link", "  #1", "\t# 5 km", " #"])
@@ -93,6 +94,7 @@ def test_a_number_sign_that_can_be_read_both_ways_is_refused(load, text):
         load(text)
 
 
+@pytest.mark.sample(20)
 @pytest.mark.parametrize(
     "graph",
     [

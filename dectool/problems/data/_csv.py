@@ -150,31 +150,29 @@ def read_table(
             f"expected (delimiter {shape.delimiter!r}); pass the delimiter of the file, or add "
             "the missing columns"
         )
+    own_kinds = shape.kinds
     shape = follow_kinds(shape, known)
     if label_column is None and known._label and known._label in shape.names:
         label_column = shape.names.index(known._label)
     notes = list(shape.notes)
     label = find_label(source, shape, label_column, notes)
-    has_no_label = shape.kinds[label] == "empty"
     shape = settle_kinds(
         shape, label, fills_means=missing == "mean", has_categories=categories != "error"
     )
     chosen = find_features(source, shape, label, features)
     reading = _describe_table(source, shape, label, chosen, notes)
     check_label(reading, known, source.name)
-    if has_no_label:
-        raise _no_label_error(source, shape, label)
+    if own_kinds[label] in ("empty", "missing"):
+        _check_has_label(source, shape, label, like)
     X, y, titles = _read_samples(source, shape, label, chosen, missing != "error", categories, like)
     named = y.dtype.kind == "U"
     lacks = y == "" if named else np.isnan(y)
-    if lacks.all():
-        raise _no_label_error(source, shape, label)
     gaps = np.isnan(X)
     if missing == "drop":
         _check_values(source, titles, gaps.all(axis=0), "")
         lacks |= gaps.any(axis=1)
-        if lacks.all():
-            raise DataError(f"{source.name}: a value is missing in every line; pass missing='mean'")
+    if lacks.all():
+        raise DataError(f"{source.name}: a value is missing in every line; pass missing='mean'")
     with np.errstate(all="ignore"):  # a column without a value has the mean NaN
         counted = ~(gaps | lacks[:, None]) if missing == "drop" else ~gaps
         means = np.sum(X, axis=0, where=counted) / counted.sum(axis=0)
@@ -248,11 +246,15 @@ def _read_samples(
     return X, y, names
 
 
-def _no_label_error(source: Source, shape: Shape, label: int) -> DataError:
-    return DataError(
-        f"{source.name} lacks the label: {shape.column(label)} contains no values; fill it, or "
-        "select another column with label_column= (--label)"
-    )
+def _check_has_label(source: Source, shape: Shape, label: int, like: Dataset | None) -> None:
+    """Raise unless one of the marks that fill a label column is a class name, such as "-"."""
+    texts = {label: () if like is None else like.classes}
+    is_text = shape.kinds[label] == "text"
+    if not (is_text and any(tables.read(source, shape, [], texts, gaps=True).texts[0])):
+        raise DataError(
+            f"{source.name} lacks the label: {shape.column(label)} contains no values; fill it, "
+            "or select another column with label_column= (--label)"
+        )
 
 
 def _check_values(source: Source, titles: Sequence[str], is_empty: Any, fix: str) -> None:
