@@ -143,11 +143,11 @@ class ReadFiles:
     def _drop_guards(self) -> None:
         """Forget the tests of paths that the block has created or removed, also outside Python."""
         while self._tests:
-            test, (found, *line) = self._tests.popitem()
+            test, (found, code, line) = self._tests.popitem()
             if digest_test(test) != found:
                 self._skip(test)
                 forget_input(test)
-                _guards.add((test, *line))
+                _guards.add((test, code, line))
 
     def find_changed(self) -> str | None:
         """Return a file that has other contents now; one that is gone or unreadable is no edit.

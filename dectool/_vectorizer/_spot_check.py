@@ -152,7 +152,7 @@ class SpotCheck:
         Raises:
             Mismatch: A rank does something else on plain values.
         """
-        reached = []
+        reached: list[Any] = []
         if not self._is_pure:
             reached, self._reads_clock = find_audible(algorithm_of(0))
         is_pure = self._is_pure or is_constant(reached)

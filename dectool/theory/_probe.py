@@ -147,10 +147,10 @@ def probe_algorithm(
             "it; pass a topology or a periodic schedule, or use theory.rate, mean_square_error, "
             "steady_state, largest_stable_lr or transient_time, which predict the mean square"
         )
-    if schedule._is_editable:
-        schedule = seed_schedule(schedule, 0)  # the graphs of a run with the default seed
     start = check_setting(algorithm, problem, x0, noise)
     period = math.lcm(schedule.period, algorithm.period)
+    if schedule._is_editable:
+        schedule = seed_schedule(schedule, 0)  # the graphs of a run with the default seed
     if seconds == math.inf:
         check_matrix_fits(start.size)
     model, obstacle = (problem, None) if end is not None else _choose_model(problem)

@@ -258,7 +258,7 @@ def _check_has_label(source: Source, shape: Shape, label: int, like: Dataset | N
 
 
 def _check_values(source: Source, titles: Sequence[str], is_empty: Any, fix: str) -> None:
-    for place in np.flatnonzero(is_empty):
+    for place in np.flatnonzero(is_empty).tolist():
         raise DataError(
             f"{source.name}: a value is missing in every line of the column "
             f"{titles[place].removesuffix('=')!r}; {fix}select the other columns with features= "

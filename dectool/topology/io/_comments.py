@@ -130,7 +130,7 @@ class _Remarks:
         """Return the signs that a line does not need as text; a sure remark has no names."""
         line = self._lines[place]
         masked = _mask(line) if "#" in line else ""
-        signs = []
+        signs: list[_Sign] = []
         for match in _SIGN.finditer(masked):
             before = masked[: match.start()]
             after = _SIGN.split(masked[match.start() :])[0].split(self._delimiter)[0].rstrip()
