@@ -151,8 +151,8 @@ def _study(
 
 
 def _on_device(
-    device: str, study: Study, places: Mapping[str, Mapping[str, Any]], settings: dict[str, Any]
-) -> tuple[Study, dict[str, Mapping[str, Any]]]:
+    device: str, study: Study, places: dict[str, dict[str, Any]], settings: dict[str, Any]
+) -> tuple[Study, dict[str, dict[str, Any]]]:
     """Return the study of a script on a device, and its places with a GPU's default clock."""
     from dectool.integrations.script._launch import select_device
 

@@ -58,10 +58,11 @@ def write_arrays(memory: Memory, arrays: Sequence[Any]) -> list[Block]:
 
 def write_message(memory: Memory, message: Message) -> Parcel:
     """Return the parcel of a message."""
-    blocks = write_arrays(memory, message.buffers)
+    arrays: Sequence[Any] = message.buffers
+    blocks = write_arrays(memory, arrays)
     parcel = Parcel(list_sizes(message.buffers), message.layout, message.sequence)
     parcel.offsets = [block.offset for block in blocks]
-    parcel.dtypes = [array.dtype for array in message.buffers]
+    parcel.dtypes = [array.dtype for array in arrays]
     parcel.lease = Lease(blocks)
     return parcel
 

@@ -267,7 +267,8 @@ def _advice(error: Exception, options: Options) -> str | None:
     elif "memory" not in text and (re.search("(?i)cuda|gpu|nccl", text) or _has_started_cuda()):
         if not has_device():
             return "without a GPU, run a script with --cuda-is-cpu"
-        if options.simulated and not options.device:
+        # A failed kernel is a fault of the script, which no other GPU would mend.
+        if options.simulated and not options.device and "device-side" not in text:
             return (
                 "simulated ranks use this machine's GPU with --device cuda, and a virtual one with "
                 "--cuda-is-cpu; real ranks run with --backend mpi"

@@ -67,7 +67,7 @@ def _patch_tensors() -> None:
     """Put tensors on the real GPU, and show the script the GPU of its local rank as theirs."""
     device = torch.device
     cuda = torch.Tensor.cuda
-    read_device = torch.Tensor.device.__get__  # type: ignore[attr-defined]
+    read_device = torch.Tensor.device.__get__
 
     def to_gpu(x: torch.Tensor, device: object = None, *args: Any, **named: Any) -> torch.Tensor:
         return cuda(x, _patching.place("cuda"), *args, **named)
