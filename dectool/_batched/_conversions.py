@@ -55,7 +55,7 @@ class Conversions:
             return None
         if any(value is module for module in (math, np, np.linalg)):
             return _Module(value, self)
-        calls = (
+        calls: tuple[tuple[tuple[object, ...], Any], ...] = (
             (_CREATING, _create),
             (_OF_ONE_ARRAY, _call_on_list),
             (_OF_NUMBERS, _call_on_numbers),

@@ -100,7 +100,7 @@ def _vstack(_: Any, arrays: list[Any]) -> Any:
     return np.concatenate([rows[:, None] if rows.ndim == 2 else rows for rows in arrays], axis=1)
 
 
-OF_ARRAY: dict[Any, Callable[..., Any]] = {
+OF_ARRAY: dict[object, Callable[..., Any]] = {
     **dict.fromkeys((np.reshape, np.ravel), _reshape),
     **dict.fromkeys((np.zeros_like, np.ones_like, np.empty_like, np.copy), _create_like),
     **dict.fromkeys((np.sum, np.mean, np.max, np.min), _reduce),

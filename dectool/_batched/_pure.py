@@ -26,7 +26,7 @@ CONSTANTS = (type(None), int, float, complex, str, np.number, np.bool_)
 """Types of values that cannot be modified."""
 
 _MODULES = {"math", "numpy", "numpy.linalg", "scipy", "scipy.special"}
-_HARMLESS = (
+_HARMLESS: tuple[object, ...] = (
     abs, all, any, bool, dict, enumerate, int, len, list, max, min, pow, range, reversed, slice,
     sum, tuple, zip, np.arange, np.dtype, np.errstate, np.eye, np.finfo, np.float32, np.float64,
     np.int64, np.linspace, np.ones, np.zeros,

@@ -17,7 +17,7 @@ from dectool._batched._ragged import Ragged, reduce_by_length
 from dectool._batched._values import NUMBERS, RANKS, RUNNING_RANK, Batched, call_for_all
 
 _IN_PLACE = frozenset(getattr(operator, f"i{name}") for name in rules.OPERATORS)
-_REDUCTIONS: dict[Any, Any] = {
+_REDUCTIONS: dict[object, Callable[..., Any]] = {
     np.sum: np.add.reduce,
     np.max: np.maximum.reduce,
     np.min: np.minimum.reduce,

@@ -62,7 +62,7 @@ def _split(x: torch.Tensor, indices_or_sections: Any, axis: int = 0, *, equal: b
     return list(x.tensor_split(cuts, axis))
 
 
-VIEWS: dict[Any, Implementation] = {
+VIEWS: dict[object, Implementation] = {
     np.array_split: partial(_split, equal=False),
     np.atleast_1d: lambda x: x if x.ndim else x[None],
     np.atleast_2d: lambda x: x[(None,) * (2 - x.ndim)],

@@ -213,7 +213,7 @@ def _quantize(x: Array, by: _Scale, codes: Array) -> None:
     """Write the code of each number of ``x`` (chunks, length) to ``codes`` (uint8)."""
     shifted = bool((by.shift != 1).any())
     for rows, columns in tiles(*x.shape):
-        t = x[rows, columns]
+        t: Any = x[rows, columns]
         if shifted:
             t = t * by.shift[rows]
         level = t * by.scale[rows]

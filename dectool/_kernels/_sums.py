@@ -8,6 +8,8 @@ whatever the vector width and the number of threads.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from dectool._kernels import _extension
@@ -91,7 +93,8 @@ def unpack_signs(data: Array, count: int, dtype: str) -> Array:
         return out
     size = out.dtype.itemsize
     word = np.dtype(f"<u{size}")
-    scale = np.ascontiguousarray(data[:, :size]).view(word)
+    head: Any = data[:, :size]
+    scale = np.ascontiguousarray(head).view(word)
     for r, c in tiles(len(data), count):
         bits = data[r, size + c.start // 8 : size + -(-c.stop // 8)]
         each = np.unpackbits(bits, axis=1, bitorder="little", count=c.stop - c.start).astype(word)

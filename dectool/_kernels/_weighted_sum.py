@@ -287,5 +287,8 @@ def _by_columns(matrix: sp.csr_array, wide: Array) -> Array:
     for k in range(int(counts.max(initial=0))):
         rows = np.flatnonzero(counts > k)
         entry = matrix.indptr[rows] + k
-        total[rows] += matrix.data[entry, None] * wide[matrix.indices[entry]]
+        weights: Any = matrix.data[entry, None]
+        columns: Any = matrix.indices[entry]
+        terms: Any = wide[columns]
+        total[rows] += weights * terms
     return total

@@ -34,7 +34,7 @@ class RankLog(NamedTuple):
 
 def since_start(logs: Sequence[RankLog]) -> list[Any]:
     """Return the marks of each rank, counted from when the last rank began to train."""
-    marks = [np.asarray(log.marks, np.float64) for log in logs]
+    marks: list[Any] = [np.asarray(log.marks, np.float64) for log in logs]
     start = max(rows[0, 0] for rows in marks)
     return [np.maximum(0.0, rows - [start, *rows[0, 1:]]) for rows in marks]
 

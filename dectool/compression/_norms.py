@@ -5,6 +5,8 @@ The order is that of :func:`dectool._kernels.row_sums`, in float64.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from dectool._device_arrays._placement import is_device_array
@@ -74,8 +76,10 @@ def _largest(x: Array) -> Array:
     found = np.zeros((len(x), 1), x.dtype)
     with np.errstate(invalid="ignore"):
         for rows, columns in tiles(*x.shape):
-            most = np.abs(x[rows, columns]).max(axis=1, keepdims=True)
-            found[rows] = np.maximum(found[rows], most)
+            tile: Any = x[rows, columns]
+            most = np.abs(tile).max(axis=1, keepdims=True)
+            earlier: Any = found[rows]
+            found[rows] = np.maximum(earlier, most)
     return found
 
 

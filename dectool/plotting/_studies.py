@@ -81,7 +81,8 @@ def draw_seeds(
             and shown.all()
             and abs(middle[-1]) <= 2 * np.abs(middle[: 1 + length // 2]).max()
         ):
-            seen.append(values[:, length // _START :][np.isfinite(values[:, length // _START :])])
+            later: Any = values[:, length // _START :]
+            seen.append(later[np.isfinite(later)])
     if target is not None and np.isfinite(target):
         axes.axhline(target, color=INK, linewidth=0.6, zorder=2)
         place = {"xycoords": ("axes fraction", "data"), "va": "bottom", "fontsize": "small"}

@@ -306,7 +306,8 @@ class Dirichlet(Partitioner):
 
 def _cut_classes(shares: NDArray[Any], sizes: NDArray[Any]) -> NDArray[np.intp]:
     """Return the positions (classes, n - 1) that split each class in its proportions."""
-    cuts: NDArray[np.intp] = (np.cumsum(shares, axis=1)[:, :-1] * sizes[:, None]).astype(np.intp)
+    totals: Any = np.cumsum(shares, axis=1)
+    cuts: NDArray[np.intp] = (totals[:, :-1] * sizes[:, None]).astype(np.intp)
     return cuts
 
 

@@ -88,5 +88,6 @@ def _bits(x: np.ndarray[Any, Any]) -> bytes:
     if x.dtype.kind == "c":
         x = np.stack([x.real, x.imag])
     if x.dtype.kind not in "iub":
-        x = np.where(np.isnan(x), np.full_like(x, np.nan), x)
+        nans: Any = np.full_like(x, np.nan)
+        x = np.where(np.isnan(x), nans, x)
     return x.tobytes()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
+from typing import Any
 
 import numpy as np
 
@@ -46,8 +47,9 @@ def evaluate(
         scores = tiles @ A[part].T
         used = scores.reshape(-1, scores.shape[-1])[:count]
         losses, slopes = loss(used, t[part])
-        values += np.vecdot(losses, w[part])
-        np.multiply(slopes, w[part], out=used)
+        weights: Any = w[part]
+        values += np.vecdot(losses, weights)
+        np.multiply(slopes, weights, out=used)
         gradients += scores @ A[part]
     return values, gradients.reshape(-1, d)[:count]
 

@@ -243,7 +243,8 @@ def _interpolate(
 ) -> tuple[Floats, Floats, Floats]:
     """Return the slopes, shifts and values of (R4) for pairs; point ``count`` is the limit."""
     count = len(gradients)
-    slope = np.array([*(u - mu * y for _, y, u in gradients), np.zeros(size)])
+    slopes = [u - mu * y for _, y, u in gradients]
+    slope = np.array([*slopes, np.zeros(size)])
     shift = np.array([*(y - u for _, y, u in gradients), np.zeros(size)])
     value = np.eye(count + 1, count)
     pairs = [(count, b) for b in range(count)]

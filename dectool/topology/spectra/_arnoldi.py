@@ -219,7 +219,8 @@ class _Arnoldi:
         H = self._H[:m, :m]
         spectrum: Any = scipy.linalg.eig(H, left=True)
         values, left, right = spectrum
-        conditions = 1.0 / np.maximum(np.abs(np.sum(left.conj() * right, axis=0)), 1e-16)
+        cosines = np.abs(np.sum(left.conj() * right, axis=0))
+        conditions = 1.0 / np.maximum(cosines, 1e-16)
         rounding = 10.0 * self._noise * conditions
         errors = self._H[m, m - 1] * np.abs(right[-1]) * conditions + rounding
 

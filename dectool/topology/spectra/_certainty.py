@@ -130,7 +130,9 @@ def split_and_scale(A: Any, ranks: Ints, noise: float = EPS) -> Iterator[Part]:
         rows = np.flatnonzero(labels == label)
         block = A[rows][:, rows].toarray()
         logs = _find_symmetrizer(block, ranks[rows])
-        factors = np.exp(np.minimum(logs - logs[:, None], 100.0)) * (block != 0.0)
+        exponents = logs - logs[:, None]
+        capped: Any = np.minimum(exponents, 100.0)
+        factors = np.exp(capped) * (block != 0.0)
         yield block * factors, noise * float(np.linalg.norm(factors))
 
 

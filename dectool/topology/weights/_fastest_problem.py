@@ -182,7 +182,7 @@ class Undirected(WeightProblem):
         return 1.0 / larger, np.full(larger.size, equal)
 
     def _larger_degrees(self) -> Floats:
-        degrees = self.at_ranks(np.ones(self.first.size))
+        degrees: Any = self.at_ranks(np.ones(self.first.size))
         return np.asarray(np.maximum(degrees[self.first], degrees[self.second]))
 
     def arcs(self, w: Floats) -> tuple[Edges, Floats]:
@@ -214,7 +214,7 @@ class Undirected(WeightProblem):
     def cover(self, stretch: Floats, near: Multipliers | None) -> float:
         """Return the least Σ z_i over z >= 0 with z_i + z_j >= c_e, or slightly more."""
         solved = _solve_lp(self.n, self.sums, stretch) if near is None else near.ranks
-        z = np.maximum(solved, 0.0)
+        z: Any = np.maximum(solved, 0.0)
         lack = np.maximum(stretch - z[self.first] - z[self.second], 0.0) / 2
         extra = np.zeros(self.n)
         np.maximum.at(extra, self.first, lack)
@@ -224,7 +224,7 @@ class Undirected(WeightProblem):
     def project(self, y: Floats, dual: Floats | None) -> tuple[Floats, Floats]:
         """Project by accelerated ascent in the multipliers of the sums at ranks."""
         first, second = self.first, self.second
-        old = np.zeros(self.n) if dual is None else dual
+        old: Any = np.zeros(self.n) if dual is None else dual
         stiff = 2.0 * self.at_ranks(np.ones(first.size)).max()
         z, momentum = old, 1.0
         for _ in range(60):
@@ -306,8 +306,8 @@ class Directed(WeightProblem):
         w = self.balance(w)
         # Blending in this fraction of strictly feasible weights makes w feasible.
         inside, rest = self._inside, 1.0 - self.at_ranks(w)
-        lack = np.concatenate([-w, -rest])
-        depth = lack + np.concatenate([inside, 1.0 - self.at_ranks(inside)])
+        lack: Any = np.concatenate([-w, -rest])
+        depth: Any = lack + np.concatenate([inside, 1.0 - self.at_ranks(inside)])
         share = float((np.maximum(lack, 0.0) / np.maximum(depth, 1e-300)).max())
         return np.asarray((1 - share) * w + share * inside), p
 
