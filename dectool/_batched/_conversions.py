@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Iterable
 from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any, final
@@ -55,7 +56,7 @@ class Conversions:
             return None
         if any(value is module for module in (math, np, np.linalg)):
             return _Module(value, self)
-        calls: tuple[tuple[tuple[object, ...], Any], ...] = (
+        calls: Iterable[tuple[Iterable[object], Any]] = (
             (_CREATING, _create),
             (_OF_ONE_ARRAY, _call_on_list),
             (_OF_NUMBERS, _call_on_numbers),

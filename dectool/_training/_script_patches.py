@@ -107,8 +107,7 @@ CLOCKS = Patch(
 
 MODEL_WRITERS = Patch(
     (
-        "torch.save",
-        "torch.nn.Module.state_dict",
+        *_name_all("torch", "save export.save nn.Module.state_dict"),
         "safetensors.torch.save_file",
         *_name_all("numpy", "save savez savez_compressed savetxt"),
         f"{PLANNERS}.DefaultSavePlanner.create_local_plan",
@@ -390,6 +389,7 @@ REAL_GPU = Patch(
             "torch", "accelerator.* accelerator.memory.* Tensor.to Tensor.cuda Tensor.device"
         ),
         "torch.nn.parallel.DistributedDataParallel.__init__",
+        *_name_all("torch", "Tensor.get_device UntypedStorage.cuda"),
         "torch.distributed.device_mesh.DeviceMesh.__init__",
         "torch.distributed.fsdp.FullyShardedDataParallel.__init__",
     ),

@@ -76,6 +76,12 @@ def test_what_cannot_run_is_refused_by_name(env, tmp_path, mode, options, messag
     assert message in done.stderr
 
 
+def test_a_save_within_a_round_gets_its_warning(env, tmp_path):
+    options = "--device", "cuda", "--strategy", "localsgd:4", *CONSTANT
+    done = one_card.run_script(env, tmp_path / "run", "one_card_ddp.py", options, "save")
+    assert "rank 0 saved its own model after step 6" in done.stderr
+
+
 def test_a_card_without_a_preset_needs_a_clock(env, tmp_path):
     done = one_card.run_script(env, tmp_path / "run", "one_card_ddp.py", ["--device=cuda"], "plain")
     assert "'Stub H100' has no preset" in done.stderr

@@ -141,6 +141,9 @@ EXPORTS = """
         export("nested", {"encoder": encoder, "head": [head["weight"].numpy().T]})
         export("scaled", {**encoder, "head": (100 * head["weight"]).to(torch.int8)})
         export("fused", {**encoder, "head": torch.cat([head["weight"][0], head["bias"]])})
+        export("listed", {**encoder, "head": head["weight"].tolist()})
+        program = torch.export.export(net[0], (torch.ones(1, net[0].in_features),))
+        torch.export.save(program, "program.pt2")
         export("tied", {**state, "decoder": encoder["weight"].T.clone()})
         torch.save(vector := torch.nn.utils.parameters_to_vector(net.parameters()), "flat.pt")
         np.save("layer", head["weight"].numpy())
@@ -160,7 +163,7 @@ def test_an_export_keeps_one_model_and_gets_the_mean_beside_it(backend, tmp_path
     output = run(tmp_path, EXPORTS, "--backend", backend)
     mean, own = find_mean(), load("rank0.pt")
     names = [f"{name}.pt" for name in ("transposed", "nested", "scaled", "fused", "tied", "flat")]
-    names += ["cast.pt", "layer.npy", "all.npz", "raw.bin"]
+    names += ["cast.pt", "listed.pt", "program.pt2", "layer.npy", "all.npz", "raw.bin"]
     assert {path.name for path in tmp_path.glob("*.mean.pt")} == {f"{n}.mean.pt" for n in names}
     for name in names:  # rank 0 has rounded its buffers
         torch.testing.assert_close(

@@ -156,8 +156,8 @@ class FirstBatch:
         step.
         """
         optimizers = (_ambient.script and _ambient.script.optimizers) or []
-        # The script's other models get their first data only after this one's first step.
-        self.is_compared = not self.pending or len(optimizers) < 2
+        # A script's other models get their optimizers and data only after this one's first step.
+        self.is_compared = not (self.pending and optimizers)
         self.pending = False
         for handle in self._handles:
             handle.remove()

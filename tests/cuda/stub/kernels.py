@@ -67,7 +67,7 @@ def read_counters() -> Counters:
 
 def _get_device(x: torch.Tensor) -> torch.device:
     """Return where a tensor is; under ``--device cuda``, ``x.device`` names a simulated GPU."""
-    return torch.device("cuda", x.get_device()) if x.is_cuda else x.device
+    return torch.device("cuda", torch._C.TensorBase.get_device(x)) if x.is_cuda else x.device
 
 
 def _get_stream(device: torch.device) -> int:

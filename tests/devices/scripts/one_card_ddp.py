@@ -37,7 +37,16 @@ start = nn.utils.parameters_to_vector(model.parameters()).detach().cpu()
 torch.manual_seed(1 + rank)
 images = torch.randn(8, 8, 3, 16, 16).cuda(rank)
 labels = torch.randint(100, (8, 8)).to(rank)
-assert not images.is_cuda or images.device == labels.device == device
+if images.is_cuda:
+    assert images.device == labels.device == device
+    assert images.get_device() == rank
+    states = torch.cuda.get_rng_state_all()
+    torch.cuda.manual_seed(5)
+    states[rank] = torch.cuda.get_rng_state(device)
+    torch.cuda.manual_seed(6)
+    torch.cuda.set_rng_state_all(states)
+    assert (len(states), torch.cuda.initial_seed()) == (dist.get_world_size(), 5)
+    assert images.cpu().untyped_storage().cuda(rank).is_cuda
 
 host_bytes = []
 for x, y in zip(images, labels, strict=True):
@@ -48,6 +57,8 @@ for x, y in zip(images, labels, strict=True):
     scaler.update()
     optimizer.zero_grad()
     host_bytes.append(count_host_bytes())
+    if mode == "save" and (rank, len(host_bytes)) == (0, 6):
+        torch.save(model.state_dict(), "within_a_round.pt")
 update = nn.utils.parameters_to_vector(model.parameters()).detach().cpu() - start
 about = {"is_cuda": images.is_cuda, "host_bytes": host_bytes[-1] - host_bytes[-2]}
 torch.save({"update": update.tolist(), **about}, os.path.join(folder, f"{rank}.pt"))

@@ -48,7 +48,8 @@ def inspect_value(value: object, steppers: Sequence[StrategyStepper]) -> Content
     skipped: list[Tensor] = []
     has_match = False
     elements = 0
-    for group in group_tensors([value]):
+    scalars = {p.real.item() for p in trained if p.numel() == 1}
+    for group in group_tensors([value], scalars=scalars):
         found = _match(group, select_dense(own))
         weights = {*found.values()}
         has_match |= not weights.isdisjoint(trained)

@@ -10,7 +10,8 @@ import argparse
 import dataclasses
 import itertools
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
@@ -89,8 +90,9 @@ def note_replica(rank: _state.RankContext) -> None:
     After the run, it shows whether a model that another rank saved at this step differed from this
     one.
     """
-    # On a real GPU, reading the weights would wait for the device in every step.
-    if (optimizer := _find_watched(rank)) is not None and not optimizer._replica.on_device:
+    # A real rank that reads its weights would wait for its GPU in every step.
+    optimizer = _find_watched(rank)
+    if optimizer is not None and (rank.options.simulated or not optimizer._replica.on_device):
         with _clock.pause_timing():
             replicas.checksums[optimizer._replica.timing.steps] = _checksum(optimizer)
 
@@ -168,7 +170,9 @@ def _list_checksums(saved: list[torch.Tensor], model: list[torch.Tensor]) -> set
     return {*map(_hash_samples, itertools.product(*ends))}
 
 
-def group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]:
+def group_tensors(
+    value: object, depth: int = 6, scalars: Container[float] = ()
+) -> Iterator[list[torch.Tensor]]:
     """Yield the tensors of each module and container in a value, without optimizers' states."""
     if isinstance(value, torch.nn.Module):
         value = [*value.parameters(), *value.buffers()]
@@ -179,21 +183,27 @@ def group_tensors(value: object, depth: int = 6) -> Iterator[list[torch.Tensor]]
     elif dataclasses.is_dataclass(type(value)):
         value = [*getattr(value, "__dict__", {}).values()]
     if depth and isinstance(value, (list, tuple)):
-        value = [*map(_as_tensor, value)]
+        value = [_as_tensor(item, scalars) for item in value]
         if tensors := select_dense(x for x in value if isinstance(x, torch.Tensor)):
             yield tensors
         for item in value:
-            yield from group_tensors(item, depth - 1)
+            yield from group_tensors(item, depth - 1, scalars)
 
 
-def _as_tensor(x: object) -> object:
-    """Return a NumPy array or a sparse tensor as a dense tensor, and any other value as it is.
+def _as_tensor(x: object, scalars: Container[float]) -> object:
+    """Return an array, a list of floats or one of ``scalars`` as a dense tensor; else ``x``.
 
     If the result cannot share its memory, it gets a further dimension. It then matches no weight,
     and so is never taken for something that can be overwritten.
     """
     if type(x) is torch.Tensor and "sparse" in str(x.layout):
         return x.to_sparse_coo().coalesce().values()[None]
+    first = x
+    while type(first) is list and first:
+        first = first[0]
+    if type(first) is float and (first is not x or x in scalars):
+        with suppress(TypeError, ValueError):  # the list may be ragged, or hold other values
+            return torch.from_numpy(np.array(x, np.float64, ndmin=1)[None])
     if not (isinstance(x, np.ndarray) and x.dtype in ("f2", "f4", "f8", "i1", "u1", "i2", "i4")):
         return x
     is_shared = x.flags.behaved and x.flags.forc

@@ -88,6 +88,16 @@ def _watch_numpy(name: str, suffix: str) -> None:
             return save(*args, **named)
 
 
+def _watch_export(module: ModuleType) -> None:
+    """Wrap ``torch.export.save``, whose native code writes the file."""
+    save = module.save
+
+    @MODEL_WRITERS.replace(module, "save")
+    def watched(ep: Any, f: object, **named: object) -> object:
+        with _last_save.watch_save(ep.state_dict, f, None):
+            return save(ep, f, **named)
+
+
 def _watch_state_dict() -> None:
     """Watch the reads of models; a hook on the module would be pickled with it."""
     read = torch.nn.Module.state_dict
@@ -104,6 +114,7 @@ def install() -> None:
     _watch(torch, "save", lambda content: unpickle_tensors(content, "this process", device=None))
     for name, suffix in _NUMPY_SUFFIXES.items():
         _watch_numpy(name, suffix)
+    _watch_export(torch.export)
     _watch_state_dict()
     _ambient.after_update.append(_last_save.note_update)
     when_imported(PLANNERS, _watch_planner)

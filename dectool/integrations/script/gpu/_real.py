@@ -7,9 +7,10 @@ CUDA, so nothing here does before :func:`start`.
 from __future__ import annotations
 
 import inspect
+import itertools
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -68,9 +69,13 @@ def _patch_tensors() -> None:
     device = torch.device
     cuda = torch.Tensor.cuda
     read_device = torch.Tensor.device.__get__
+    read_index = torch.Tensor.get_device
 
     def to_gpu(x: torch.Tensor, device: object = None, *args: Any, **named: Any) -> torch.Tensor:
         return cuda(x, _patching.place("cuda"), *args, **named)
+
+    def get_index(x: torch.Tensor) -> int:
+        return _get_own_index() if x.is_cuda and is_outside(sys._getframe(1)) else read_index(x)
 
     def get_device(x: torch.Tensor) -> Any:
         if x.is_cuda and is_outside(sys._getframe(1)):
@@ -82,6 +87,8 @@ def _patch_tensors() -> None:
 
     redirect(REAL_GPU, torch.Tensor, "to", position=1)
     replace(REAL_GPU, torch.Tensor, "cuda", to_gpu)
+    redirect(REAL_GPU, torch.UntypedStorage, "cuda", position=1)
+    replace(REAL_GPU, torch.Tensor, "get_device", get_index)
     REAL_GPU.set(torch.Tensor, "device", property(get_device))
     # With priority 1, it is asked before CUDA's, also for a file that was saved on another GPU.
     torch.serialization.register_package(1, lambda storage: None, restore)
@@ -106,9 +113,27 @@ def _patch_runtime() -> None:
         for name in ("current_device", "current_device_index"):
             _serve_script(module, name, _runtime.find_index)
         _serve_script(module, "synchronize", _runtime.synchronize, calls_real=True)
+    _patch_generators()
     _serve_script(cuda.Event, "record", _runtime.Event.record, calls_real=True)
     _serve_script(cuda.Event, "elapsed_time", _runtime.Event.elapsed_time)
     REAL_GPU.set(cuda.Event, "_time", None)
+
+
+def _patch_generators() -> None:
+    """Show the script the rank's one generator as that of each of its GPUs."""
+    cuda = torch.cuda
+
+    def list_states() -> list[torch.Tensor]:
+        return [cuda.get_rng_state() for _ in range(_runtime.count_gpus())]
+
+    def set_own_state(new_states: Iterable[torch.Tensor]) -> None:
+        # A list from a machine with fewer GPUs has none for this rank.
+        for state in itertools.islice(new_states, _get_own_index(), _get_own_index() + 1):
+            cuda.set_rng_state(state)
+
+    for module in (cuda, cuda.random):
+        replace(REAL_GPU, module, "get_rng_state_all", list_states)
+        replace(REAL_GPU, module, "set_rng_state_all", set_own_state)
 
 
 def _serve_script(
