@@ -87,7 +87,9 @@ def _patch_tensors() -> None:
 
     redirect(REAL_GPU, torch.Tensor, "to", position=1)
     replace(REAL_GPU, torch.Tensor, "cuda", to_gpu)
-    redirect(REAL_GPU, torch.UntypedStorage, "cuda", position=1)
+    replace(
+        REAL_GPU, torch.UntypedStorage, "cuda", lambda storage, *a, **k: restore(storage, "cuda")
+    )
     replace(REAL_GPU, torch.Tensor, "get_device", get_index)
     REAL_GPU.set(torch.Tensor, "device", property(get_device))
     # With priority 1, it is asked before CUDA's, also for a file that was saved on another GPU.
