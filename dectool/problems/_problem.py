@@ -751,7 +751,8 @@ class Problem(CacheOwner, ABC):
         A problem without ``_takes_batches`` gets a single point, and may return numbers.
         """
         value, gradient = self._value_and_gradient(X)
-        return {"objective": value[0], "grad_norm": np.sqrt(np.vecdot(gradient[0], gradient[0]))}
+        g: Any = gradient[0]
+        return {"objective": value[0], "grad_norm": np.sqrt(np.vecdot(g, g))}
 
     def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
         """Return one rank's terms of the metrics at a common point (1, 1, dim), from its own data.

@@ -138,7 +138,7 @@ def _run_worker(index: int, fn: Callable[..., object], args: Sequence[object]) -
 def _is_shared(value: object) -> bool:
     """Return whether a value is a shared tensor, or an object such as a queue or its proxy."""
     if isinstance(value, torch.Tensor):
-        return value.is_cpu and value.is_shared()
+        return value.is_cpu and value.is_shared()  # type: ignore[no-untyped-call]
     return type(value).__module__.startswith("multiprocessing.")
 
 

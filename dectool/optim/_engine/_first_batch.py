@@ -120,7 +120,7 @@ class FirstBatch:
         self._needs_gradient = self._is_deterministic and self._calls < _MOST_CALLS
         for x in find_tensors(output) if self._needs_gradient else ():
             if type(x) is torch.Tensor and x.grad_fn is not None:
-                self._handles.append(x.register_hook(bind_weakly(self._record_gradient)))
+                self._handles.append(x.register_hook(bind_weakly(self._record_gradient)))  # type: ignore[no-untyped-call]
 
     def _record_gradient(self, gradient: torch.Tensor | None) -> None:
         if self._needs_gradient and self.digest:

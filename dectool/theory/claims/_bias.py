@@ -23,10 +23,10 @@ from dectool.theory.claims._given import (
     resolve_topologies,
     resolve_topology,
 )
-from dectool.theory.claims._linear import BlockForm, blocks
+from dectool.theory.claims._linear import blocks
 from dectool.topology import Topology, path, ring
 
-_LIMITS: dict[str, Callable[[float, BlockForm], Any]] = {
+_LIMITS: dict[str, Callable[[float, Any], Any]] = {
     "DGD": lambda a, q: a * np.linalg.solve(np.eye(len(q.b)) - q.W + a * q.H, q.b),
     "ATC": lambda a, q: a * np.linalg.solve(np.eye(len(q.b)) - q.W + a * q.W @ q.H, q.W @ q.b),
     "CTA": lambda a, q: a * np.linalg.solve(np.eye(len(q.b)) - q.W + a * q.H @ q.W, q.b),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import numpy as np
 from scipy.special import eval_chebyt, eval_chebyu
@@ -180,7 +181,9 @@ def shift_register_gossip_follows_its_polynomial(
     # Rounding can push |y| slightly above 1, where T_k and U_k grow.
     y = np.clip(values / graph.rho, -1.0, 1.0) if graph.rho > 1e-12 else values
     k = np.arange(steps + 1)[:, None]
-    before = np.where(k > 0, eval_chebyu(np.maximum(k - 1, 0), y), 0.0)
+    degrees: Any = np.maximum(k - 1, 0)
+    U: Any = eval_chebyu(degrees, y)
+    before = np.where(k > 0, U, 0.0)
     polynomial = np.asarray(q**k * (eval_chebyt(k, y) + root * y * before), np.float64)
     bound = q**steps * (1.0 + steps * root)
     claim = (

@@ -135,7 +135,7 @@ def has_weights_in_bytes(path: str, steppers: Sequence[StrategyStepper]) -> bool
     tensors = {p for model in models for p in (model[0], max(model, key=torch.numel))}
     # By rows and by columns.
     layouts = (x for p in tensors for x in (p.detach(), p.detach().transpose(0, -1)))
-    runs = [run for x in layouts if len((run := x.flatten()[-_RUN:].real).unique()) > 1]
+    runs = [run for x in layouts if len((run := x.flatten()[-_RUN:].real).unique()) > 1]  # type: ignore[no-untyped-call]
     patterns = {to_bytes(run.to(dtype)) for run in runs for dtype in _DTYPES}
     with (
         suppress(OSError, ValueError),  # an empty file cannot be mapped

@@ -254,7 +254,7 @@ def save_mean(rank: _state.RankContext) -> bool:
         beside = _write_beside(left, steppers)
     _report(rank, written, beside)
     if files and len(beside) == len(left):
-        saves = (*files.values(), *_saves.values())
+        saves: list[_File | _Save] = [*files.values(), *_saves.values()]
         _saving.forget_saves(rank, {save.line for save in saves})
     return bool(written or beside)
 

@@ -197,7 +197,7 @@ def _as_tensor(x: object, scalars: Container[float]) -> object:
     and so is never taken for something that can be overwritten.
     """
     if type(x) is torch.Tensor and "sparse" in str(x.layout):
-        return x.to_sparse_coo().coalesce().values()[None]
+        return x.to_sparse_coo().coalesce().values()[None]  # type: ignore[no-untyped-call]
     first = x
     while type(first) is list and first:
         first = first[0]
