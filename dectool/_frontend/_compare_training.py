@@ -154,7 +154,7 @@ def _on_device(
     device: str, study: Study, places: dict[str, dict[str, Any]], settings: dict[str, Any]
 ) -> tuple[Study, dict[str, dict[str, Any]]]:
     """Return the study of a script on a device, and its places with a GPU's default clock."""
-    from dectool.integrations.script._launch import select_device
+    from dectool.integrations.script._card import select_device
 
     runner: Any = study.trainer
     options = runner.options

@@ -26,8 +26,7 @@ from dectool.cli import _probe, _specs as specs, _survey
 from dectool.cli._errors import describe
 from dectool.comparison import Comparison
 from dectool.comparison._run import count_steps
-from dectool.integrations.script._card import find_preset
-from dectool.integrations.script._launch import select_device
+from dectool.integrations.script._card import find_preset, select_device
 from dectool.integrations.script._state import Options, Trial
 
 DEFAULT_GPU = "a100"

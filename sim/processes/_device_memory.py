@@ -9,13 +9,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, final
+from typing import Any, final
 
 from dectool.communicator.arrays._devices import OnDevice, device_arrays
 from dectool.sim.processes._shared_file import Block
-
-if TYPE_CHECKING:
-    from dectool.backends.devices._ipc import IpcMemory
 
 
 @final
@@ -35,11 +32,11 @@ class DeviceMemory:
     """One process's access to that memory.
 
     Args:
-        memory: The allocations that the process owns or has mapped.
+        memory: The backend's ``IpcMemory``: the allocations that the process owns or has mapped.
         flush: Blocks until the work on all streams of the process is done.
     """
 
-    def __init__(self, memory: IpcMemory, flush: Callable[[], None]) -> None:
+    def __init__(self, memory: Any, flush: Callable[[], None]) -> None:
         self._memory = memory
         self.flush = flush
         self._unused: defaultdict[int, list[DeviceOffset]] = defaultdict(list)
@@ -63,4 +60,5 @@ class DeviceMemory:
         device_arrays().copy(out, self._view(offset, out))
 
     def _view(self, offset: DeviceOffset, like: OnDevice) -> OnDevice:
-        return self._memory.buffers(offset.handle, [like], offset.start)[0]
+        views: tuple[OnDevice] = self._memory.buffers(offset.handle, [like], offset.start)
+        return views[0]

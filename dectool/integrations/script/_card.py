@@ -8,17 +8,40 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from dectool._solve.arguments._device import DeviceError, find_gpu
+from dectool._solve.arguments._device import DeviceError, find_gpu, name_device
 from dectool._utils._text import format_size
 from dectool.backends.devices._visibility import visible
 from dectool.errors import ArgumentError
-from dectool.integrations.script._state import Options
+from dectool.integrations.script._state import SIMULATED, Options
 
 if TYPE_CHECKING:
     from dectool.sim import GPU
 
 
-def check_card(options: Options, settings: Mapping[str, Any]) -> None:
+def select_device(
+    device: object, options: Options, backend: object, settings: dict[str, Any]
+) -> tuple[Options, dict[str, Any]]:
+    """Return the options and the settings of a run on a device, with a GPU's default clock.
+
+    Raises:
+        ArgumentError: The device is unknown or absent, or does not suit the others.
+    """
+    name = name_device(device)
+    if backend not in SIMULATED and device is not None and name != "cuda":
+        raise ArgumentError(
+            f"device={name!r} (--device) applies to simulated ranks, but real ones use the GPUs "
+            "that they see; omit it, and set CUDA_VISIBLE_DEVICES"
+        )
+    if name.startswith("cpu") or backend not in SIMULATED:
+        return options, settings
+    options = options._replace(device=name)
+    _check_card(options, settings)
+    if settings.get("compute") is not None:
+        return options, settings
+    return options._replace(assumes_preset=True), {**settings, "compute": find_preset(name)}
+
+
+def _check_card(options: Options, settings: Mapping[str, Any]) -> None:
     """Raise an ``ArgumentError`` if a simulation cannot run on the GPU that the options name."""
     given = f"device={options.device!r} (--device)"
     if options.cuda_is_cpu:

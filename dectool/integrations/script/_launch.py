@@ -22,7 +22,6 @@ from dectool._runtime._init import TIMEOUT
 from dectool._runtime._named import refuse_namesakes
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._run import run
-from dectool._solve.arguments._device import name_device
 from dectool._utils._checks import check_int
 from dectool._utils._processes import pause_collection, start_method
 from dectool._utils._system import require_posix
@@ -32,7 +31,7 @@ from dectool.communicator._supervision import cleanup_on_sigterm
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from dectool.integrations.script import _card, _source
 from dectool.integrations.script._report import ScriptReport
-from dectool.integrations.script._state import Options
+from dectool.integrations.script._state import SIMULATED, Options
 from dectool.integrations.script.findings._findings import findings
 from dectool.topology.io._argument import convert_topology
 
@@ -41,8 +40,6 @@ if TYPE_CHECKING:
     from dectool.optim import Strategy
     from dectool.sim import GPU
     from dectool.topology import Schedule, Topology
-
-SIMULATED = ("sim", "sim-processes")
 
 
 def run_script(
@@ -265,7 +262,7 @@ def launch_on(
     last: bool = False,
 ) -> ScriptReport:
     """Do :func:`launch` on a device; for ``None``, on a GPU if the script fails without one."""
-    options, chosen = select_device(device, options, backend, settings)
+    options, chosen = _card.select_device(device, options, backend, settings)
     try:
         return launch(options, n, backend, chosen, last=last)
     except Exception as error:
@@ -276,29 +273,6 @@ def launch_on(
             raise
     print("the script needs CUDA, so it starts again with --device cuda", file=sys.stderr)
     return launch_on("cuda", options, n, backend, settings)
-
-
-def select_device(
-    device: object, options: Options, backend: str | Elastic, settings: dict[str, Any]
-) -> tuple[Options, dict[str, Any]]:
-    """Return the options and the settings of a run on a device, with a GPU's default clock.
-
-    Raises:
-        ArgumentError: The device is unknown or absent, or does not suit the others.
-    """
-    name = name_device(device)
-    if backend not in SIMULATED and device is not None and name != "cuda":
-        raise ArgumentError(
-            f"device={name!r} (--device) applies to simulated ranks, but real ones use the GPUs "
-            "that they see; omit it, and set CUDA_VISIBLE_DEVICES"
-        )
-    if name.startswith("cpu") or backend not in SIMULATED:
-        return options, settings
-    options = options._replace(device=name)
-    _card.check_card(options, settings)
-    if settings.get("compute") is not None:
-        return options, settings
-    return options._replace(assumes_preset=True), {**settings, "compute": _card.find_preset(name)}
 
 
 def launch(

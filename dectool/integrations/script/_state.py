@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from dectool.sim import GPU, ComputeModel
     from dectool.topology import Schedule, Topology
 
+SIMULATED = ("sim", "sim-processes")
+"""The backends whose ranks are simulated."""
+
 GRADIENTS = "gradient allreduce"
 """Name under which the non-blocking all-reduces of a backward pass are counted."""
 

@@ -29,8 +29,8 @@ from dectool.backends._jobs._worker_process import record_runtime_warnings
 from dectool.backends._jobs._workers import WorkerPool, call_in_new_process
 from dectool.errors import ContractError
 from dectool.integrations.script import _source
-from dectool.integrations.script._launch import SIMULATED, launch, list_gpus
-from dectool.integrations.script._state import Options, RunIsolation
+from dectool.integrations.script._launch import launch, list_gpus
+from dectool.integrations.script._state import SIMULATED, Options, RunIsolation
 from dectool.integrations.script._workspace import mirror_directory
 from dectool.integrations.script.findings._findings import Observed
 from dectool.integrations.script.study._length import estimate_steps, find_length, lengthen
