@@ -36,10 +36,12 @@ def sort_marks(
     listed = found & {"", *(na_values or ())}
     marks = set(filter(is_missing, found)) - listed - {*known} - find_signs(found)
     names = found - listed - marks
-    if names and all(name.lower() in TRUTHS for name in names):
+    has_codes = any(map(_CODE.fullmatch, names))
+    doubtful = {mark for mark in marks if _WORDS.fullmatch(mark) or (has_codes and mark == "NA")}
+    truths = {TRUTHS.get(name.lower()) for name in names}
+    # Beside a single truth value, a word such as "none" may be the other category.
+    if truths == {0, 1} or (truths in ({0}, {1}) and not doubtful):
         return listed | marks, set()
     if na_values is not None:
         return listed, set()
-    has_codes = any(map(_CODE.fullmatch, names))
-    doubtful = {mark for mark in marks if _WORDS.fullmatch(mark) or (has_codes and mark == "NA")}
     return listed | marks - doubtful, doubtful

@@ -161,7 +161,7 @@ def _find_missing(
     ]
     if doubts:
         line, place, word = min(doubts)
-        sure = sorted({word for *_, word in faults} - {""})
+        sure = sorted({word for *_, word in faults} - {"", *(word for *_, word in doubts)})
         raise DataError(
             f"{source.name}, line {line}: {word!r} in {shape.column(place)} may be a name or a "
             f"missing value; pass na_values={sure} if it is a name, or na_values={[*sure, word]} "

@@ -119,3 +119,22 @@ def test_a_column_whose_values_begin_late_is_kept(load):
 def test_a_libsvm_class_may_have_a_number_sign(load):
     data = load("C# 1:2 # remark\nC 2:3#remark\n")
     assert (list_labels(data), data.X.tolist()) == (["C#", "C"], [[2, 0], [0, 3]])
+
+
+def test_a_mark_beside_a_single_truth_value_may_be_a_category(load):
+    text = "phone,car,kind\nnone,yes,none\nyes,no,yes\nyes,none,none\n"
+    options = {"categories": "one-hot", "missing": "mean"}
+    with pytest.raises(DataError, match=r"\(phone\).*=\[\] if it is a name.*=\['none'\] if"):
+        load(text, **options)
+    data = load(text, na_values=[], **options)
+    assert data.X.tolist() == [[1, 0, 1], [0, 1, 0], [0, 1, 0.5]]
+    assert list_labels(data) == ["none", "yes", "none"]
+    test = load("phone,car,kind\nyes,none,yes\nyes,yes,yes\n", like=data, **options)
+    assert test.X.tolist() == [[0, 1, 0.5], [0, 1, 1]]
+
+
+def test_a_late_name_among_truth_values_is_no_gap(load):
+    text = "car,y\n" + "yes,0\nno,1\n" * 60 + "maybe,1\n"
+    with pytest.raises(DataError, match=r"\(car\) is categorical"):
+        load(text, missing="mean")
+    assert load(text, categories="one-hot").features == ("car=maybe", "car=no", "car=yes")

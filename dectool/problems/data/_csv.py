@@ -160,11 +160,13 @@ def read_table(
         shape, label, fills_means=missing == "mean", has_categories=categories != "error"
     )
     chosen = find_features(source, shape, label, features)
-    reading = _describe_table(source, shape, label, chosen, notes)
-    check_label(reading, known, source.name)
+    check_label(_describe_table(source, shape, label, chosen, notes), known, source.name)
     if own_kinds[label] in ("empty", "missing"):
         _check_has_label(source, shape, label, like)
-    X, y, titles = _read_samples(source, shape, label, chosen, missing != "error", categories, like)
+    X, y, titles, shape = _read_samples(
+        source, shape, label, chosen, missing != "error", categories, like
+    )
+    reading = _describe_table(source, shape, label, chosen, notes)
     named = y.dtype.kind == "U"
     lacks = y == "" if named else np.isnan(y)
     gaps = np.isnan(X)
@@ -225,11 +227,12 @@ def _read_samples(
     gaps: bool,
     categories: str,
     like: Dataset | None,
-) -> tuple[NDArray[np.float64], NDArray[Any], list[str]]:
-    """Return the features, the labels and the features' names; a gap is NaN, or "" in a name."""
-    words = [j for j in chosen if shape.kinds[j] == "text"]
-    if words and categories == "error":
-        raise DataError(describe_categorical(source, shape, words[0], label))
+) -> tuple[NDArray[np.float64], NDArray[Any], list[str], Shape]:
+    """Return the features, the labels, the features' names, and the shape with the final kinds.
+
+    A gap is NaN, or "" in a name.
+    """
+    _find_categorical(source, shape, label, chosen, categories)
     titles = {j: shape.names[j] if shape.names else f"x{j + 1}" for j in chosen}
     numbers = [j for j in [*chosen, label] if shape.kinds[j] == "number"]
     texts = {j: list_categories(like, titles[j]) for j in chosen if shape.kinds[j] != "number"}
@@ -237,13 +240,28 @@ def _read_samples(
         texts[label] = [] if like is None else [*like.classes]
     X, columns = tables.read(source, shape, numbers, texts, gaps=gaps)
     cells = dict(zip(texts, columns, strict=True))
+    kinds = [*shape.kinds]
+    for j, column in cells.items():  # the first lines of a column may have only truth values
+        if any(cell and cell.lower() not in tables.TRUTHS for cell in set(column)):
+            kinds[j] = "text"
+    shape = replace(shape, kinds=tuple(kinds))
     X, y = (X, np.array(cells.pop(label))) if label in cells else (X[:, :-1], X[:, -1])
     if not cells:
-        return X, y, [*titles.values()]
-    if words:
+        return X, y, [*titles.values()], shape
+    if words := _find_categorical(source, shape, label, chosen, categories):
         _check_encoding_fits(source, shape, {j: cells[j] for j in words})
     X, names = _encode_categorical(X, cells, shape, chosen, [*titles.values()])
-    return X, y, names
+    return X, y, names, shape
+
+
+def _find_categorical(
+    source: Source, shape: Shape, label: int, chosen: Sequence[int], categories: str
+) -> list[int]:
+    """Return the categorical features, or raise if ``categories`` allows none."""
+    words = [j for j in chosen if shape.kinds[j] == "text"]
+    if words and categories == "error":
+        raise DataError(describe_categorical(source, shape, words[0], label))
+    return words
 
 
 def _check_has_label(source: Source, shape: Shape, label: int, like: Dataset | None) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dectool._tables import Shape
+from dectool._tables import TRUTHS, Shape
 from dectool.errors import ArgumentTypeError
 from dectool.problems.data._dataset import Dataset
 from dectool.problems.data._names import get_title, locate
@@ -39,8 +39,10 @@ def follow_kinds(shape: Shape, known: Reading) -> Shape:
 
 
 def list_categories(like: Dataset | None, title: str) -> list[str]:
-    """Return the categories that a feature has in ``like``."""
+    """Return the categories that a feature has in ``like``; if it has none, the truth values."""
     features = () if like is None else like.features
+    if title in features:
+        return [*TRUTHS]
     return [name.removeprefix(f"{title}=") for name in features if name.startswith(f"{title}=")]
 
 
