@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from dectool._tables._cells import is_missing, is_number
+from dectool._tables._cells import is_missing, is_number, number
 from dectool._tables._lines import Record
 from dectool.errors import DataError
 
 _LONG_COUNT = 6
 """Number of consecutive integers from which a line is unlikely to be a sample."""
+_YEAR = re.compile(r"(19|20)\d\d")
 
 
 class TableHeader(NamedTuple):
@@ -95,19 +97,35 @@ def find_header(
     return TableHeader((), line - 1, found, False)
 
 
-def check_repetition(name: str, header: Sequence[str], found: Iterable[Record]) -> None:
+def check_repetition(name: str, header: Sequence[str], found: Sequence[Record]) -> None:
     """Raise a ``DataError`` if one of some records repeats the header, in any order."""
     names = _list_names(header)
-    if not names or all(map(is_number, header)):  # a sample may have the same numbers
+    if not names:
         return
     word = max(" ".join(names).split(), key=len)
+    is_numeric = all(map(is_number, header))
     for line, cells in found:
-        is_like = word in "".join(cells) and _list_names(cells) == names
-        if is_like and not all(map(is_number, cells)):
+        if is_numeric:
+            is_like = cells[0].strip("\ufeff ") == header[0] and _tidy(cells[1:]) == (*header[1:],)
+            if is_like and _may_be_sample(cells, found):
+                return
+        else:
+            is_like = word in "".join(cells) and _list_names(cells) == names
+            is_like = is_like and not all(map(is_number, cells))
+        if is_like:
             raise DataError(
                 f"{name}, line {line}, repeats the header, as in files that were concatenated; "
                 "remove that line, and check that the columns below it have the same order"
             )
+
+
+def _may_be_sample(numbers: list[str], found: Sequence[Record]) -> bool:
+    """Return whether a line of numbers is short, and each column has others written like it."""
+    others = [cells for _, cells in found if cells != numbers]
+    return len(numbers) < _LONG_COUNT and all(
+        not column or any(cell.strip().isdigit() == own.strip().isdigit() for cell in column)
+        for own, *column in zip(numbers, *others, strict=False)
+    )
 
 
 def _list_names(cells: Sequence[str]) -> list[str]:
@@ -186,9 +204,10 @@ def _is_header(
     if not counted:
         # In text columns, a header cell is a string that does not recur in the data.
         return len(named) > 0 and not any(first[j] in below[j] for j in named)
-    if not numbered:
+    is_unusual = not numbered and bool(named) and _are_unlike_values(first, below)
+    if not (numbered or is_unusual):
         return False
-    if counted[0] == "1" and (not named or len(rest) == 1):
+    if numbered and counted[0] == "1" and (not named or len(rest) == 1):
         # "1,2,3" is an ordinary sample, and in two samples of two classes no name can recur.
         if fractions and len(counted) >= _LONG_COUNT:
             raise _ambiguous(name, line, first)
@@ -202,13 +221,31 @@ def _is_header(
                 return False
         # The name may also be a class with one sample, or the sample's own name.
         has_classes = any(len(set(below[j])) < len(below[j]) for j in named)
-        if counted[0] == "1" and not (has_classes and len(counted) >= _LONG_COUNT):
+        if is_unusual and not has_classes:
+            return False
+        if is_unusual or (counted[0] == "1" and not (has_classes and len(counted) >= _LONG_COUNT)):
             raise _ambiguous(name, line, first)
     elif len(first) < 3:
         return False
     elif not fractions and len(first) < _LONG_COUNT:
         raise _ambiguous(name, line, first)
     notes.append(f"line {line} is the header, with numeric column names")
+    return True
+
+
+def _are_unlike_values(first: Sequence[str], below: Sequence[Sequence[str]]) -> bool:
+    """Return whether the numbers of a line are ascending years, or all far from their columns."""
+    places = [j for j, cell in enumerate(first) if is_number(cell)]
+    years = [first[j].strip() for j in places]
+    if len(years) > 1 and all(map(_YEAR.fullmatch, years)) and years == sorted(set(years)):
+        return True
+    for j in places:
+        own, *values = (number(cell) or number(cell, ",") or 0.0 for cell in (first[j], *below[j]))
+        if len(values) < _LONG_COUNT:
+            return False
+        span = max(values) - min(values)
+        if min(values) - span <= own <= max(values) + span:
+            return False
     return True
 
 

@@ -106,6 +106,11 @@ def _read_in_bulk(
             return None
     if not np.isfinite(table).all():
         return None
+    header = [*map(number, shape.names)]
+    if header and None not in header:  # it may be repeated
+        is_like = table[:, list(numbers)] == np.array(header)[list(numbers)]
+        if is_like.all(axis=1).any():
+            return None
     known = list(names)
     named = [[known[int(value)] for value in table[:, place]] for place in texts]
     in_order = list(numbers) == list(range(table.shape[1]))  # then no copy is needed

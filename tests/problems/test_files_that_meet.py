@@ -198,3 +198,21 @@ def test_a_libsvm_file_without_labels_says_so(load):
 def test_a_label_may_have_another_name(load):
     test = load("a,b,target\n1,2,1\n", like=load("a,b,y\n1,2,0\n"))
     np.testing.assert_array_equal(test.y, [1])
+
+
+@pytest.mark.parametrize("large", [0, 10**9])
+def test_a_repeated_header_of_numbers_is_named(load, monkeypatch, large):
+    monkeypatch.setattr("dectool._tables._read._LARGE", large)
+    with pytest.raises(DataError, match="line 4, repeats the header"):
+        load("0,1,2\n0.5,0.25,0\n0.75,1.5,1\n" * 2)
+    assert load("0,1,2\n3,4,0\n0,1,2\n", header=True).y.tolist() == [0, 2]
+
+
+@pytest.mark.parametrize("names", ["2019,2020", "400.5,450.5"])
+def test_a_header_of_numbers_and_a_name_is_no_sample(load, names):
+    samples = "0.5,0.25,cat\n0.75,1.5,dog\n" * 3
+    with pytest.raises(DataError, match="may be a header or data"):
+        load(f"{names},species\n{samples}")
+    assert load(f"{names},species\n{samples}", header=True).classes == ("cat", "dog")
+    assert load(f"{names},cat\n{samples}").classes == ("cat", "dog")
+    assert load(f"0.8,2,fox\n{samples}").classes == ("cat", "dog", "fox")
