@@ -27,7 +27,7 @@ from dectool._studies._versions import (
     read_version,
     reuses_old_runs,
 )
-from dectool._user_code._files import has_changed, is_readable
+from dectool._user_code._files import has_changed, is_deleted_data, is_readable
 from dectool._user_code._searches import SEPARATOR
 from dectool._user_code.hashing._fingerprint import Fingerprint, fingerprint, hash_variable
 from dectool._user_code.hashing._hashing import move_path
@@ -359,7 +359,7 @@ class Reader:
             inputs = {move_path(path, origin, here): known for path, known in inputs.items()}
             for path, expected in inputs.items():
                 # Data may be deleted once a run is stored; a script's files are its code too.
-                is_gone = "logs" not in content["outcome"] and not is_readable(path)
+                is_gone = "logs" not in content["outcome"] and is_deleted_data(path, inputs)
                 if not is_gone and self._has_changed(path, expected):
                     with suppress(ValueError):  # it is on another drive
                         path = os.path.relpath(path)

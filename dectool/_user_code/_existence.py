@@ -19,7 +19,7 @@ from dectool._utils._patches import TESTED_PATHS
 
 _ON_BEHALF = frozenset({
     "exists", "lexists", "isfile", "isdir", "islink", "Path.exists", "Path.is_file", "Path.is_dir",
-    "Path.is_symlink", "Path.stat", "Path.lstat",
+    "Path.is_symlink", "Path.stat", "Path.lstat", "getsize", "getmtime", "getctime", "getatime",
 })  # fmt: skip
 """The functions of Python that test the path which their caller names."""
 

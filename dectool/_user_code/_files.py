@@ -25,6 +25,7 @@ from typing import Any, final
 from dectool._user_code._code import is_user_module
 from dectool._user_code._environment import VariableWatch, digest_variable, is_variable
 from dectool._user_code._existence import digest_test, find_tester, is_test, report_tests
+from dectool._user_code._handlers import catches_missing_file
 from dectool._user_code._imported import (
     find_module_inputs,
     forget_input,
@@ -296,12 +297,20 @@ def _install_hook() -> None:
 
 
 def _hear_test(path: Any, caller: FrameType) -> None:
-    if _watching and (tester := find_tester(caller)) is not None:
-        with suppress(OSError, TypeError, ValueError):  # as in _audit
-            test = os.path.abspath(os.fsdecode(path)) + SEPARATOR
-            for files in _watching[:]:
-                if threading.get_ident() not in files._other_threads:
-                    files._note_test(test, tester)
+    if not _watching:
+        return
+    with suppress(OSError, TypeError, ValueError):  # as in _audit
+        tester = find_tester(caller)
+        # A library such as NumPy opens no file that it has found to be missing.
+        if tester is None and (catcher := _find_catcher(caller)) and not os.path.exists(path):
+            tester = catcher
+        _report_test(os.fsdecode(path), tester)
+
+
+def _report_test(name: str, tester: FrameType | None) -> None:
+    for files in _watching[:]:
+        if tester is not None and threading.get_ident() not in files._other_threads:
+            files._note_test(os.path.abspath(name) + SEPARATOR, tester)
 
 
 def _note_modules(digests: Mapping[str, str]) -> None:
@@ -326,6 +335,8 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
             name = os.path.normpath(os.fsdecode(args[1] if event == "os.rename" else args[0]))
         if name is None:
             return
+        if event == "open" and not is_write and not name.endswith((".py", ".pyc")):
+            _report_test(name, _find_catcher(caller))
         for files in _watching[:]:
             if is_write:
                 files._note_write(_locate(name))
@@ -337,16 +348,33 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
 
 def _is_users_call(frame: FrameType | None) -> bool:
     """Return whether a call comes from the user's code, rather than from dectool or an import."""
+    return any(_is_users(module) for _, module in _walk_callers(frame))
+
+
+def _find_catcher(frame: FrameType) -> FrameType | None:
+    """Return the user's frame that would go on if a call found no file, and thus tests for it."""
+    for caller, module in _walk_callers(frame):
+        # Judging a module tests paths itself, through Python's own modules.
+        is_python = module.partition(".")[0] in sys.stdlib_module_names
+        if not is_python and _is_users(module) and catches_missing_file(caller):
+            return caller
+    return None
+
+
+def _is_users(module: str) -> bool:
+    return module not in sys.modules or is_user_module(module)
+
+
+def _walk_callers(frame: FrameType | None) -> Iterator[tuple[FrameType, str]]:
+    """Yield the frames behind a call with their modules, up to one of dectool or of an import."""
     while frame is not None:
         module = frame.f_globals.get("__name__") or "__main__"
         if module.startswith("importlib."):
-            return False
+            return
         if is_dectool(module) and not module.startswith(_READERS):
-            return False
-        if is_user_module(module) or module not in sys.modules:
-            return True
+            return
+        yield frame, module
         frame = frame.f_back
-    return False
 
 
 def _locate(name: str) -> str:
@@ -360,6 +388,16 @@ def is_readable(path: str) -> bool:
     if is_variable(path) or is_test(path):  # for a test, the absence of a file is a result too
         return True
     return bool(_search(path)[0]) if SEPARATOR in path else os.access(path, os.R_OK)
+
+
+def is_deleted_data(path: str, digests: Mapping[str, str]) -> bool:
+    """Return whether one of a run's inputs is a file that is gone, or a search for such files."""
+    if is_readable(path):
+        return False
+    folder, is_search, _ = path.partition(SEPARATOR)
+    inside = os.path.join(folder, "")
+    files = (name for name in digests if name.startswith(inside) and SEPARATOR not in name)
+    return not is_search or any(digests[name] and not is_readable(name) for name in files)
 
 
 def is_data_file(path: str) -> bool:

@@ -1,9 +1,11 @@
 """A stored run holds only while the paths that its code has tested are as they were."""
 
 import functools
+import glob
 import os
 import pickle
 import shutil
+from contextlib import suppress
 from os.path import exists
 from pathlib import Path
 
@@ -40,6 +42,34 @@ def try_stat():
         return False
 
 
+def load_flag():
+    return np.loadtxt("flag [1]")
+
+
+def try_load():
+    try:
+        return load_flag()
+    except OSError:
+        return 0
+
+
+def try_size():
+    try:
+        return os.path.getsize("flag [1]")
+    except OSError:
+        return 0
+
+
+def try_open():
+    with suppress(FileNotFoundError):
+        return Path("flag [1]").read_text()
+    return 0
+
+
+def write_flag(path):
+    path.write_text("1")
+
+
 @pytest.mark.sample(1)
 @pytest.mark.parametrize(
     ("test", "create"),
@@ -50,6 +80,10 @@ def try_stat():
         (lambda: Path("flag [1]").is_file(), Path.touch),
         (lambda: os.access("flag [1]", os.R_OK), Path.touch),
         (try_stat, Path.touch),
+        (try_load, write_flag),
+        (try_size, write_flag),
+        (try_open, write_flag),
+        (lambda: len(glob.glob("flag*")), Path.touch),
     ],
 )
 def test_a_path_that_appears_or_goes_outdates_the_runs(test, create):
@@ -102,6 +136,34 @@ def test_data_that_only_a_library_has_tested_may_be_deleted():
 
     first = study(read)
     os.remove("data.txt")
+    assert study(read) == first
+
+
+@pytest.mark.nightly
+def test_data_that_a_run_has_found_and_needs_may_be_deleted():
+    Path("data.txt").write_text("3")
+
+    def read():
+        try:
+            return np.loadtxt(glob.glob("*.txt")[0])
+        except OSError as error:
+            raise RuntimeError("download the data") from error
+
+    first = study(read)
+    os.remove("data.txt")
+    assert study(read) == first
+
+
+@pytest.mark.nightly
+def test_a_cache_that_the_study_tries_to_read_and_creates_does_not_count():
+    def read():
+        try:
+            return np.loadtxt("cache.txt")
+        except OSError:
+            np.savetxt("cache.txt", [3])
+            return 3
+
+    first = study(read)
     assert study(read) == first
 
 
