@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 
 from dectool import topology
-from dectool.errors import DataError
+from dectool.errors import DataError, TopologyError
 
 
 @pytest.fixture
@@ -87,6 +87,8 @@ def test_comments_remain_comments(load, delimiter, nodes, remark):
         "hub,Team #red\nhub,Team #blue\n",
         "ann,#python\n#python,bob\nann,cat\n",
         "source,target\n#python,#java\n",
+        "source,target\n#ml,al\n#ai,bo\nal,bo\n",
+        "al bo\n#ml al\n",
     ],
 )
 def test_a_number_sign_that_can_be_read_both_ways_is_refused(load, text):
@@ -162,3 +164,17 @@ def test_a_first_edge_without_a_weight_is_no_header(load):
 def test_a_repeated_header_is_named(load, header):
     with pytest.raises(DataError, match="line 4, repeats the header"):
         load(f"{header}\n1,2\n2,3\n{header}\n3,4\n")
+
+
+@pytest.mark.parametrize("header", ["V1,V2", "origin,dest", "Character A,Character B", "0,1"])
+def test_a_usual_header_above_names_is_no_edge(load, header):
+    assert load(f"{header}\nal,bo\nbo,cy\n") == as_set([("al", "bo"), ("bo", "cy")])
+
+
+def test_nodes_may_have_the_names_of_a_header(load):
+    assert load("V1,V2\nV3,V4\nV2,V3\n") == as_set([("V1", "V2"), ("V3", "V4"), ("V2", "V3")])
+
+
+def test_another_header_is_named_as_the_cause_of_two_components(load):
+    with pytest.raises(TopologyError, match=r"'boss' and 'clerk' .* line 1, which may be a header"):
+        load("boss,clerk\nal,bo\nbo,cy\n")

@@ -73,11 +73,18 @@ def check_comment_lines(
         if _HASHTAG.match(text.lstrip()) and _is_comment_line(text)
     ]
     nodes = {cell for _, cells in found for cell in cells} if suspects else set()
+    has_names = bool(suspects) and any(number(cells[0]) is None for _, cells in found[1:])
     for line, text in suspects:
-        cells = _split(text, delimiter)
+        cells = _split(_REMARK.sub("", text), delimiter)
         tags = [cell for cell in cells[:2] if _HASHTAG.match(cell)]
         is_below = not found or line > found[0][0]
-        if len(cells) > 1 and (nodes.intersection(tags) or (is_below and len(tags) == 2)):
+        if len(cells) < 2:
+            continue
+        # The source of a disabled edge is a node, and between spaces any two words are cells.
+        is_new = cells[0][1:] not in nodes and number(cells[0][1:]) is None
+        has_target = cells[1] in nodes or (has_names and delimiter != " ")
+        is_edge = is_new and has_target and len(cells) == len(found[-1][1])
+        if nodes.intersection(tags) or (is_below and (is_edge or len(tags) == 2)):
             raise DataError(
                 f"{name}, line {line}: the '#' of {cells[0]!r} may begin a comment, or belong to "
                 f"the name of a node; {_FIX}"

@@ -24,6 +24,12 @@ _WEIGHTS = {"weight", "weights", "w", "w_ij", "wij", "value", "strength"}
 _QUANTITY = re.compile(r"weight|cost|dist|length|capacity|bandwidth|latency|delay|count|time|km")
 """Part of the name of a column that holds no nodes."""
 _INDEX = re.compile(r"|index|unnamed:_0(\.\d+)?")
+_PAIR = re.compile(
+    r"(v|var|col|column|node|vertex|person|character|user|id|name)_?[1a],\1_?[2b]"
+    r"|origin,dest(ination)?|0,1"
+)
+"""Usual names of the columns of both nodes, which nodes may have too."""
+_NUMBERED = re.compile(r".*(\d|_[a-z])")
 LISTED = 3
 """Largest number of columns of an edge list; a table this narrow may also be a matrix."""
 
@@ -107,6 +113,10 @@ def _find_header(found: Sequence[Record], width: int, decimal: str) -> list[str]
     rest = [cells for _, cells in found[1:] if len(cells) == width and cells[1:] != given[1:]]
     if not rest:
         return []
+    nodes = (_normalize(cell) for cells in rest for cell in cells[:2])
+    is_pair = len(first) == width and _PAIR.fullmatch(",".join(first[:2]))
+    if is_pair and _are_unlike(first[:2], nodes):
+        return first
     names = [title for title in first if not _INDEX.fullmatch(title)]
     is_indexed = width > 2 and len(first) == width and _INDEX.fullmatch(first[0])
     if names[:1] == ["0"] and len(names) > 1 and counts(names):  # the default names of pandas
@@ -119,6 +129,12 @@ def _find_header(found: Sequence[Record], width: int, decimal: str) -> list[str]
         return []  # an edge without its weight
     numbers = (all(number(cells[j], decimal) is not None for cells in rest) for j in range(width))
     return first if is_indexed or len(first) == width - 1 > 1 or any(numbers) else []
+
+
+def _are_unlike(pair: Sequence[str], nodes: Iterable[str]) -> bool:
+    """Return whether no node is one of two names, or is numbered as they are."""
+    is_numbered = _NUMBERED.fullmatch(pair[0])
+    return not any(node in pair or (is_numbered and _NUMBERED.fullmatch(node)) for node in nodes)
 
 
 def _has_index(

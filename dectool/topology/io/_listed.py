@@ -31,11 +31,13 @@ class Listed(NamedTuple):
         nodes: The attributes of each node, in the order of the file.
         links: The edges.
         directed: What the file declares; ``None`` if it does not.
+        may_have_header: Whether the first edge may be a header, since no other has its names.
     """
 
     nodes: Mapping[Any, Mapping[str, Any]]
     links: Sequence[Link]
     directed: bool | None = None
+    may_have_header: bool = False
 
 
 def mix_links(arcs: Sequence[Link], edges: Sequence[Link]) -> list[Link]:

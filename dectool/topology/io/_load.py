@@ -96,6 +96,13 @@ def load(
     name = note_file_title(title) if name is None else name
     options: dict[str, Any] = {"name": name, "require_connected": require_connected}
     if isinstance(found, Listed):
+        if found.may_have_header and require_connected:
+            u, v, _, line = found.links[0]
+            raise TopologyError(
+                f"{name} is not connected: {u!r} and {v!r} occur only in line {line}, which may "
+                "be a header. If it is, name these columns source and target; if it is an edge, "
+                "add a header with those names above it"
+            )
         _warn_of_similar_nodes(found)
         graph = orient_links(found, directed, name, given=weights == GIVEN)
         if directed and not found.directed and require_connected:

@@ -258,7 +258,9 @@ def _parse_edges(name: str, counted: Counted, decimal: str) -> Listed:
             "matrix, which is not supported; write a square adjacency matrix, or an edge list"
         )
     named: dict[Any, dict[str, Any]] = {node: {} for node in (*nodes, *counted.isolated)}
-    return Listed(named, mix_links(arcs, edges), True if arcs else None)
+    has_names = isinstance(nodes[0], str) and not has_header and len(lines) > 1
+    is_apart = has_names and set(nodes[:2]).isdisjoint(nodes[2:])
+    return Listed(named, mix_links(arcs, edges), True if arcs else None, is_apart)
 
 
 def _are_signs(lines: Sequence[Record]) -> bool:
