@@ -77,7 +77,7 @@ def find_header(
         return TableHeader(_tidy(comment[1]), found[0][0] - 1, found, False)
     line, first = found[0]
     words = not any(map(is_number, first))
-    if words and len(first) == width - 1 and len(found) > 1 and len(found[1][1]) == width:
+    if words and len(first) == width - 1 and len(found) > 1 and len(found[1][1]) >= width:
         return TableHeader(("", *_tidy(first)), line, found[1:], True)
     if words and any(cell.strip() for cell in first[width:]) and len(found) > 1:
         raise DataError(

@@ -180,9 +180,12 @@ def _find_missing(
 def _check_width(source: Source, shape: Shape, line: int, cells: list[str]) -> None:
     count = len(cells)
     if count < shape.width or (count > shape.width and "".join(cells[shape.width :]).strip()):
+        fix = "every line must have as many values as the first"
+        if any("\\" in cell for cell in cells) and any('"' in cell for cell in cells):
+            fix = 'write a quotation mark in a cell as "", not as \\" (in R, qmethod="double")'
         raise DataError(
             f"{source.name}, line {line}: {count} values, where the first line has {shape.width}; "
-            "every line must have as many values as the first"
+            f"{fix}"
         )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +19,7 @@ from dectool._tables._cells import (
     simplify_unit,
     unit_of,
 )
-from dectool._tables._header import counts, find_header, width_of
+from dectool._tables._header import TableHeader, counts, find_header, width_of
 from dectool._tables._lines import (
     COMPARED,
     DELIMITERS,
@@ -32,6 +33,7 @@ from dectool._tables._missing import find_signs
 from dectool.errors import ArgumentError, DataError
 
 INDEX_NAMES = frozenset(["index", "id", "no", "no.", "nr", "row", "row_id", "rowid", "rownames"])
+_SAVED_INDEX = re.compile(r"Unnamed: 0.*", re.IGNORECASE)
 _GRADES = 5
 """Number of classes in the scale --, -, 0, +, ++."""
 _COUNTED = 5
@@ -51,7 +53,7 @@ class Shape:
         kinds: Kind of each column: "number", "truth", "text", "empty", or "missing" if it has
             only marks such as "?".
         units: Prefix and suffix of the numbers of each column, such as "$" or "cm".
-        index: Position of the row index column, if there is one.
+        indices: Positions of the row index columns.
         notes: Descriptions of what was guessed.
         decimal_basis: "known"; "assumed" if a point was read as the decimal mark, but may separate
             thousands; or "unused" if no number shows the mark.
@@ -67,7 +69,7 @@ class Shape:
     width: int
     kinds: tuple[str, ...]
     units: tuple[Unit | None, ...]
-    index: int | None
+    indices: range
     notes: tuple[str, ...]
     decimal_basis: str
     unit_names: tuple[str | None, ...]
@@ -118,6 +120,11 @@ def shape(
         raise DataError(
             f"{source.name} contains a header only; it must contain one sample per line"
         )
+    if 0 < len(top.names) < width:
+        raise DataError(
+            f"{source.name}: the header has {len(top.names)} names, where most lines have {width} "
+            "values; every line must have as many values as there are names"
+        )
     columns = [[cells[j] for _, cells in top.data if j < len(cells)] for j in range(width)]
     if na_values:
         columns = [["?" if cell.strip() in na_values else cell for cell in c] for c in columns]
@@ -139,7 +146,7 @@ def shape(
         width,
         kinds,
         units,
-        0 if top.row_names else _detect_index(top.names, columns, notes),
+        _find_saved_indices(top, columns) or _detect_index(top.names, columns, notes),
         tuple(notes),
         basis,
         tuple(_name_units(kinds, units, top.units)),
@@ -212,25 +219,39 @@ def _detect_kind(column: Sequence[str], decimal: str) -> str:
     return "truth" if all(cell.strip().lower() in TRUTHS for cell in given) else "text"
 
 
+def _find_saved_indices(top: TableHeader, columns: Sequence[Sequence[str]]) -> range:
+    """Return the leading columns that pandas or R has saved as an index, maybe several times."""
+    count = int(top.row_names)
+    while count < len(top.names) - 2:
+        name = top.names[count]
+        cells = [cell.strip().removesuffix(".0") for cell in columns[count]]
+        is_first = not any(map(any, columns[:count]))  # a row of Markdown begins with a delimiter
+        # Rows that are drawn with replacement, or concatenated, repeat their numbers.
+        has_numbers = bool(top.names[count + 1]) and all(map(str.isdigit, cells))
+        is_index = has_numbers or len(set(cells)) == len(cells) or not any(cells)
+        if not (is_index and (_SAVED_INDEX.fullmatch(name) or (is_first and not name))):
+            break
+        count += 1
+    return range(count if any(map(any, columns[:count])) else 0)
+
+
 def _detect_index(
     names: Sequence[str], columns: Sequence[Sequence[str]], notes: list[str]
-) -> int | None:
-    """Return the position of the row index column, or None."""
+) -> range:
+    """Return the position of a column that numbers the rows, if there is one."""
     if len(columns) < 3:
-        return None
+        return range(0)
     for place, column in enumerate(columns):
         cells = [cell.strip().removesuffix(".0") for cell in column]
         if len(set(cells)) < len(cells):
             continue
         name = names[place].lower() if names else None
-        if place == 0 and name is not None and (not name or name.startswith("unnamed: 0")):
-            return place
         numbers = name in INDEX_NAMES and all(cell.isdigit() for cell in cells)
         if numbers or (name is not None and name.endswith("id") and counts(cells)):
             notes.append(f"column {place + 1} ({names[place]}) is a row index and is ignored")
-            return place
+            return range(place, place + 1)
         unnamed = place == 0 and name is None and len(cells) >= _COUNTED
         if unnamed and cells[0] in ("0", "1") and counts(cells):
             notes.append("column 1 is a row index and is ignored")
-            return place
-    return None
+            return range(1)
+    return range(0)

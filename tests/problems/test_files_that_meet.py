@@ -216,3 +216,26 @@ def test_a_header_of_numbers_and_a_name_is_no_sample(load, names):
     assert load(f"{names},species\n{samples}", header=True).classes == ("cat", "dog")
     assert load(f"{names},cat\n{samples}").classes == ("cat", "dog")
     assert load(f"0.8,2,fox\n{samples}").classes == ("cat", "dog", "fox")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        ",a,y\n7,0.5,0\n2,1.5,1\n7,0.5,0\n",
+        "Unnamed: 0,a,y\n7,0.5,0\n2,1.5,1\n7,0.5,0\n",
+        ",Unnamed: 0,a,y\n0,7,0.5,0\n1,2,1.5,1\n2,4,0.5,0\n",
+        "| | a | y |\n|--:|--:|--:|\n| 7 | 0.5 | 0 |\n| 2 | 1.5 | 1 |\n| 4 | 0.5 | 0 |\n",
+    ],
+)
+def test_a_saved_row_index_is_no_feature(load, text):
+    assert load(text).X.tolist() == [[0.5], [1.5], [0.5]]
+
+
+def test_an_escaped_quotation_mark_is_named(load):
+    with pytest.raises(DataError, match=r"line 2: 4 values.*qmethod"):
+        load('"a" "k"\n"1" 1.5 "5\\" disk"\n"2" 2.5 "z"\n"3" 3 "z"\n')
+
+
+def test_too_many_ranks_are_refused_at_once():
+    with pytest.raises(ArgumentError, match=f"n={10**12} ranks would take"):
+        problems.from_functions(lambda x, rank: x @ x, shape=1, grad=lambda x, _: 2 * x, n=10**12)

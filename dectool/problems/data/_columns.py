@@ -42,8 +42,9 @@ def _select_columns(source: Source, shape: Shape, what: str, wanted: int | str) 
             names = [name for name in shape.names if name]
             raise ArgumentError(f"{what}={wanted!r} is not in the header; {nearest(wanted, names)}")
         if wanted in ("first", "last"):
-            place = (shape.index == 0) if wanted == "first" else shape.width - 1
-            return range(int(place), int(place) + 1)
+            start = shape.indices.stop if 0 in shape.indices else 0
+            place = start if wanted == "first" else shape.width - 1
+            return range(place, place + 1)
         first, _, last = wanted.partition("-")
         found = range(int(first) - 1, int(last or first))
         if 0 <= found.start < found.stop <= shape.width:
@@ -62,7 +63,7 @@ def find_label(source: Source, shape: Shape, wanted: int | str | None, notes: li
     """
     if wanted is not None:
         return _select_columns(source, shape, "label_column", wanted)[0]
-    data = [j for j, kind in enumerate(shape.kinds) if kind != "empty" and j != shape.index]
+    data = [j for j, kind in enumerate(shape.kinds) if kind != "empty" and j not in shape.indices]
     lacking = [j for j, kind in enumerate(shape.kinds) if kind == "empty" and shape.names]
     for j in lacking:
         if shape.names[j].lower() in _LABELS or (shape.names[j] and j == shape.width - 1):
@@ -98,7 +99,7 @@ def find_features(
         chosen = [
             j
             for j in range(shape.width)
-            if j not in (label, shape.index) and shape.kinds[j] != "empty"
+            if j not in (label, *shape.indices) and shape.kinds[j] != "empty"
         ]
     else:
         chosen = [j for one in wanted for j in _select_columns(source, shape, "features", one)]
@@ -141,7 +142,7 @@ def describe(shape: Shape, place: int, label: int, chosen: Sequence[int]) -> Col
         role = "label"
     elif place in chosen:
         role = "feature"
-    elif place == shape.index:
+    elif place in shape.indices:
         role = "index"
     elif shape.kinds[place] == "empty":
         role = "empty"

@@ -21,6 +21,7 @@ from dectool._utils._optional import is_tensor
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.problems._arrays import FloatArray, IndexArray, Rows, real_array
 from dectool.problems._differentiable import Differentiable, to_tensor
+from dectool.problems._memory import check_memory
 from dectool.problems._overrides import checked_result
 from dectool.problems._problem import Curvature, Problem
 from dectool.problems.data._dataset import Dataset
@@ -34,6 +35,9 @@ from dectool.problems.objectives._batched_loss import (
 )
 from dectool.problems.objectives._data_problem import Partition
 from dectool.problems.objectives._on_demand import NO_SAMPLES, FunctionProblem, Loader, OnDemand
+
+_RANK_BYTES = 256
+"""Memory that building a problem takes for each rank, without its data."""
 
 
 def from_functions(
@@ -405,7 +409,9 @@ def _check_shards(data: Any, n: int | None, partition: Partition, seed: int) -> 
     if data is None:
         if n is None:
             raise ArgumentError("pass data=, with one shard per rank, or the number of ranks n=")
-        return list(range(check_int("n", n, 1)))
+        size = check_int("n", n, 1)
+        check_memory(size * _RANK_BYTES, f"a problem with n={size} ranks", "use fewer ranks")
+        return list(range(size))
     hint = "pass one shard per rank, such as [(A0, y0), (A1, y1)], or a problems.Dataset with n="
     if isinstance(data, (str, Mapping)) or not np.iterable(data):
         raise ArgumentTypeError(f"data is a {type(data).__name__}; {hint}")
