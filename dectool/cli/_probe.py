@@ -104,7 +104,7 @@ def print_cost(probe: Comparison, runs: int) -> None:
     script = probe.about["script"]
     if (seconds := script["probe"]["step_seconds"]) is None:  # the script has only one step
         return
-    text = f"{duration(seconds)} a step on this CPU, in about {format_count(runs, 'run')}"
+    text = f"{duration(seconds)} a step on this machine, in about {format_count(runs, 'run')}"
     given_steps = probe.runs[0].length  # the option --steps
     if steps := script["probe"]["run_steps"] or given_steps:
         text += f" of {steps:,} steps: {duration(seconds * steps * runs)} of training"
