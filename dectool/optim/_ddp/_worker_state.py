@@ -270,6 +270,6 @@ def install(workers: WorkerGroups, *, may_differ: bool) -> None:
             if _KEY_PATTERN.fullmatch(read_item.dest_index.fqn) and not is_planner_of_everything(
                 planner
             ):
-                _dcp.pending_records.append(_dcp.read_entry(tensor.numpy().tobytes()))
+                _dcp.queue_record(_dcp.read_entry(tensor.numpy().tobytes()))
 
     when_imported(PLANNERS, patch)

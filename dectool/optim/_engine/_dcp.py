@@ -12,6 +12,7 @@ group, and the planners are patched.
 from __future__ import annotations
 
 import functools
+import gc
 import io
 from collections.abc import Iterable, Iterator, Mapping
 from types import ModuleType
@@ -59,6 +60,12 @@ def add_entry(state: dict[str, Any], entry: dict[str, Any], options: StateDictOp
     state["param_groups"][0][KEY] = file.getvalue()
 
 
+def queue_record(record: dict[str, Any]) -> None:
+    """Keep a loaded record until a forward pass finds its optimizer, by shapes."""
+    gc.collect()  # else only some ranks may still have a dropped optimizer of these shapes
+    pending_records.append(record)
+
+
 def read_entry(data: bytes) -> dict[str, Any]:
     """Return an entry that was saved as bytes."""
     entry: dict[str, Any] = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
@@ -81,7 +88,7 @@ def pop_entry(state: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any] | N
             if key == KEY:
                 return rest, entry
             # The record of a sharded model is not returned: a later forward pass delivers it.
-            pending_records.append(entry)
+            queue_record(entry)
             return rest, None
     # Check the content too, since another optimizer may use the same key.
     if isinstance(state.get(KEY), Mapping) and {"format", "strategy"} <= state[KEY].keys():
