@@ -16,7 +16,8 @@ import dectool
 from tests.clusters import shared_cluster
 
 # Importing the fake GPU would make autograd start threads, after which forked ranks cannot train.
-collect_ignore = ["fake_gpu.py"]
+# Importing a script would run it.
+collect_ignore = ["fake_gpu.py", "scripts"]
 
 WAYS = {
     "nccl": ("checking", "auto"),
