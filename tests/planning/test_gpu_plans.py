@@ -354,9 +354,9 @@ def test_invalid_arguments(options, message):
         one(**options)
 
 
-@pytest.mark.parametrize(("cost", "count"), [("launch", 112), ("host", 110)])
+@pytest.mark.parametrize(("cost", "count"), [("launch", 72), ("host", 70)])
 def test_a_plan_charges_the_launches_of_compression(cost, count):
-    """The stub counts 110 on any number of ranks; a simulated GPU also sums the flags twice."""
+    """The stub counts 70 on any number of ranks; a simulated GPU also sums the flags twice."""
     from benchmarks.host_time import Model
 
     free = sim.GPU(

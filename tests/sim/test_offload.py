@@ -12,6 +12,7 @@ import dectool
 from benchmarks.device_solve import create_solve
 from dectool import algorithms, compression, problems, sim, topology
 from dectool._device_arrays import _device, _mirrors
+from dectool._vectorizer import _spot_check
 from dectool.algorithms import Algorithm, State
 from dectool.errors import AdviceWarning, ArgumentError, ArgumentTypeError
 from examples.solve_on_gpus import Tracking
@@ -136,6 +137,9 @@ def test_further_steps_copy_no_iterate(monkeypatch, method, length):
     )
     monkeypatch.setattr(_mirrors, "copy_to_host", lambda x: copied.append(x.nbytes) or download(x))
     problem = problems.Averaging(np.random.default_rng(0).normal(size=(4, 200)))
+    # The spot check of the last step tries other ranks in each run, whose small copies differ.
+    no_last_step = property(lambda self: -1, lambda self, step: None)
+    monkeypatch.setattr(_spot_check.SpotCheck, "_last", no_last_step, raising=False)
     totals = []
     for count in (5, 10):  # both have the same spot checks
         interval = "record_every" if length == "steps" else "record_interval"
