@@ -42,7 +42,7 @@ def run_in_memory(file, rounds, cuts, inputs, order):
     buffers = {}
     for rank in range(size):
         flow = trace_rounds(rounds, rank, size, tuple(cuts.tolist()), reduces=True)
-        buffers[rank] = SharedBuffer(file, data[rank], flow, rank)
+        buffers[rank] = SharedBuffer(file, file, data[rank], flow, rank)
     offsets = {rank: buffer.offsets for rank, buffer in buffers.items()}
     leases = [buffer.lasting for buffer in buffers.values()]
     for rank in order:
