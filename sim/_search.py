@@ -365,6 +365,7 @@ def find_parameter(program: Callable[..., Any], position: int) -> RankVariable |
 
 
 def read_content(cell: CellType) -> Any:
+    """Return the value in a closure's cell, or ``MISSING`` if it is empty."""
     try:
         return cell.cell_contents
     except ValueError:
