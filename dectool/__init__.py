@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any as _Any
 if _os.path.isfile(_os.path.join(__path__[0], "sim")):
     __path__.append(_os.path.dirname(__path__[0]))
 
-from dectool import topology
+from dectool import _pilot_hook, topology
 from dectool._frontend._calibrate import calibrate
 from dectool._frontend._compare import compare
 from dectool._frontend._planner import plan
@@ -106,6 +106,15 @@ _LAZY = frozenset(
         "theory",
     }
 )
+
+
+def _build_converging(*args: _Any) -> _Any:
+    from dectool._solve.pilot._pilot import build_converging
+
+    return build_converging(*args)
+
+
+_pilot_hook.build_converging = _build_converging
 
 
 def __dir__() -> list[str]:

@@ -19,6 +19,7 @@ from typing import Any, ClassVar, Literal, Protocol, Self
 
 import numpy as np
 
+from dectool import _pilot_hook
 from dectool._io._containers import KINDS, Kind, list_classes, name_class
 from dectool._user_code._annotations import read_annotations, read_signature
 from dectool._utils._checks import check_real
@@ -363,12 +364,13 @@ class Algorithm(abc.ABC):
             >>> algorithms.SSDA.for_problem(q, topology.ring(2), momentum=0.5)
             SSDA(lr=1.0, momentum=0.5)
         """
-        from dectool._solve.pilot._pilot import build_converging
-
         if topology is not None:
             topology = convert_topology(topology)
         suggested = cls.suggested(problem, topology)
-        return build_converging(cls, suggested, parameters, problem, topology)
+        algorithm: Self = _pilot_hook.build_converging(
+            cls, suggested, parameters, problem, topology
+        )
+        return algorithm
 
     @property
     def name(self) -> str:
