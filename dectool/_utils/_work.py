@@ -38,22 +38,6 @@ class Operator(NamedTuple):
         return self._replace(nbytes=FUSED * self.nbytes, kernels=FUSED * self.kernels)
 
 
-CODEC_LAUNCHES = {
-    "cast": (1, 1),
-    "minmax8": (3, 1),
-    "qsgd": (3, 1),
-    "sign": (2, 1),
-    "topk": (10, 2),
-}
-"""Kernel launches to compress and to decompress float32, for the compressors that have kernels."""
-
-
-def count_mean_kernels(compressor: str, *, feedback: bool) -> int:
-    """Return the kernel launches of a compressed mean, for a key of :data:`CODEC_LAUNCHES`."""
-    encode, decode = CODEC_LAUNCHES[compressor]
-    return 2 * encode + (3 * decode + 4 if feedback else 2 * decode + 1)
-
-
 class StepLaunches(NamedTuple):
     """What the host does for a strategy in one step on a GPU.
 

@@ -19,6 +19,7 @@ from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import tiles, unraw, working
+from dectool.compression._kernel_info import KernelInfo
 from dectool.errors import ArgumentError, MissingDependencyError
 
 # Bits of precision including the hidden one, smallest subnormal, and largest finite number.
@@ -61,6 +62,8 @@ class Cast(Compressor):
     """
 
     dtype: str
+
+    _kernel_info = KernelInfo("cast:float16", traffic=(1.5, 1.5), launches=(1, 1))
 
     def __post_init__(self) -> None:
         """Check the format, and that its package is installed."""

@@ -34,6 +34,7 @@ from dectool.communicator.arrays._devices import (
 )
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, check_dtype, narrow, saturate, widen, working
+from dectool.compression._kernel_info import KernelInfo
 from dectool.errors import ArgumentTypeError, ContractError, UnsupportedOperation
 
 REGISTERED: dict[str, type[Any]] = {}
@@ -265,6 +266,7 @@ class Compressor(abc.ABC):
     word: ClassVar[str | None] = ""
     needs_reference: ClassVar[bool] = False
     per_tensor: ClassVar[bool] = False
+    _kernel_info: ClassVar[KernelInfo | None] = None  # set by the classes that have GPU kernels
 
     @property
     def fixed_size(self) -> bool:
@@ -580,6 +582,13 @@ def _pad_rows(rows: list[Array], leaf: Any, shape: tuple[int, ...]) -> tuple[Any
     for index, row in enumerate(rows):
         data[index, : len(row)] = row
     return data, leaf, shape, sizes
+
+
+def find_kernel_info(name: str) -> KernelInfo | None:
+    """Return that of the class in a specification string; ``None`` if it has no GPU kernels."""
+    kind = REGISTERED.get(name.partition(":")[0], object)
+    info: KernelInfo | None = vars(kind).get("_kernel_info")  # kernels do not serve subclasses
+    return info
 
 
 def format_spec(compressor: object) -> str:

@@ -19,6 +19,7 @@ from dectool._utils._types import Array
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import ITEMSIZE, from_bytes
+from dectool.compression._kernel_info import KernelInfo
 
 
 @final
@@ -72,6 +73,9 @@ class MinMax8(Compressor):
     """
 
     block: int | None = None
+
+    # Compression reads x twice: for its range, and for the codes.
+    _kernel_info = KernelInfo("minmax8", traffic=(2.25, 1.25), launches=(3, 1))
 
     def __post_init__(self) -> None:
         """Check the block."""

@@ -17,6 +17,7 @@ from dectool.compression import _elias, _norms
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import raw, tiles, unraw, working
+from dectool.compression._kernel_info import KernelInfo
 from dectool.compression._packing import (
     pack_into,
     packed_size,
@@ -80,6 +81,9 @@ class QSGD(Compressor):
     norm: str = "l2"
     block: int | None = None
     elias: bool = False
+
+    # Compression reads x twice: for its norm, and for the codes.
+    _kernel_info = KernelInfo("qsgd", traffic=(2.25, 1.25), launches=(3, 1))
 
     def __post_init__(self) -> None:
         """Check the parameters."""

@@ -13,6 +13,7 @@ from dectool.compression import _norms
 from dectool.compression._compressor import Compressor
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import raw, unraw, working
+from dectool.compression._kernel_info import KernelInfo
 from dectool.compression._packing import packed_size, padding_is_zero
 
 
@@ -45,6 +46,8 @@ class ScaledSign(Compressor):
     """
 
     word: ClassVar[str | None] = "sign"
+
+    _kernel_info = KernelInfo("sign", traffic=(1.03, 1.03), launches=(2, 1))
 
     @property
     def device_dtypes(self) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from dectool._kernels import at_least, largest_places, magnitudes
 from dectool._utils._checks import check_real
 from dectool._utils._types import Array
 from dectool.compression._draw import RandomSource
+from dectool.compression._kernel_info import KernelInfo
 from dectool.compression._packing import place_size, read_places, write_places
 from dectool.compression._sparsifier import Rows, WithPlaces, check_count_or_fraction, kept
 
@@ -48,6 +49,10 @@ class TopK(WithPlaces):
     """
 
     k: int | float
+
+    # Five passes are an upper bound, since four skip most elements. Scattering costs more than its
+    # bytes; that factor gives the measured time of "topk:0.01" on an H200.
+    _kernel_info = KernelInfo("topk:1", traffic=(5.0, 1.8), launches=(10, 2))
 
     def __post_init__(self) -> None:
         """Check k."""

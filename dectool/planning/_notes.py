@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING
 
 from dectool._utils import _work
 from dectool._utils._text import duration, format_size
+from dectool.compression._compressor import find_kernel_info
 from dectool.optim._traits import ASYNCHRONY, NOTHING
 from dectool.optim.strategies._from_algorithm import as_strategy
 from dectool.planning import _advice, _convergence, _held, _memory, _ranges
 from dectool.planning._result import TIE, Prediction
 from dectool.sim.fabric._calibration import compressor_name
-from dectool.sim.gpu._gpu import HOST_CODEC, runs_on_host
+from dectool.sim.gpu._gpu import HOST_CODEC
 
 if TYPE_CHECKING:
     from dectool.planning._plan import Plan
@@ -205,7 +206,8 @@ def _costs(plan: Plan, scenario: Scenario) -> Iterator[str]:
     } - {"identity", *(fabric.compressors or ())}
     if fabric.codec.compress < math.inf:
         names = set()
-    if gpus and (hosted := sorted(filter(runs_on_host, names))):
+    hosted = sorted(name for name in names if find_kernel_info(name) is None)
+    if gpus and hosted:
         yield f"Assumed: {', '.join(hosted)} runs on the host, at {format_size(HOST_CODEC)}/s."
     if not gpus:
         others = [one for one in plan if one.changes != NOTHING and not one.arithmetic]

@@ -10,7 +10,8 @@ from typing import Any, ClassVar, final
 import numpy as np
 
 from dectool._utils import _units as units
-from dectool._utils._work import ATTENTION, CODEC_LAUNCHES, Operator
+from dectool._utils._work import ATTENTION, Operator
+from dectool.compression._compressor import find_kernel_info
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import _values as values
 from dectool.sim.compute import ComputeModel, Times
@@ -18,21 +19,8 @@ from dectool.sim.gpu import _presets
 
 _DTYPES = ("float64", "float32", "tf32", "float16", "bfloat16")
 
-_CODECS = {
-    "cast": (1.5, 1.5),
-    "minmax8": (2.25, 1.25),
-    "qsgd": (2.25, 1.25),
-    "sign": (1.03, 1.03),
-    "topk": (5.0, 1.8),
-}
-"""Compressors with a GPU kernel: memory traffic of compression and of decompression, per
-uncompressed byte. It follows from the kernels' passes over the data: one for the casts and "sign",
-two for "qsgd" and "minmax8", and five for "topk", which is an upper bound, since four of them skip
-most elements. Decompressing "topk" scatters values, which costs more than their bytes; its factor
-gives the measured time of "topk:0.01" on an H200."""
-
 HOST_CODEC, HOST_COPY = 1e9, 12e9
-"""Assumed rates of other compressors, which run on the host, and of the copy to it [byte/s]."""
+"""Assumed rates of compressors that run on the host, and of the copy to it [byte/s]."""
 
 _HOST_PER_LAUNCH = 4
 """Time of Python, the dispatcher and autograd per kernel, in bare launches; assumed."""
@@ -176,11 +164,12 @@ class GPU(ComputeModel):
         """Return the time [s] to "compress", "decompress" or "sum" some uncompressed bytes."""
         if what == "sum":
             return self.time([Operator(3 * nbytes)])
-        if compressor not in _CODECS:
+        kernels = find_kernel_info(compressor)
+        if kernels is None:
             return nbytes / HOST_COPY + (0.0 if compressor == "identity" else nbytes / HOST_CODEC)
         phase = what != "compress"
-        traffic = _CODECS[compressor][phase] * nbytes
-        return self.time([Operator(traffic, kernels=CODEC_LAUNCHES[compressor][phase])])
+        traffic = kernels.traffic[phase] * nbytes
+        return self.time([Operator(traffic, kernels=kernels.launches[phase])])
 
     def draw(self, rng: np.random.Generator, size: int) -> Times:
         """Return each rank's factor of jitter, whose mean is 1."""
@@ -254,11 +243,6 @@ def as_gpu(key: str, value: Any) -> GPU:
         if "name" not in value:
             raise ArgumentError("specify the name of a preset, or flops, bandwidth and memory")
         return GPU.preset(**given)
-
-
-def runs_on_host(compressor: str) -> bool:
-    """Return whether a compressor has no GPU kernel."""
-    return compressor not in _CODECS
 
 
 def _rates(key: str, given: Any) -> dict[str, float]:

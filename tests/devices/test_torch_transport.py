@@ -131,7 +131,7 @@ def test_a_transfer_without_an_answer_times_out_and_the_processes_live_on(device
 @over_gloo
 def test_a_compressor_without_operators_is_announced(devices):
     def program(comm):
-        with pytest.warns(RuntimeWarning, match="sign runs on the CPU.*use minmax8 or cast$"):
+        with pytest.warns(RuntimeWarning, match="sign runs on the CPU.*use cast or minmax8$"):
             programs.trainer(comm, "cpu", optim.AllReduce(compressor="sign"))
 
     devices.run(program, n=1)

@@ -8,21 +8,13 @@ from __future__ import annotations
 import warnings
 
 from dectool.communicator.arrays._devices import resident_with
-from dectool.compression import BlockTopK, get
+from dectool.compression import COMPRESSORS, BlockTopK, get
+from dectool.compression._compressor import find_kernel_info
 from dectool.errors import AdviceWarning
 from dectool.optim._replica import Replica
 from dectool.optim.strategies.atc import ATC
 from dectool.optim.strategies.awc import AWC
 from dectool.optim.strategies.choco import CHOCO
-
-_KERNELS = {
-    "minmax8": "minmax8",
-    "sign": "sign",
-    "topk": "topk:1",
-    "qsgd": "qsgd",
-    "cast": "cast:float16",
-}
-"""The compressors that may run on a GPU, each with an example."""
 
 
 def warn_of_host_copies(strategy: object, r: Replica) -> None:
@@ -47,7 +39,8 @@ def warn_of_host_copies(strategy: object, r: Replica) -> None:
     what = f"the compressor {compressor.name}"
     if resident_with(compressor):
         what += f" for {cpu_only[0]}"
-    gpu_dtypes = {name: resident_with(get(spec)) for name, spec in _KERNELS.items()}
+    examples = {name: info.example for name in COMPRESSORS if (info := find_kernel_info(name))}
+    gpu_dtypes = {name: resident_with(get(spec)) for name, spec in examples.items()}
     names = [name for name, dtypes in gpu_dtypes.items() if set(cpu_only) <= set(dtypes)]
     # Join the names as "a, b or c".
     fix = " or ".join(filter(None, [", ".join(names[:-1]), *names[-1:]])) or "no compressor"

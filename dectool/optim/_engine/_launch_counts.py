@@ -12,8 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._work import CODEC_LAUNCHES, StepLaunches, count_mean_kernels
+from dectool._utils._work import StepLaunches
 from dectool.compression import Cast, Compressor
+from dectool.compression._compressor import find_kernel_info
 from dectool.optim._params._pieces import group_tensors
 from dectool.optim._replica import Replica
 from dectool.optim.strategies import _coordinatewise
@@ -43,10 +44,10 @@ def _count_means(r: Replica, C: Compressor | None, buckets: int, *, feedback: bo
     """Count the means of some buckets; see `backends/devices/_mean_plan.py`."""
     if C is None:
         return StepLaunches(buckets)  # a division
-    name = C.name.partition(":")[0]
-    if not (C.device_dtypes and name in CODEC_LAUNCHES):
+    info = find_kernel_info(C.name)
+    if info is None or not C.device_dtypes:
         return StepLaunches(4 * buckets, waits=(1 + feedback) * buckets)  # through the host
-    kernels = count_mean_kernels(name, feedback=feedback)
+    kernels = info.count_mean_launches(feedback=feedback)
     # The copy of the result, the upload of generators, and the steps within a node.
     copies = feedback + C.uses_rng + (r.comm._operations.placement is not None) * (1 + 4 * feedback)
     return StepLaunches(buckets * copies, buckets * kernels)

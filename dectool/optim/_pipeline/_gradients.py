@@ -7,10 +7,10 @@ from typing import Any, final
 
 import torch
 
-from dectool._utils._work import CODEC_LAUNCHES, count_mean_kernels
 from dectool.algorithms import State
 from dectool.communicator import Communicator
 from dectool.compression import Cast
+from dectool.compression._compressor import find_kernel_info
 from dectool.errors import UnsupportedOperation
 from dectool.optim._params._checksums import ChangeGuard
 from dectool.optim._params._spans import USUAL, BucketSpan, group_spans, split_by_tensors
@@ -140,8 +140,8 @@ class GradientBuckets:
         C = self.how.compressor
         if C is None or not (self.comm._clock.virtual and self.groups):
             return
-        if (name := C.name.partition(":")[0]) in CODEC_LAUNCHES:
-            kernels = count_mean_kernels(name, feedback=self.how.error_feedback)
+        if info := find_kernel_info(C.name):
+            kernels = info.count_mean_launches(feedback=self.how.error_feedback)
             self.comm._clock.spend("shared launch", kernels * (len(self.spans) - len(self.groups)))
 
     def get_groups(self, comm: Communicator) -> dict[range, CompressedGroup]:
