@@ -15,7 +15,6 @@ from dectool.sim._isolation import Own
 
 if TYPE_CHECKING:
     from dectool.sim._device import SimDevice
-    from dectool.sim.retiming._log import Frame
 
 type _Greenlet = greenlet.greenlet  # in Task, a field hides the module
 
@@ -66,7 +65,7 @@ class Task:
     receipt: object = None  # that of a non-blocking operation's result
     polls: int = 0
     untimed: bool = False  # inside a calibrated collective, whose messages take no time
-    frame: Frame | None = None  # where its calls are logged
+    frame: Any = None  # where its calls are logged, if the run has an EngineLog
 
     def kill(self) -> None:
         """Unwind it now; left to the collector, a greenlet would set another rank's modes."""

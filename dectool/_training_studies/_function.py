@@ -29,8 +29,7 @@ from dectool.communicator._timeline import Tape
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError
 from dectool.optim._params._timing import Spent, costs_of
-from dectool.sim.retiming._log import logging_run
-from dectool.sim.retiming._recording import LoggingClock
+from dectool.sim.retiming._recording import LoggingClock, logging_run
 from dectool.topology._study_seed import use_study_seeds
 
 

@@ -11,9 +11,7 @@ from __future__ import annotations
 import base64
 import json
 import zlib
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
 from enum import IntEnum
 from numbers import Integral
 from typing import Any, NamedTuple, final
@@ -111,26 +109,6 @@ class RunLog:
         """Return the log of a run that has ended without an obstacle."""
         programs = [frame.entries for frame in self.programs]
         return StoredLog([*self._numbers], programs, self.reach, self.traits)
-
-
-_requested: ContextVar[RunLog | None] = ContextVar("requested log", default=None)
-
-
-@contextmanager
-def logging_run(*, has_processes: bool) -> Iterator[RunLog]:
-    """Yield the log of the first simulation that starts in the block."""
-    log = RunLog(has_processes=has_processes)
-    with _requested.set(log):
-        yield log
-
-
-def take_requested_log() -> RunLog | None:
-    """Return the log that a starting simulation is to write; one within it gets none."""
-    log = _requested.get()
-    if log is not None:
-        _requested.set(None)
-        log.obstacle = ""
-    return log
 
 
 @final

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 from typing import Any, Self, cast, final
 
@@ -19,6 +20,7 @@ from dectool.sim._engine import Engine, is_allreduce
 from dectool.sim._mailbox import Receipt
 from dectool.sim._operations import SimClock, SimOperations
 from dectool.sim._scaled import count_narrow
+from dectool.sim._start import REQUESTED_LOG
 from dectool.sim._task import Task
 from dectool.sim.fabric._calibration import compressor_name
 from dectool.sim.fabric._meetings import CollectiveCall
@@ -356,3 +358,30 @@ def _measure(message: Message, channel: Channel) -> tuple[float, float]:
         return nbytes, nbytes
     narrow = _to_plain(count_narrow(message, message.layout))
     return nbytes, narrow if narrow != nbytes and is_allreduce(channel) else nbytes
+
+
+@final
+class _OpenLog:
+    """A log that a starting simulation has taken."""
+
+    def __init__(self, log: RunLog) -> None:
+        log.obstacle = ""
+        self._log = log
+
+    def refuse(self, reason: str) -> None:
+        self._log.refuse(reason)
+
+    def create_engine(self, seed: int, *args: Any) -> tuple[Engine, type[SimOperations]]:
+        engine = LoggingEngine(*args)
+        engine.log = self._log
+        self._log.seed = seed
+        self._log.programs = [Frame(self._log) for _ in range(engine.size)]
+        return engine, LoggingOperations
+
+
+@contextmanager
+def logging_run(*, has_processes: bool) -> Iterator[RunLog]:
+    """Yield the log of the first simulation that starts in the block."""
+    log = RunLog(has_processes=has_processes)
+    with REQUESTED_LOG.set(partial(_OpenLog, log)):
+        yield log

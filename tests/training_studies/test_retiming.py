@@ -15,7 +15,7 @@ from dectool._studies._storage import Reader
 from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.comparison.verdict._bandwidths import FACTORS
 from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
-from dectool.sim.retiming._log import logging_run
+from dectool.sim.retiming._recording import logging_run
 from dectool.sim.retiming._replay import replay
 
 torch = pytest.importorskip("torch")
@@ -93,7 +93,7 @@ def check_retiming(strategy, train, settings, computes):
         place = {**settings, "network": network, "compute": compute}
         # This run writes no log, so the comparison also shows that a log changes nothing.
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("dectool.sim._start.take_requested_log", lambda: None)
+            patch.setattr("dectool.sim._start._take_requested_log", lambda: None)
             full = trainer.run(strategy, {}, place, None)
         assert_same(trainer.retime(logged, place)["records"], full["records"])
         ends.add(full["records"]["time"][-1])

@@ -36,7 +36,8 @@ from dectool.integrations.script.findings._findings import Observed
 from dectool.integrations.script.study._length import estimate_steps, find_length, lengthen
 from dectool.integrations.script.study._metrics import Metrics, count_steps, shorten
 from dectool.optim._parsing import is_plain_ddp
-from dectool.sim.retiming._log import RunLog, logging_run
+from dectool.sim.retiming._log import RunLog
+from dectool.sim.retiming._recording import logging_run
 from dectool.topology._study_seed import use_study_seeds
 
 _WARNINGS = 3
