@@ -139,20 +139,30 @@ def _edges(counts: Sequence[int], most: int, unsplit: int) -> Iterator[int]:
             end = position
 
 
-def group_spans(x: Buckets, spans: Sequence[BucketSpan], most: int) -> dict[range, BucketSpan]:
+def group_spans(
+    x: Buckets, spans: Sequence[BucketSpan], most: int, *, whole_tensors: bool = False
+) -> dict[range, BucketSpan]:
     """Return runs of adjacent buckets of at most ``most`` bytes in all, and the span of each run.
+
+    With ``whole_tensors``, a run exceeds that size rather than end within a tensor.
 
     Example:
         >>> x = Buckets([torch.ones(n) for n in (3, 8, 1, 2)], bucket_bytes=None, align=16)
         >>> [*group_spans(x, split_by_tensors(x, 16), 44)]
         [range(0, 2), range(2, 3)]
+        >>> x = Buckets([torch.ones(n) for n in (UNSPLIT, 1)], bucket_bytes=None, align=16)
+        >>> [*group_spans(x, split_by_tensors(x, 16), 44, whole_tensors=True)]
+        [range(0, 4), range(4, 5)]
     """
     groups = {}
     first = 0
     for k, span in enumerate(spans, 1):
         start = spans[first].start
         room = most // x[span.buffer].flat.dtype.itemsize - (span.start + span.numel - start)
-        if k == len(spans) or spans[k].buffer != span.buffer or spans[k].numel > room:
+        is_last = k == len(spans) or spans[k].buffer != span.buffer
+        if not is_last and whole_tensors and spans[k].parts[0].start:
+            continue
+        if is_last or spans[k].numel > room:
             groups[range(first, k)] = BucketSpan(x, span.buffer, start, span.start + span.numel)
             first = k
     return groups

@@ -70,11 +70,15 @@ class GradientBuckets:
         self.spans = split_by_tensors(r.x, r.auto_bytes if isinstance(most, str) else most)
         # The runs of buckets that NCCL takes in one call. Automatic buckets form runs of up to a
         # quarter of the model, so that the first gradients leave early in the backward pass.
-        most_merged = min(r.x.nbytes // 4, USUAL)
-        # A compressed run takes less time on the network, and much more of the host's.
-        if CompressedGroup.serves(r, self.comm, self.how):
-            most_merged = min(r.x.nbytes // 2, 4 * USUAL)
-        self.merged = group_spans(r.x, self.spans, most_merged if most == "auto" else 0)
+        if most != "auto":
+            self.merged = group_spans(r.x, self.spans, 0)
+        elif CompressedGroup.serves(r, self.comm, self.how):
+            # A compressed run takes less time on the network, and much more of the host's.
+            self.merged = group_spans(r.x, self.spans, min(r.x.nbytes // 2, 4 * USUAL))
+        else:
+            # The parts of a gradient are ready together, so separate calls would overlap nothing.
+            most_merged = min(r.x.nbytes // 4, USUAL)
+            self.merged = group_spans(r.x, self.spans, most_merged, whole_tensors=True)
         # Whether each flat buffer (one per dtype) is a single bucket, so that nothing can overlap.
         self.whole = len(self.spans) == len({span.buffer for span in self.spans})
         # Gradients usually arrive in reverse. `ordered` tells whether the order is final.
