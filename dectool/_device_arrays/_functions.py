@@ -447,7 +447,7 @@ FUNCTIONS: dict[Any, Implementation] = {
 }
 """The implementations by NumPy's function. A resulting tensor without axes becomes a scalar."""
 
-UFUNC_METHODS: dict[tuple[np.ufunc, str], Any] = {
+UFUNC_METHODS: dict[tuple[object, str], Callable[..., Any]] = {
     (np.add, "reduce"): np.sum,
     (np.add, "accumulate"): np.cumsum,
     (np.maximum, "reduce"): np.max,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from dectool._kernels import _extension
@@ -75,7 +77,8 @@ def _quantize_by_numpy(x: Array, norm: Array, levels: int, uniform: Array) -> Ar
         low = np.floor(level)
         level -= low
         low += uniform < level
-        np.minimum(low, kind(levels), out=low)
+        highest: Any = kind(levels)
+        np.minimum(low, highest, out=low)
         np.copyto(low, kind(0), where=~(norm > 0))
         np.copysign(low, x, out=low)
         low += kind(levels)

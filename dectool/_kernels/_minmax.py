@@ -220,7 +220,8 @@ def _quantize(x: Array, by: _Scale, codes: Array) -> None:
         np.rint(level, out=level)
         level -= by.lower[rows]
         np.clip(level, 0, LEVELS, out=level)
-        wrong = ~(by.finite[rows] & np.isfinite(by.upper[rows]))
+        has_bound = np.isfinite(by.upper[rows])
+        wrong = ~(by.finite[rows] & has_bound)
         if wrong.any():
             level[wrong[:, 0]] = 0
         codes[rows, columns] = level

@@ -49,7 +49,9 @@ class TwoBit(Compressor):
         """Return the distance of each magnitude from its quantized value."""
         rows = np.abs(x.reshape(-1, x.shape[-1]))
         large, scales = self._levels(rows)
-        return np.reshape(np.abs(rows - np.where(large, scales[:, 1:], scales[:, :1])), x.shape)
+        levels = np.where(large, scales[:, 1:], scales[:, :1])
+        errors = np.abs(rows - levels)
+        return np.reshape(errors, x.shape)
 
     def _levels(self, size: Array) -> tuple[Array, Array]:
         """Return which magnitudes are large, and the means of the small and large ones, (n, 2)."""

@@ -50,7 +50,9 @@ def complete_positions(positions: Floats, first: Ints, second: Ints) -> Floats:
     while not known.all():
         beside = ~known[ranks] & known[others]
         for rank in np.unique(ranks[beside]) if beside.any() else np.flatnonzero(~known):
-            near = at[others[beside & (ranks == rank)]] if beside.any() else at[known]
+            is_edge = beside & (ranks == rank)
+            neighbors = others[is_edge]
+            near = at[neighbors] if beside.any() else at[known]
             # Multiples of the golden angle keep the leaves of one neighbor apart.
             turn = np.array([math.cos(2.4 * rank), math.sin(2.4 * rank)])
             at[rank] = near.mean(axis=0) + apart * turn
@@ -89,7 +91,9 @@ def _lay_out_cube(size: int, first: Ints, second: Ints) -> Floats | None:
     ):
         return None
     bits = (np.arange(size)[:, None] >> np.arange(dimension)) & 1
-    return np.asarray(bits @ np.array(_AXES[:dimension]), dtype=np.float64)
+    axes = np.array(_AXES[:dimension], np.float64)
+    positions: Floats = bits @ axes
+    return positions
 
 
 def _lay_out_tree(size: int, first: Ints, second: Ints) -> Floats | None:

@@ -752,7 +752,8 @@ class Problem(CacheOwner, ABC):
         """
         value, gradient = self._value_and_gradient(X)
         g: Any = gradient[0]
-        return {"objective": value[0], "grad_norm": np.sqrt(np.vecdot(g, g))}
+        square = np.vecdot(g, g)
+        return {"objective": value[0], "grad_norm": np.sqrt(square)}
 
     def _local_metrics(self, X: FloatArray, rank: int) -> dict[str, Any]:
         """Return one rank's terms of the metrics at a common point (1, 1, dim), from its own data.

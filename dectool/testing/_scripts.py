@@ -104,7 +104,9 @@ def _doubly_stochastic(n: int, seed: int) -> Topology:
     rng = np.random.default_rng([seed, n])
     shares = rng.dirichlet(np.ones(3))
     ring = np.roll(np.eye(n), 1, axis=1)
-    W = shares[0] * ring + sum(share * np.eye(n)[rng.permutation(n)] for share in shares[1:])
+    permutations = [share * np.eye(n)[rng.permutation(n)] for share in shares[1:]]
+    mixture: Any = sum(permutations)
+    W = shares[0] * ring + mixture
     return topology.from_matrix(W, name=f"mixture of {n}")
 
 

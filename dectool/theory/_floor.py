@@ -47,7 +47,8 @@ def check_floor(history: History, prediction: Prediction, noisy: NoisyMap) -> tu
     needed = 2 * max(records * spacing, math.ceil(_MIXED / (1.0 - prediction.rate)), settled)
 
     count = int(np.count_nonzero(late))
-    measured = float(np.mean(np.square(history["distance"][late]))) if count else math.nan
+    squares = np.square(history["distance"][late])
+    measured = float(np.mean(squares)) if count else math.nan
     text = f"mean squared distance (steps {history.step // 2} to {history.step}; relative)"
     tolerance = _LEFT + deviation / math.sqrt(max(count, 1))
     return Check(text, measured, predicted, abs(measured / predicted - 1.0), tolerance), needed

@@ -63,12 +63,10 @@ class ExpectedRecords:
         is_plain = problem is model
         least = 0.0 if is_plain or self._lacks_distance else 1e-4 * abs(problem.optimal_value)
         gap = np.fmax(slope * reach / (2 * math.sqrt(problem.size)), np.abs(self._columns["gap"]))
-        self._scales = {
-            "distance": reach,
-            "consensus_error": reach,
-            "gap": np.maximum(gap, max(least, 1e-300)),
-            "grad_norm": np.fmax(np.maximum(slope, 1e-300), self._columns["grad_norm"]),
-        }
+        gap = np.maximum(gap, max(least, 1e-300))
+        slope = np.maximum(slope, 1e-300)
+        slope = np.fmax(slope, self._columns["grad_norm"])
+        self._scales = {"distance": reach, "consensus_error": reach, "gap": gap, "grad_norm": slope}
         self._rounding = np.zeros(len(iterates))
 
     def allow_for(self, perturbed: Floats) -> None:

@@ -156,7 +156,8 @@ class Windows:
         # Norms over half a window are insensitive to the zeros of an oscillating motion.
         early, late = (np.linalg.norm(half, axis=0) for half in np.split(sizes, 2))
         steps = self._stop - self._start
-        ratios = late[:2] / np.maximum(early[:2], 1e-300)
+        divisors = np.maximum(early[:2], 1e-300)
+        ratios = late[:2] / divisors
         measured, predicted = (float(ratio) for ratio in ratios ** (2.0 / steps))
         total, _, apart = np.hypot(early, late)
         # Fast modes can hide a wrong slow one, which changes the motion by only steps * speed.

@@ -299,7 +299,8 @@ class Clocks:
             self._equal = False
             # A copy, since a network model may add to the sizes in place.
             arrivals = self._send(senders, receivers, messages.nbytes.copy())
-            self.time[receivers] = np.maximum(self.time[receivers], arrivals)
+            ends = np.maximum(self.time[receivers], arrivals)
+            self.time[receivers] = ends
 
     def run_pairs(self, pairs: Iterable[tuple[Any, Any]], nbytes: int) -> None:
         """Advance the clocks by the rounds of an all-to-all with blocks of ``nbytes``."""

@@ -6,7 +6,7 @@ host's up to rounding, since the order of a sum is the device's.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -18,7 +18,7 @@ from dectool._utils._types import Array
 from dectool.communicator.arrays._arrays import Buffer, Phantom
 from dectool.sim.stacked._done import repeat_for_ranks
 
-_REDUCTIONS: dict[str, Any] = {
+_REDUCTIONS: dict[str, Callable[..., Any]] = {
     "mean": np.mean,
     "sum": np.sum,
     "max": np.max,

@@ -145,7 +145,9 @@ def describe_rise(method: str, columns: _Columns, about: Mapping[str, Any]) -> s
     for errors in (columns["grad_norm"], columns["distance"]):
         if errors[-1] < errors[0] or errors[0] < _SOLVED * errors[-1]:
             return None
-    by_eighth = np.diff(np.interp(np.linspace(steps[0], steps[-1], 9), steps, values))
+    eighths = np.linspace(steps[0], steps[-1], 9)
+    levels = np.interp(eighths, steps, values)
+    by_eighth = np.diff(levels)
     if by_eighth[2:].min() <= 0.0 or by_eighth[-2:].sum() < _LATE_SHARE * rise:
         return None
     speeds = columns["change"][1:] / np.maximum(np.diff(steps), 1)

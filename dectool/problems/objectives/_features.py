@@ -132,12 +132,14 @@ class Dense(Features):
         k, batch, m, columns = W.shape
         d = A.shape[-1]
         weighted = (A[..., None] * W[..., None, :]).reshape(k, batch, m, d * columns)
-        return np.asarray(np.matmul(A.swapaxes(-1, -2), weighted)).reshape(k, batch, d, d, columns)
+        products = np.matmul(A.swapaxes(-1, -2), weighted)
+        return np.asarray(products).reshape(k, batch, d, d, columns)
 
     def extremes(self, w: FloatArray, *, needs_smallest: bool) -> tuple[Floats, Floats]:
         """See `Features.extremes`."""
         _, m, d = self.shape
-        B = np.asarray(self._rows * np.sqrt(w)[..., None], dtype=np.float64)
+        roots = np.sqrt(w)[..., None]
+        B = np.asarray(self._rows * roots, dtype=np.float64)
         BT = B.swapaxes(-1, -2)
         spectra = np.maximum(np.linalg.eigvalsh(BT @ B if d <= m else B @ BT), 0.0)
         smallest = spectra[:, 0] if needs_smallest and d <= m else np.zeros(len(w))

@@ -52,7 +52,8 @@ class LogisticRegression(Classifier):
         return labels
 
     def _encode(self, A: Features, labels: NDArray[Any]) -> tuple[Features, FloatArray]:
-        t = np.where(labels == self._classes[1], 1.0, -1.0)
+        is_positive = labels == self._classes[1]
+        t = np.where(is_positive, 1.0, -1.0)
         # The loss depends only on the product y a, so that is stored in place of a.
         A.scale(t)
         return A, t

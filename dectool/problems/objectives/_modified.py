@@ -118,7 +118,8 @@ class Noisy(_Modified):
     def _estimates(self, X: FloatArray, rows: Rows, draw: Draw) -> FloatArray:
         purpose = f"noise {self._noises}"  # nested problems have independent noise
         xi = draw.standard_normal(purpose, len(X), self.dim)
-        noise = np.asarray(self._std[rows] * xi, X.dtype, like=X)
+        scaled = self._std[rows] * xi
+        noise = np.asarray(scaled, X.dtype, like=X)
         return cast("FloatArray", self._base._estimates(X, rows, draw) + noise[:, None])
 
     def _inverses(self, Y: Any, weight: Any, near: Any, rows: Rows) -> Any:

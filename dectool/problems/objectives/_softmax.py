@@ -54,7 +54,8 @@ class SoftmaxRegression(Classifier):
             "if y holds identifiers, select another label with label_column= (--label); if it "
             "holds quantities, use LeastSquares; otherwise merge rare classes",
         )
-        return A, np.asarray(labels[:, None] == self._classes, np.float64)  # one-hot
+        one_hot = labels[:, None] == self._classes
+        return A, np.asarray(one_hot, np.float64)
 
     def _loss(self, X: FloatArray, s: Samples) -> FloatArray:
         Z = self._scores(X, s)

@@ -167,7 +167,9 @@ class Copies:
     def create_probe(self) -> NDArray[Any]:
         """Return a point near the start, where zeros or a buffer at rest would hide a fault."""
         noise = np.random.default_rng(0).random(self.start.size, self.dtype)
-        return np.where(self.start == 0.0, 0.05 * noise, self.start * (1.0 - 0.1 * noise))
+        shrunk = self.start * (1.0 - 0.1 * noise)
+        is_zero = self.start == 0.0
+        return np.where(is_zero, 0.05 * noise, shrunk)
 
     def choose_pass(self, inputs: torch.Tensor, targets: torch.Tensor) -> None:
         """Use ordinary passes unless ``vmap`` evaluates a few samples without a random number."""

@@ -39,7 +39,8 @@ def parameters_without_gradients_stay(t: CaseRunner) -> None:
             (loop.loss() + (loop.model.unused.sum() / len(loop.ranks) if used else 0)).backward()
             loop.step()
 
-    moved = (initial - t.weights(used_by_rank_1, t.steps)[:, -3:]).mean()
+    final = t.weights(used_by_rank_1, t.steps)[:, -3:]
+    moved = (initial - final).mean()
     assert moved > 1e-4, f"a parameter with a gradient on one rank descended by {moved:.3g}"
 
 

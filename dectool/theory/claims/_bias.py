@@ -138,7 +138,8 @@ def bias_is_proportional_to_step_and_inverse_gap(
         by_rate = np.array([_bias_of_slowest_mode(name, a, graphs[0], steps) for a in rates])
         by_gap = np.array([_bias_of_slowest_mode(name, lr, graph, steps) for graph in graphs])
         gain = 1.0 - gaps if name == "ATC" else np.ones_like(gaps)
-        expected = rates * gain[0] / (gaps[0] + rates * gain[0])
+        pull = rates * gain[0]
+        expected = pull / (gaps[0] + pull)
         over_graphs = lr * gain / (gaps + lr * gain)
         for what, found, predicted in (
             ("step sizes", by_rate, expected),

@@ -229,9 +229,9 @@ def _moments(W: Floats, omega: float, gamma: float) -> Any:
     """Return a function that advances the second moments of (x, x_hat) by one step."""
     n = len(W)
     eye, pull = np.eye(n), gamma * (W - np.eye(n))
-    mean = np.block(
-        [[eye + omega * pull, (1.0 - omega) * pull], [omega * eye, (1.0 - omega) * eye]]
-    )
+    top = [eye + omega * pull, (1.0 - omega) * pull]
+    bottom = [omega * eye, (1.0 - omega) * eye]
+    mean = np.block([top, bottom])
     U, V = np.vstack([pull, eye]), np.vstack([eye, -eye])
 
     def after(S: Floats) -> Floats:

@@ -26,7 +26,8 @@ def check_mean(quantity: str, samples: Floats, predicted: Floats | float) -> Che
     """
     mean = samples.mean(axis=0)
     error = samples.std(axis=0, ddof=1) / math.sqrt(len(samples))
-    away = np.abs(mean - predicted) / np.maximum(error, 1e-12)
+    error = np.maximum(error, 1e-12)
+    away = np.abs(mean - predicted) / error
     return Check.at_most(
         f"{quantity}: mean of {len(samples)} runs, standard errors from the prediction",
         float(np.max(away)),

@@ -216,7 +216,8 @@ def _exact_diffusion(values: Floats, terms: Floats, lr: float, steps: int) -> Fl
     # In the consensus mode, x = psi at all times, so the recursion is plain gradient descent.
     mean = w > 1.0 - 1e-12
     A[mean], g[mean] = [[1.0 - lr, 0.0], [0.0, 0.0]], [lr, 0.0]
-    c, Q = g * terms[:, None], g[:, :, None] * g[:, None, :]
+    c = g * terms[:, None]
+    Q = g[:, :, None] * g[:, None, :]
     m, C = np.zeros((n, 2)), np.zeros((n, 2, 2))
     # Repeated squaring: apply the map of 2^j steps for each set bit j of the step count.
     while steps:

@@ -150,10 +150,17 @@ def build_block(phases: Phases, bases: Floats) -> Block:
     return Block(bases, steps, starts, *_remove_conserved(steps, starts[0][:-1]))
 
 
+def _combine(coefficients: Floats, signals: Floats) -> Floats:
+    """Return linear combinations of the signals, which lie along the first axis."""
+    return np.tensordot(coefficients, signals, 1)
+
+
 def _project_ones(U: Floats) -> Floats:
     """Return the unit vector with equal entries in the basis U, or 0 if U does not hold it."""
     ones = U.sum(axis=0)[:, None] / np.sqrt(len(U))
-    return np.asarray(ones * (np.linalg.norm(ones) > 0.5), np.float64)
+    is_spanned = float(np.linalg.norm(ones)) > 0.5
+    projection: Floats = ones * is_spanned
+    return projection
 
 
 def _restrict(phase: Phase, U: Floats) -> BlockStep:
@@ -172,15 +179,16 @@ def _restrict(phase: Phase, U: Floats) -> BlockStep:
             position = case.oracles.get(call)
             w = 0.0 if position is None else own[fields + position]
             if call in case.matrices:
-                given = np.tensordot(step.inputs[call], signals, 1)
+                given = _combine(step.inputs[call], signals)
                 signals[place] = U.T @ case.matrices[call] @ U @ given + w
             elif position is not None:
                 # The call's signal is its output, or its input for grad.prox and grad.conjugate.
                 row = step.outputs[call] - phase.oracles[position].gain * step.inputs[call]
-                signals[place] = (w - np.tensordot(row, signals, 1)) / row[place]
-                inputs[position] = np.tensordot(step.inputs[call], signals, 1)
-                outputs[position] = np.tensordot(step.outputs[call], signals, 1)
-        ends.append(np.tensordot(np.vstack([step.next, step.x]), signals, 1))
+                others = _combine(row, signals)
+                signals[place] = (w - others) / row[place]
+                inputs[position] = _combine(step.inputs[call], signals)
+                outputs[position] = _combine(step.outputs[call], signals)
+        ends.append(_combine(np.vstack([step.next, step.x]), signals))
     results = np.array(ends)
     return BlockStep(inputs, outputs, results[:, :-1].reshape(len(ends), -1, count), results[:, -1])
 

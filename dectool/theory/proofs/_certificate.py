@@ -245,7 +245,8 @@ def _interpolate(
     count = len(gradients)
     slopes = [u - mu * y for _, y, u in gradients]
     slope = np.array([*slopes, np.zeros(size)])
-    shift = np.array([*(y - u for _, y, u in gradients), np.zeros(size)])
+    shifts = [y - u for _, y, u in gradients]
+    shift = np.array([*shifts, np.zeros(size)])
     value = np.eye(count + 1, count)
     pairs = [(count, b) for b in range(count)]
     for b in range(count):

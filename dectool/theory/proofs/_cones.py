@@ -78,7 +78,11 @@ class ConeProgram:
         self, rate: float, objective: Floats, rows: list[Floats], **ends: float
     ) -> dict[Key, Floats] | None:
         """Maximize an objective while the first row is 1 and any other 0."""
-        cones = [Cones(places, A[:, 0] + rate**2 * A[:, 1]) for places, A in self._cones]
+        cones = []
+        for places, A in self._cones:
+            discounted = rate**2 * A[:, 1]
+            coefficients = A[:, 0] + discounted
+            cones.append(Cones(places, coefficients))
         vector, self.gap = maximize(objective, cones, np.array(rows), np.eye(len(rows))[0], **ends)
         values = {key: vector[places] for key, places in self._places.items()}
         return values if np.isfinite(vector).all() else None

@@ -92,7 +92,8 @@ def _convert_window(certificate: Certificate, text: Transcript, t: int) -> Data:
     for k, channel in enumerate(window.bands[0].channels):
         places = channel.received.argmax(axis=1)
         # With the type of an array, mypy takes minutes for the quotients below.
-        scale: Any = np.outer(units[places], units[places])
+        own_units = units[places]
+        scale: Any = np.outer(own_units, own_units)
         average: Data = defaultdict(list, calls=[names[place] for place in places])
         for band, R, S in zip(window.bands, unknowns.R, unknowns.S, strict=True):
             radius = (band.channels[k].mixing.high - band.channels[k].mixing.low) / 2

@@ -209,7 +209,9 @@ class RandomMap:
             span = c.shape[1]
             means = values[first:] @ (p[:, None] * c)
             # By symmetry, a block between two ranks is computed once and counted twice.
-            means[self.ranks[row[first:]] != self.ranks[row[first]]] *= 2.0
+            ranks = self.ranks[row[first:]]
+            is_between = ranks != ranks[0]
+            means[is_between] *= 2.0
             across = np.add.outer(span * column[first:], np.arange(span)).ravel()
             places = np.repeat(row[first:], span), across
             partner = sparse.csr_array((means.ravel(), places), shape=(height, width * span))

@@ -119,7 +119,9 @@ class _Barrier:
             hessian[-1, -1] = (inverse**2).sum() - 1
             # Terms for p near 0 or 1 exceed the others by 1e16; diagonal scaling keeps precision.
             scale = 1 / np.sqrt(hessian.diagonal())
-            step = scale * np.linalg.solve(hessian * np.outer(scale, scale), -gradient * scale)
+            balanced = hessian * np.outer(scale, scale)
+            descent = -gradient * scale
+            step = scale * np.linalg.solve(balanced, descent)
             slope = float(gradient @ step)
             if -slope <= _CENTERED:
                 break
@@ -138,7 +140,9 @@ class _Barrier:
         """Return p with the unspent budget added, in proportion to 1 - p."""
         left = self.most - p.sum()
         room = 1.0 - p
-        return np.asarray(np.minimum(1.0, p + left * room / room.sum()))
+        extra = left * room / room.sum()
+        raised: Floats = p + extra
+        return np.minimum(1.0, raised)
 
     def bound(self, p: Floats, t: float) -> float:
         """Return an upper bound on λ₂ over all p, by Z = the scaled inverse of ``slack``."""

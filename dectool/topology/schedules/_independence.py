@@ -78,7 +78,8 @@ def _sketch(graph: Topology) -> Floats:
         hashes ^= hashes >> np.uint64(32)
     bins = (hashes % np.uint64(2 * _FEATURES)).astype(np.int64)
     sums = np.bincount(bins, W.data, 2 * _FEATURES)
-    return np.asarray(sums[:_FEATURES] - sums[_FEATURES:], np.float64)
+    differences = sums[:_FEATURES] - sums[_FEATURES:]
+    return np.asarray(differences, np.float64)
 
 
 def _is_one_sided(terms: Floats) -> bool:

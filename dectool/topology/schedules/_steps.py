@@ -111,7 +111,9 @@ def greedy_matching(size: int, first: Ints, second: Ints) -> Ints:
         earliest = np.full(size, first.size)
         np.minimum.at(earliest, first[place], place)
         np.minimum.at(earliest, second[place], place)
-        kept = place[(earliest[first[place]] == place) & (earliest[second[place]] == place)]
+        leads_first = earliest[first[place]] == place
+        leads_second = earliest[second[place]] == place
+        kept = place[leads_first & leads_second]
         partner[first[kept]], partner[second[kept]] = second[kept], first[kept]
         free = partner == np.arange(size)
         place = place[free[first[place]] & free[second[place]]]

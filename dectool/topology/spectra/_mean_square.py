@@ -287,7 +287,9 @@ def _positive_radius(apply: Operator, size: int, symmetric: bool, small: int = _
 def _double_center(X: Floats) -> Floats:
     """Return Q X Q."""
     rows = X - X.mean(axis=0)
-    return np.asarray(rows - rows.mean(axis=1)[:, None])
+    means = rows.mean(axis=1, keepdims=True)
+    centered: Floats = rows - means
+    return centered
 
 
 def _largest(M: Floats) -> float:

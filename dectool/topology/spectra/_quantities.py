@@ -387,7 +387,9 @@ def _sparse_dobrushin(topology: Topology) -> float:
         shared = np.zeros(n)
         for k, weight in zip(*topology.row(i), strict=True):
             part = slice(heard.indptr[k], heard.indptr[k + 1])
-            shared[heard.indices[part]] += np.minimum(heard.data[part], weight)
+            overlap = np.minimum(heard.data[part], weight)
+            columns = heard.indices[part]
+            shared[columns] += overlap
             work += int(heard.indptr[k + 1] - heard.indptr[k])
         least = min(least, float(shared.min()))
         if least == 0.0:

@@ -321,7 +321,8 @@ class Directed(WeightProblem):
         level = (total[1:] - total[starts[ends]] - 1.0) / (place + 1)
         kept = np.bincount(ends, values > level, self.n).astype(np.int64)
         z = np.maximum(level[np.minimum(starts + kept - 1, y.size - 1)], 0.0)
-        return np.asarray(np.maximum(0.0, y - z[self.first]))
+        excess: Floats = y - z[self.first]
+        return np.maximum(0.0, excess)
 
     @cached_property
     def _inside(self) -> Floats:

@@ -173,7 +173,9 @@ class _SmoothDescent:
             now = now - now.mean(axis=0)
             # Several times faster than a QR factorization, and as good when done twice.
             _, turn = np.linalg.eigh(gram := now.T @ now)
-            lengths = np.sqrt(np.maximum(np.einsum("ij,ij->j", turn, gram @ turn), 1e-300))
+            squares = np.einsum("ij,ij->j", turn, gram @ turn)
+            squares = np.maximum(squares, 1e-300)
+            lengths = np.sqrt(squares)
             now = now @ (turn / lengths)
         image = W @ now
         _, turn = np.linalg.eigh(image.T @ image)

@@ -59,7 +59,9 @@ def _check_circuits(A: Matrix, edges: Edges) -> None:
 def _rescale(A: Matrix, x: Floats, y: Floats) -> Matrix:
     """Return diag(e^x) A diag(e^y)."""
     left = np.repeat(x, np.diff(A.indptr))
-    return with_data(A, A.data * np.exp(left + y[A.indices]))
+    right = y[A.indices]
+    factors = np.exp(left + right)
+    return with_data(A, A.data * factors)
 
 
 def _newton(A: Matrix, x: Floats, y: Floats) -> tuple[Floats, Floats]:
@@ -82,7 +84,8 @@ def _newton(A: Matrix, x: Floats, y: Floats) -> tuple[Floats, Floats]:
         step = np.append(splu(hessian[:-1, :-1]).solve(-gradient[:-1]), 0.0)
         slope, now, length = gradient @ step, W.sum() - x.sum() - y.sum(), 1.0
         while length > 1e-9:
-            ahead = x + length * step[:n], y + length * step[n:]
+            move = length * step
+            ahead = x + move[:n], y + move[n:]
             value = _rescale(A, *ahead).sum() - ahead[0].sum() - ahead[1].sum()
             if value <= now + 1e-4 * length * slope + 1e-12:
                 break
