@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partialmethod
 from typing import Any, final
 
 import numpy as np
 
+from dectool._batched._rules import OPERATORS
 from dectool.communicator import entry_for_each
 from dectool.errors import UnsupportedOperation
 
@@ -48,6 +50,10 @@ class RankArray(np.ndarray[Any, Any]):
         """Raise unless there is one rank."""
         return hash(self._get_scalar())
 
+    def _update(self, name: str, other: Any) -> Any:
+        """Do an augmented assignment; as for an ``int``, other names keep a rank's number."""
+        return NotImplemented if self.ndim == 1 else getattr(super(), name)(other)
+
     def _get_scalar(self, what: str = "uses comm.rank as a scalar") -> float:
         if self.size != 1:
             raise UnsupportedOperation(
@@ -59,8 +65,10 @@ class RankArray(np.ndarray[Any, Any]):
         return scalar
 
 
+for _name in OPERATORS:
+    setattr(RankArray, f"__i{_name}__", partialmethod(RankArray._update, f"__i{_name}__"))
+
+
 def all_ranks(size: int) -> RankArray:
     """Return the ranks from 0 to ``size - 1``."""
-    ranks = np.arange(size).view(RankArray)
-    ranks.flags.writeable = False
-    return ranks
+    return np.arange(size).view(RankArray)

@@ -72,3 +72,19 @@ def test_what_is_written_into_needs_a_row_for_each_rank():
     alike(program, 3)
     with pytest.raises(UnsupportedOperation, match="shuffle modifies argument 0"):
         dectool.run(lambda comm: comm.rng("x").shuffle(np.arange(5)), 3, backend="stacked")
+
+
+def test_the_ranks_are_an_index_of_which_pytorch_does_not_warn():
+    def program(comm):
+        assert comm.rank.flags.writeable  # PyTorch warns only once in a process
+
+    dectool.run(program, 4, backend="stacked")
+
+
+def test_an_augmented_assignment_changes_no_other_name_of_the_rank():
+    def program(comm):
+        peer = rank = comm.rank
+        peer += 1
+        return 100 * comm.rank + 10 * rank + peer
+
+    alike(program, 4)
