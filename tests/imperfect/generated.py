@@ -149,7 +149,7 @@ def read_draws(network, tables):
     drawn = links.draw_delays(steps, np.arange(len(senders)))
     delay[:, receivers, senders], arrives[:, receivers, senders] = drawn
     active = links.draw_active(steps, np.arange(n))
-    return Tables(tables.rules, delay, arrives == 0, active, tables.idle_sends)
+    return Tables(tables.rules, delay, arrives == 0, active, tables.idle_sends, tables.initial)
 
 
 class Case:
@@ -175,12 +175,18 @@ class Case:
         loss, lost = create_table(rng, edges, lambda shape: rng.random(shape) < 0.25)
         active = rng.random((pick(rng, (1, 3, STEPS)), n)) < pick(rng, (0.6, 0.6, 1))
         idle_sends = "sum" not in rules and rng.random() < 0.4
-        self.tables = Tables(rules, delays, lost, active, idle_sends)
+        initial = (None, 0.0, -0.5)[seed % 3] if "newest" in rules else None
+        self.tables = Tables(rules, delays, lost, active, idle_sends, initial)
         given = {"delay": delay, "loss": loss, "active": active[0] if len(active) == 1 else active}
         drawn = {"delay": range(1, 6, 2), "loss": 0.2, "active": 0.7, "noise": 0.01}
         drawn = {name: value for name, value in drawn.items() if rng.random() < 0.2}
         self.network = topology.imperfect(
-            self.graph, receive=rules, idle_sends=idle_sends, seed=seed, **given | drawn
+            self.graph,
+            receive=rules,
+            idle_sends=idle_sends,
+            initial=initial,
+            seed=seed,
+            **given | drawn,
         )
         if drawn:
             self.tables = None if "noise" in drawn else read_draws(self.network, self.tables)

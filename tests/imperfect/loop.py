@@ -24,6 +24,7 @@ class Tables:
     lost: np.ndarray
     active: np.ndarray
     idle_sends: bool = False
+    initial: float | None = None
 
 
 def at(table, k):
@@ -67,7 +68,8 @@ class Mail:
     def read(self, j, rule, value):
         """Post a neighbor's value; return what counts in its place, if anything."""
         k, i, tables, link = self.k, self.comm.rank, self.tables, (self.position, j)
-        box = self.boxes.setdefault(link, [(-1, -1, value)] if rule == "newest" else [])
+        first = value if tables.initial is None else each(lambda a: 0 * a + tables.initial, value)
+        box = self.boxes.setdefault(link, [(-1, -1, first)] if rule == "newest" else [])
         if (tables.idle_sends or at(tables.active, k)[j]) and not at(tables.lost, k)[i, j]:
             box.append((k, k + at(tables.delay, k)[i, j], value))
         arrived = [(sent, value) for sent, due, value in box if due <= k]

@@ -99,8 +99,8 @@ class Inbox:
 
     Args:
         rings: The edges.
-        first: The buffers of the first message, each (edges, elements).
-        k: Its step.
+        first: What the edges hold until a message arrives, each buffer (edges, elements).
+        k: The step of the first message.
         adds: Whether arrivals add up; otherwise the newest counts.
 
     Attributes:

@@ -16,7 +16,7 @@ from dectool.communicator.arrays._packing import Layout, own as copy_buffers, pa
 from dectool.communicator.imperfect._inbox import InBlocks, Inbox, Rings, check_transit
 from dectool.communicator.operations import Operations
 from dectool.communicator.operations._plans import kept_plan
-from dectool.errors import UnsupportedOperation
+from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.topology import Topology
 from dectool.topology.schedules._links import Links
 
@@ -339,7 +339,8 @@ class ImperfectOperations:
             sent = [self._add_noise(call, index, rows) for index, rows in enumerate(sent)]
         if call.position not in self._inboxes:
             self._check_memory(rings, sent)
-            self._inboxes[call.position] = Inbox(rings, sent, self._k, adds=call.rule == "sum")
+            first = [*map(self._fill_initial, sent)] if call.rule == "newest" else sent
+            self._inboxes[call.position] = Inbox(rings, first, self._k, adds=call.rule == "sum")
         inbox = self._inboxes[call.position]
         forms = [[(rows.shape, rows.dtype) for rows in value] for value in (sent, inbox.held)]
         if inbox.rings is not rings or inbox.adds != (call.rule == "sum") or forms[0] != forms[1]:
@@ -354,6 +355,18 @@ class ImperfectOperations:
             waits = self.is_idle[rings.receivers] if np.ndim(self.is_idle) else bool(self.is_idle)
             return inbox.take_sums(waits), None
         return inbox.held, inbox.take_unread()
+
+    def _fill_initial(self, rows: Array) -> Array:
+        """Return what the edges hold at the start, given a buffer of their first message."""
+        if (initial := self._links.initial) is None:
+            return rows
+        held = np.array(initial).astype(rows.dtype)
+        if rows.dtype.kind not in "fc" and held != initial:
+            raise ArgumentError(
+                f"step {self._k} sends {rows.dtype} values, which cannot hold initial={initial}; "
+                "send floating-point numbers, or pass another initial value"
+            )
+        return np.full_like(rows, held)
 
     def _check_memory(self, rings: Rings, first: _Value) -> None:
         """Raise unless a further inbox fits, on all ranks that share this process or node."""

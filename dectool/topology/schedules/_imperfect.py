@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._checks import check_flag
+from dectool._utils._checks import check_flag, check_float
 from dectool._utils._text import listing, nearest
 from dectool._utils._types import Array
 from dectool._utils._warnings import Advice, warn
@@ -34,6 +34,7 @@ def imperfect(
     noise: Any = 0,
     active: Any = 1,
     idle_sends: bool = False,
+    initial: float | None = None,
     seed: int | None = None,
 ) -> Schedule:
     """Return a network whose messages are late, lost or noisy, and whose ranks may be idle.
@@ -58,7 +59,7 @@ def imperfect(
         graph: A fixed topology, or a graph or matrix; see :func:`as_schedule`.
         receive: What a rank uses in place of a neighbor's value; or a tuple with one rule for each
             exchange of a step. "newest": the last one sent of all messages that have arrived, and
-            until then, the first one sent. "sum": the sum of the unread messages, or else zero.
+            until then, ``initial``. "sum": the sum of the unread messages, or else zero.
             "self": the newest if it is unread, or else the rank's own value. "renormalize": the
             same, but an average rescales the other weights. An operation with ``missing=`` uses
             that if the newest message is not unread.
@@ -70,11 +71,14 @@ def imperfect(
             its messages wait for it; under the other rules, it misses them.
         idle_sends: Whether an idle rank still sends what its step would. Without it, a step that
             sends x before it updates x shows that update only when the rank is next active.
+        initial: The number that a link holds under "newest", in each element of a message, until
+            its first message arrives. Default: that message counts at once, even if it is late or
+            lost. Methods that send running sums need 0.
         seed: Non-negative integer; default: 0, or the run's seed in ``compare`` and ``study``.
 
     Raises:
-        ArgumentError: A rule is unknown, a value is out of range, a table has another shape, or
-            ``graph`` is a schedule.
+        ArgumentError: A rule is unknown, a value is out of range, a table has another shape,
+            ``graph`` is a schedule, or ``initial`` is given without the rule "newest".
 
     Example:
         >>> from dectool import topology
@@ -99,9 +103,17 @@ def imperfect(
     has_chance = any((tables[name] % 1).any() for name in ("loss", "active"))
     is_random = has_chance or tables["noise"].any() or isinstance(tables["delay"], range)
     number = check_schedule_seed(seed)
-    links = Links(base, rules, **tables, idle_sends=idle_sends, seed=number if is_random else None)
+    links = Links(
+        base,
+        rules,
+        **tables,
+        idle_sends=idle_sends,
+        seed=number if is_random else None,
+        initial=None if initial is None else _check_initial(initial, rules),
+    )
     words = [f"receive={'+'.join(rules)}", *map(_describe, tables, tables.values(), strict=True)]
     words += ["idle_sends=True"] if idle_sends else []
+    words += [] if initial is None else [f"initial={links.initial}"]
     words += [f"seed={seed}"] if is_random and seed else []
     name = f"{base.name} ({', '.join(filter(None, words))})"
     _advise_of_dead_links(links, name)
@@ -119,6 +131,15 @@ def _check_rules(receive: Any, idle_sends: bool) -> tuple[str, ...]:
             "omit idle_sends, or use receive='newest'"
         )
     return rules
+
+
+def _check_initial(initial: Any, rules: tuple[str, ...]) -> float:
+    if "newest" not in rules:
+        raise ArgumentError(
+            f"initial={initial!r} has no effect under receive={'+'.join(rules)}, which never reads "
+            "a link before a message has arrived; omit it, or use receive='newest'"
+        )
+    return float(check_float("initial", initial))
 
 
 def _check_delay(delay: Any, graph: Topology) -> Array | range:
@@ -239,8 +260,9 @@ def _advise_of_dead_links(links: Links, name: str) -> None:
     if (parts := connected_components(left, directed=False)[0]) > 1:
         warn(Advice(f"{name} has {parts} parts between which no message ever arrives"))
     elif "newest" in links.rules and (links.loss == 1).all(0).any():
+        held = "the first one" if links.initial is None else "the initial value"
         advice = (
-            f"{name} has links that lose every message, so their receivers use the first one "
+            f"{name} has links that lose every message, so their receivers use {held} "
             "forever; remove them from the graph, or use receive='self'"
         )
         warn(Advice(advice))

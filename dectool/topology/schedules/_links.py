@@ -40,6 +40,7 @@ class Links:
     active: Array
     idle_sends: bool
     seed: int | None
+    initial: float | None = None
 
     def __call__(self, k: int) -> NoReturn:
         raise TopologyError(
