@@ -9,7 +9,7 @@ import numpy as np
 
 from dectool._batched import _rules as rules
 from dectool._batched._stops import TALLY, note_lookup
-from dectool._batched._values import RANKS, Batched, is_batched_integer
+from dectool._batched._values import RANKS, Batched
 
 
 def apply_rule(rule: Callable[..., Any], operands: Sequence[Any], looks_up: bool = False) -> Any:
@@ -48,13 +48,6 @@ def count_factorization(matrices: Any) -> None:
     """Add the work of factorizing some matrices to the tally."""
     if (tally := TALLY.get()) is not None and type(matrices) is np.ndarray:
         tally.elements += 30 * matrices.size  # it takes that much longer than a product
-
-
-def as_index(value: Any) -> Any:
-    """Return Python integers as an array, and any other value as it is."""
-    if type(value) is int:
-        return np.array(value)
-    return Batched(np.array(value._rows)) if is_batched_integer(value) else value
 
 
 def is_basic(index: Any) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,42 +10,52 @@ import numpy as np
 from dectool._batched import _ragged_rules as ragged_rules, _rules as rules
 from dectool._batched._device_rules import Views
 from dectool._batched._on_device import get_device_rows, join_on_device
-from dectool._batched._ragged import Ragged
+from dectool._batched._scalar_rules import (
+    as_array,
+    cast_scalars,
+    is_python_number,
+    operate_as_python,
+)
+from dectool._batched._scalars import Scalars
+from dectool._batched._stops import note_lookup
 from dectool._batched._values import (
-    ARITHMETIC,
     NUMBERS,
     RANKS,
     USUAL_NUMBERS,
     Batched,
+    call_for_all,
     failed,
     for_each_rank,
 )
-
-ROUNDED_ALIKE = frozenset({
-    *ARITHMETIC, operator.iadd, operator.isub, operator.imul, operator.itruediv,
-    operator.lt, operator.le, operator.gt, operator.ge,
-    np.add, np.subtract, np.multiply, np.divide, np.minimum, np.maximum, np.clip,
-})  # fmt: skip
-"""Functions for which a Python number equals an array of it in the other operand's dtype."""
+from dectool._utils._device_base import is_device_array
 
 
-def _cast_numbers(args: Sequence[Any]) -> list[Any] | None:
-    """Return a float array and each rank's Python number, with the latter as an array too."""
-    if len(args) != 2:
+def _cast_operands(function: Any, args: Sequence[Any]) -> list[Any] | None:
+    if function is not np.where:
+        return cast_scalars(function, args)
+    # The condition has no part in the dtype of the result.
+    condition = as_array(args[0]) if type(args[0]) is Batched else args[0]
+    choices = cast_scalars(function, args[1:])
+    if choices is None and condition is args[0]:
         return None
-    for place, (numbers, other) in enumerate((args, args[::-1])):
-        array = other._rows if type(other) is Batched else other
-        array = array.flat if type(array) is Ragged else array
-        rows = numbers._rows if type(numbers) is Batched else None
-        is_float = type(array) is np.ndarray and array.dtype.char in "fd"
-        if is_float and type(rows) is list and {*map(type, rows)} in ({int}, {float}):
-            joined = Batched(np.array(rows, array.dtype))
-            return [other, joined] if place else [joined, other]
-    return None
+    return [condition, *(choices or args[1:])]
+
+
+def select_scalars(args: Sequence[Any]) -> Any:
+    """Return ``np.where`` of three numbers, which is an array without axes on each rank."""
+    aligned = align(_cast_operands(np.where, args) or args) if RANKS.get() else None
+    if aligned and not any(map(is_device_array, aligned)):
+        flat = call_for_all(np.where, *aligned)
+        if flat.dtype.kind in "biuf":
+            note_lookup(flat)
+            return Batched(Scalars(flat, are_arrays=True))
+    return for_each_rank(np.where, *args)
 
 
 def _elementwise_of_lists(function: Any, args: Sequence[Any]) -> Any:
-    if function in ROUNDED_ALIKE and (arrays := _cast_numbers(args)):
+    if (result := operate_as_python(function, args)) is not None:
+        return result
+    if arrays := _cast_operands(function, args):
         return elementwise(function, arrays)
     like = next(filter(None, map(ragged_rules.get_ragged, args)), None)
     if like and (result := ragged_rules.apply_elementwise(function, args, like)) is not None:
@@ -66,6 +75,8 @@ def count_axes(value: Any) -> int:
         return int(value.ndim)
     if ragged := ragged_rules.get_ragged(value):
         return ragged.flat.ndim
+    if type(value) is Batched and RANKS.get():
+        return 0 if type(value._rows) is Scalars or is_python_number(value) else np.ndim(value)
     return 0 if type(value) in USUAL_NUMBERS else np.ndim(value)
 
 

@@ -10,8 +10,9 @@ import numpy as np
 
 from dectool._batched import _ragged_rules as ragged_rules, _rules as rules
 from dectool._batched._device_rules import Views
-from dectool._batched._dispatch import apply_rule, as_index, is_basic
+from dectool._batched._dispatch import apply_rule, is_basic
 from dectool._batched._on_device import assign_on_device, get_device_rows
+from dectool._batched._scalar_rules import as_array
 from dectool._batched._stops import TALLY, NotVectorized
 from dectool._batched._values import (
     KEEPS_LAYOUT,
@@ -43,7 +44,7 @@ def get_item(self: Batched, index: Any) -> Any:
     if any(map(_is_minibatch, parts)):
         return self[_replace_minibatches(index)]
     if type(rows) is np.ndarray and len(parts) == rows.ndim - 1 > 1:
-        entry = apply_rule(rules.take_entry, (self, *map(as_index, parts)), looks_up=True)
+        entry = apply_rule(rules.take_entry, (self, *map(as_array, parts)), looks_up=True)
         if entry is not None:
             return entry
     if isinstance(rows, np.ndarray) and KEEPS_LAYOUT.get() and not rows.strides[0]:
@@ -55,7 +56,7 @@ def get_item(self: Batched, index: Any) -> Any:
             return for_each_rank(operator.getitem, self, index)
     if isinstance(rows, np.ndarray) and type(index) is Batched:
         take = partial(rules.take_item, is_constant=TALLY.get() is not None)
-        if (item := apply_rule(take, (self, as_index(index)), looks_up=True)) is not None:
+        if (item := apply_rule(take, (self, as_array(index)), looks_up=True)) is not None:
             return item
     entries = apply_rule(rules.take_entries, (self, *parts), looks_up=True)
     return for_each_rank(operator.getitem, self, index) if entries is None else entries
@@ -70,13 +71,13 @@ def set_item(self: Batched, index: Any, value: Any) -> None:
     parts = index if type(index) is tuple else (index,)
     if type(self._rows) is not np.ndarray and assign_on_device(self, parts, value):
         return
-    if apply_rule(rules.put_entries, (self, value, *map(as_index, parts))) is None:
+    if apply_rule(rules.put_entries, (self, value, *map(as_array, parts))) is None:
         for_each_rank(operator.setitem, self, index, value)
 
 
 def contains(self: Batched, item: Any) -> bool:
     """Return ``item in self``, if all ranks agree on it."""
-    is_member = apply_rule(rules.contains, (self, as_index(item)))
+    is_member = apply_rule(rules.contains, (self, as_array(item)))
     return bool(for_each_rank(operator.contains, self, item) if is_member is None else is_member)
 
 

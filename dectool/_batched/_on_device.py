@@ -11,6 +11,7 @@ import numpy as np
 from dectool._batched import _device_rules as device_rules
 from dectool._batched._device_rules import Views
 from dectool._batched._dispatch import apply_rule, is_basic
+from dectool._batched._scalars import Scalars
 from dectool._batched._values import ARITHMETIC, NUMBERS, RANKS, USUAL_NUMBERS, Batched
 from dectool._utils._device_base import is_device_array
 
@@ -82,7 +83,7 @@ def join_on_device(function: Any, args: Sequence[Any], dtype: Any) -> list[Any] 
         rows: Any = operand._rows if type(operand) is Batched else None
         if type(rows) is Views:
             joined.append(Batched(rows.whole))
-        elif type(rows) is list and takes_numbers and type(rows[0]) in (int, float):
+        elif type(rows) in (list, Scalars) and takes_numbers and type(rows[0]) in (int, float):
             # As for the weights of push-sum.
             joined.append(Batched(np.array(rows, dtype)))
         elif is_device_array(rows) or issubclass(type(operand), NUMBERS):

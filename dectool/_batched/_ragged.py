@@ -25,14 +25,19 @@ class Lengths:
     def __init__(self, each: tuple[int, ...]) -> None:
         self.each = each
         self.is_regular = len({*each}) == 1
-        ends = [0, *accumulate(each)]
-        self.parts = [*map(slice, ends, ends[1:], strict=False)]
-        self.owners = np.arange(len(each)).repeat(each)
+        self.counts = np.fromiter(each, np.intp, len(each))
+        self.owners = np.arange(len(each)).repeat(self.counts)
+
+    @cached_property
+    def parts(self) -> list[slice]:
+        """The positions of each rank's items."""
+        ends = [0, *accumulate(self.each)]
+        return [*map(slice, ends, ends[1:], strict=False)]
 
     @cached_property
     def groups(self) -> list[tuple[Array, Array]]:
         """For each length k, the m ranks that have it, and the positions (m, k) of their items."""
-        each = np.array(self.each)
+        each = self.counts
         starts = each.cumsum() - each
         ranks = {k: np.flatnonzero(each == k) for k in {*self.each}}
         return [(own, starts[own, None] + np.arange(k)) for k, own in ranks.items()]
@@ -49,7 +54,7 @@ find_lengths = lru_cache(16)(Lengths)
 
 @final
 class Ragged:
-    """Rank i has the next ``lengths.each[i]`` items, at least one, of the C-contiguous ``flat``."""
+    """Rank i has the next ``lengths.each[i]`` items of the C-contiguous ``flat``."""
 
     def __init__(self, flat: Array, lengths: Lengths) -> None:
         self.flat = flat
@@ -59,7 +64,8 @@ class Ragged:
         return len(self.lengths.each)
 
     def __getitem__(self, rank: int) -> Array:
-        return self.flat[self.lengths.parts[rank]]
+        lengths = self.lengths
+        return self.flat[lengths.parts[rank] if rank else slice(lengths.each[0])]  # without parts
 
     def __iter__(self) -> Iterator[Array]:
         return map(self.flat.__getitem__, self.lengths.parts)
@@ -79,6 +85,16 @@ class Ragged:
             if forms == [((k, *tail), rows[0].dtype, True) for k in self.lengths.each]:
                 return np.concatenate(rows)
         return None
+
+    def take(self, ranks: Array) -> Array | Ragged:
+        """Return copies of the arrays of ascending ranks; one array if they have one length."""
+        is_taken = np.zeros(len(self), bool)
+        is_taken[ranks] = True
+        flat = self.flat[is_taken[self.lengths.owners]]
+        counts = self.lengths.counts[ranks]
+        if (counts == counts[0]).all():
+            return flat.reshape(len(ranks), counts[0], *flat.shape[1:])
+        return Ragged(flat, find_lengths((*counts.tolist(),)))
 
     def prepend(self, rows: Array) -> Ragged:
         """Return the arrays with one of the ``rows`` as the first item of each."""

@@ -16,8 +16,9 @@ import numpy as np
 
 from dectool._batched._ragged import Ragged
 from dectool._batched._rules import share
+from dectool._batched._scalars import Scalars, read_numbers
 from dectool._batched._stops import NotVectorized
-from dectool._batched._values import Batched, are_alike, combine
+from dectool._batched._values import Batched, are_alike, combine, combine_numbers
 from dectool._utils._grouping import group_by
 from dectool.algorithms import State
 from dectool.algorithms._algorithm import _state
@@ -120,7 +121,7 @@ class Block:
         if type(rows) is Ragged:
             self._append(rows, np.ndarray, is_frozen=not rows.flat.flags.writeable)
             return
-        items = list(rows)
+        items = rows if type(rows) is Scalars and not rows.are_arrays else list(rows)
         kind = type(items[0])
         if kind is np.ndarray:
             self._append(items, kind, is_frozen=not all(a.flags.writeable for a in items))
@@ -205,6 +206,10 @@ def _join_columns(columns: Sequence[Any], places: list[Any], kinds: set[Any], si
         for own, column in zip(places, columns, strict=True):
             whole[own] = column.value if type(column) is Same else column
         return whole
+    if kind in (int, float) and not kinds:
+        numbers = [read_numbers([c.value] if type(c) is Same else c) for c in columns]
+        if all(part is not None for part in numbers):
+            return Scalars(_join_columns(numbers, places, {((), kind)}, size))
     items: list[Any] = []
     for own, column in zip(places, columns, strict=True):
         items += [column.value] * len(own) if type(column) is Same else list(column)
@@ -250,7 +255,7 @@ def _list_mutable(tree: Any) -> Iterator[Any]:
 
 
 def _count_elements(column: Any) -> int:
-    if type(column) in (list, Ragged):
+    if type(column) in (list, Ragged, Scalars):
         return len(column) * getattr(column[0], "size", 1)
     return 0 if type(column) is Same else int(column.size)
 
@@ -258,17 +263,22 @@ def _count_elements(column: Any) -> int:
 def _wrap(column: Any) -> Any:
     if type(column) is Same:
         return column.value
+    if type(column) is Scalars:
+        return combine_numbers(column.flat)
     is_arrays = type(column) is np.ndarray or type(column[0]) is np.ndarray
     return Batched(column) if is_arrays else combine(column)
 
 
 def _copy(column: Any, places: IndexArray | None, is_frozen: bool) -> Any:
+    rows: Any
     if type(column) is np.ndarray:
         rows = column.copy() if places is None else column.take(places, 0)
     elif type(column) is Same:
         return column.value
-    elif type(column) is Ragged and places is None:
-        return Batched(Ragged(_copy_array(column.flat, is_frozen), column.lengths))
+    elif type(column) is Scalars:
+        return combine_numbers(column.flat if places is None else column.flat[places])
+    elif type(column) is Ragged:
+        rows = Ragged(column.flat.copy(), column.lengths) if places is None else column.take(places)
     else:
         items = column if places is None else [*map(column.__getitem__, places.tolist())]
         if type(items[0]) is not np.ndarray:
@@ -277,7 +287,7 @@ def _copy(column: Any, places: IndexArray | None, is_frozen: bool) -> Any:
             return Batched([_copy_array(array, is_frozen) for array in items])
         rows = np.array(items)
     if is_frozen:
-        rows.flags.writeable = False
+        (rows.flat if type(rows) is Ragged else rows).flags.writeable = False
     return Batched(rows)
 
 
@@ -352,6 +362,8 @@ def select_rows(value: Any, index: Any) -> Any:
         rows = leaf._rows
         if type(index) is not slice:
             return rows[index]
+        if type(rows) is Scalars:
+            return Batched(Scalars(rows.flat[index], are_arrays=rows.are_arrays))
         return Batched(rows[index] if type(rows) in (list, np.ndarray) else list(rows)[index])
 
     return select(value) if type(value) is Batched else map_leaves(select, value)

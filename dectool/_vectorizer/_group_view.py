@@ -12,7 +12,14 @@ import numpy as np
 
 from dectool._batched._rules import share
 from dectool._batched._stops import TALLY, NotVectorized
-from dectool._batched._values import RUNNING_RANK, Batched, combine, list_by_rank, stacked
+from dectool._batched._values import (
+    RUNNING_RANK,
+    Batched,
+    combine,
+    combine_numbers,
+    list_by_rank,
+    stacked,
+)
 from dectool._utils._grouping import group_by
 from dectool._vectorizer._blocks import Opaque
 from dectool._vectorizer._by_rank import DataByRank
@@ -167,7 +174,7 @@ class GroupCommunicator:
         if name not in RANKS:
             raise NotVectorized(describe_member(name))
         numbers = np.asarray(getattr(comm, name))[self._group.rows]
-        return vars(self).setdefault(name, combine(numbers.tolist()))
+        return vars(self).setdefault(name, combine_numbers(numbers))
 
     def _communicate(self, name: str, x: Any, *args: Any, **options: Any) -> Any:
         if args or options:

@@ -244,7 +244,11 @@ class Groups:
             joined = join(blocks, self._every)
             rows = joined.rows
             value = joined.view
-        answer = self._answer(request, rows, value)
+        try:
+            answer = self._answer(request, rows, value)
+        except NotVectorized as stop:
+            group.greenlet.throw(stop)  # its traceback then has the line of the call
+            raise
         served = [group for group, _ in chosen]
         waiting[:] = [entry for entry in waiting if entry[0] not in served]
         for group in served:

@@ -10,11 +10,14 @@ from typing import Any, final
 import numpy as np
 
 from dectool._batched._ragged import Ragged
+from dectool._batched._scalar_rules import is_python_number
+from dectool._batched._scalars import Scalars, read_numbers
 from dectool._batched._stops import NotVectorized
-from dectool._batched._values import Batched, combine, is_singleton
+from dectool._batched._values import Batched, combine, combine_numbers, is_singleton
 from dectool._utils._grouping import group_by
 from dectool._utils._types import Array
 from dectool._vectorizer._held import identify
+from dectool._vectorizer._mixed_types import explain_mixed_numbers
 from dectool.algorithms._states import _SCALARS, _like, _parts, is_plain, list_leaves, map_leaves
 
 
@@ -41,13 +44,17 @@ class IdleRows:
         return _like(state, [map_leaves(partial(self._copy, name), state[name]) for name in state])
 
     def _copy(self, name: str, leaf: Any) -> Any:
+        if is_python_number(leaf):
+            return leaf
         if type(leaf) is Batched:
             rows = leaf._rows
-            if type(rows) in (np.ndarray, Ragged):
+            if type(rows) in (np.ndarray, Ragged, Scalars):
                 return Batched(self._copy(name, rows))
             return Batched([self._copy(name, row) for row in rows])
         if type(leaf) is Ragged:
             return Ragged(self._copy(name, leaf.flat), leaf.lengths)
+        if type(leaf) is Scalars:
+            return Scalars(self._copy(name, leaf.flat), are_arrays=True)
         if type(leaf) is np.ndarray and not leaf.dtype.hasobject:
             self._arrays.append((name, leaf, copy.copy(leaf)))
             return self._arrays[-1][2]
@@ -59,7 +66,11 @@ class IdleRows:
         """Return the state after a step, given its result and that of :meth:`keep`."""
         if self._may_write:
             self._check_overlaps(new)
-        return self._select(is_idle, new, old) if is_idle.any() else new
+        try:
+            return self._select(is_idle, new, old) if is_idle.any() else new
+        except NotVectorized as stop:
+            explain_mixed_numbers(stop, old)
+            raise
 
     def _check_overlaps(self, new: Any) -> None:
         """Decline a write to a field that has shared memory, since a selection parts arrays."""
@@ -95,6 +106,21 @@ def _list_common_keys(new: Any, old: Any) -> list[Any] | None:
 
 
 def _select_batched(is_idle: Array, new: Any, old: Any) -> Any:
+    a: Any
+    b: Any
+    a, b = (read_numbers(v._rows if type(v) is Batched else [v]) for v in (new, old))
+    if (
+        a is not None
+        and b is not None
+        and a.dtype == b.dtype
+        and is_python_number(new) == is_python_number(old)
+    ):
+        flat = np.where(is_idle, b, a)
+        return (
+            combine_numbers(flat)
+            if is_python_number(new)
+            else Batched(Scalars(flat, are_arrays=True))
+        )
     a, b = (_list_rows(value, len(is_idle)) for value in (new, old))
     if type(a) is type(b) is np.ndarray and _are_alike(a, b):
         return Batched(_where(is_idle, a, b))
@@ -122,7 +148,7 @@ def _where(is_idle: Array, new: Array, old: Array) -> Array:
 
 def _get_rows(leaf: Any) -> Any:
     rows = leaf._rows if type(leaf) is Batched else leaf
-    return rows.flat if type(rows) is Ragged else rows
+    return rows.flat if type(rows) in (Ragged, Scalars) else rows
 
 
 def _list_overlaps(named: list[tuple[str, Any]]) -> list[tuple[str, str]]:

@@ -23,6 +23,7 @@ from dectool._vectorizer._by_rank import DataByRank, Scope
 from dectool._vectorizer._group_view import Services
 from dectool._vectorizer._groups import Groups
 from dectool._vectorizer._held import HeldData
+from dectool._vectorizer._mixed_types import explain_mixed_numbers
 from dectool._vectorizer._spot_check import SpotCheck
 from dectool._vectorizer._subset import SubsetOracle
 from dectool._vectorizer._vectorize import (
@@ -249,6 +250,7 @@ class BatchedCalls:
                 return call(self._algorithm_at(k), name, value)
             return self._plan.held.call(call, self._algorithm_at(k), name, value)
         except NotVectorized as stop:
+            explain_mixed_numbers(stop, value)
             is_cured_by_rows = stop.cure != "groups" and type(stop) is not Mismatch
             stop.may_need_rows = self.comm._has_shared and is_cured_by_rows
             stop.calls = self.spot.calls

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from dectool._batched._ragged import Ragged
+from dectool._batched._scalars import Scalars
 from dectool._batched._values import Batched
 from dectool._io._containers import map_items
 from dectool._vectorizer._blocks import GroupedState
@@ -69,7 +70,7 @@ def _list_separate(tree: Any) -> list[Any]:
     values = []
 
     def note(leaf: Any) -> None:
-        if type(leaf) is Batched and type(leaf._rows) in (list, Ragged):
+        if type(leaf) is Batched and type(leaf._rows) in (list, Ragged, Scalars):
             values.append(leaf._rows[0])
         elif is_own_dataclass(leaf) or (
             issubclass(type(leaf), np.ndarray) and not is_stacked_exactly(leaf)

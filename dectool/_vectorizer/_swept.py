@@ -9,8 +9,8 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._batched._elementwise import ROUNDED_ALIKE
 from dectool._batched._ragged import Ragged
+from dectool._batched._scalar_rules import ROUNDED_ALIKE
 from dectool._batched._stops import NotVectorized
 from dectool._batched._values import Batched, combine
 from dectool.algorithms import Algorithm

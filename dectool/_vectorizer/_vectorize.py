@@ -23,7 +23,7 @@ import numpy as np
 from dectool._batched._ragged import LARGEST, Lengths, Ragged, find_lengths
 from dectool._batched._rules import is_dense, share
 from dectool._batched._stops import STOPS, NotVectorized
-from dectool._batched._values import NUMBERS, RANKS, Batched, combine, stacked
+from dectool._batched._values import NUMBERS, RANKS, Batched, combine, combine_numbers, stacked
 from dectool._device_arrays._placement import current_device, is_device_array, to_host
 from dectool._user_code._code import is_user_module
 from dectool._user_code._generators import USE_RNG
@@ -179,7 +179,7 @@ class VectorizedCommunicator:
         if name in SAME_ON_ALL_RANKS or name in ("barrier", "computing"):
             return getattr(self._comm, name)
         if name in RANK_NUMBERS or name == "bytes_sent":
-            numbers = combine(np.asarray(getattr(self._comm, name)).tolist())
+            numbers = combine_numbers(np.asarray(getattr(self._comm, name)))
             if name != "bytes_sent":
                 vars(self)[name] = numbers
             return numbers
@@ -205,7 +205,7 @@ class VectorizedCommunicator:
 
     def now(self) -> Any:
         """See :meth:`dectool.Communicator.now`."""
-        return combine(self._comm.now().tolist())
+        return combine_numbers(self._comm.now())
 
     def elapse(self, seconds: Any) -> None:
         """See :meth:`dectool.Communicator.elapse`."""
@@ -334,7 +334,7 @@ def _check_operand(value: Any, operation: str) -> None:
 
 def _batch_result(rows: Any, *, is_number: bool) -> Any:
     if is_number and rows.ndim == 1:
-        return combine(to_host(rows).tolist())
+        return combine_numbers(to_host(rows))
     is_writable = is_device_array(rows) or rows.flags.writeable
     return Batched(rows if is_writable and is_dense(rows) else rows.copy())
 
@@ -351,7 +351,7 @@ def _split_edges(degrees: Lengths, edges: Any) -> Batched:
     size = len(degrees.each)
     if degrees.is_regular:
         return Batched(edges.reshape(size, degrees.each[0], *edges.shape[1:]))
-    is_usual = type(edges) is np.ndarray and edges.flags.carray and 0 not in degrees.each
+    is_usual = type(edges) is np.ndarray and edges.flags.carray
     if is_usual and 0 < edges.size <= max(size, 64) * LARGEST:
         return Batched(Ragged(edges, degrees))
     return Batched([*map(edges.__getitem__, degrees.parts)])
@@ -404,7 +404,7 @@ class VectorizedOracle:
         if name in ("full", "hessian", "prox", "conjugate"):
             return functools.partial(self._evaluate, found)
         if name in ("samples", "evaluations"):
-            return combine(np.broadcast_to(found, RANKS.get()).tolist())
+            return combine_numbers(np.full(RANKS.get(), found))
         return found
 
     @property

@@ -46,12 +46,12 @@ def test_a_late_or_lost_first_message_does_not_count(options, expected, backend)
 
 
 def test_a_resume_needs_the_same_initial_value():
-    with pytest.raises(ArgumentError, match="initial=0.0"):
+    with pytest.raises(ArgumentError, match=r"initial=0\.0"):
         read(2, resume=read(1, delay=2, initial=0), delay=2)
 
 
 def test_a_value_that_cannot_count_is_refused():
-    with pytest.raises(ArgumentError, match="cannot hold initial=0.5"):
+    with pytest.raises(ArgumentError, match=r"cannot hold initial=0\.5"):
         read(1, initial=0.5)
     with pytest.raises(ArgumentError, match="no effect under receive=sum"):
         topology.imperfect(RING, receive="sum", initial=0.0)
