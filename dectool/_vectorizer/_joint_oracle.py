@@ -18,7 +18,8 @@ from dectool._vectorizer._vectorize import VectorizedOracle
 from dectool.communicator import Communicator
 from dectool.problems import Oracle, Problem
 from dectool.problems._calling import ProblemCall
-from dectool.problems._oracle import Batch
+from dectool.problems._oracle import COMPUTED, Batch
+from dectool.problems.objectives._functions import FromFunctions
 
 _GATHERED = 1 << 20
 """Elements up to which the minibatches of members with different seeds take one call."""
@@ -62,10 +63,26 @@ class JointOracle(Oracle):
         is_plain = self._bound[1] is not None and not problem.smooth._variance
         is_small = len(self._owners) * (batch_size or 0) * problem.dim <= _GATHERED
         self._gathers = is_plain and is_small and len(self._owners) < 2 * n * len(self._by_seed)
+        # Exact gradients do not depend on the seed.
+        is_exact = not (self._smooth._has_own_code or self._smooth._variance)
+        self._by_value = [(oracle, slice(None))] if is_exact else self._by_seed
+        # For the methods of Oracle, which then evaluate all rows in one call.
+        self._rows = self._rank = np.tile(problem.ranks, len(seeds))
+        self._ranks = self._rank.tolist()
+        self._lead = self._rank.shape
+        self._shape = (*self._lead, self._dim)
+
+    def _takes_rows(self, x: Any) -> bool:
+        """Return whether one call of the user's function serves all members, at one point each."""
+        return (
+            type(self._smooth) is FromFunctions and x.shape == self._shape and x.dtype in COMPUTED
+        )
 
     def sample(self, size: int | None = None, *, client: Any = None) -> Batch:
         if client is not None:
             raise NotVectorized("samples from a client", "")
+        if size is None and self.batch_size is None:  # nothing is drawn
+            return super().sample()
         batches = {}
         for oracle, _ in self._by_seed:
             oracle.number = self.number
@@ -80,8 +97,11 @@ class JointOracle(Oracle):
         is_usual = batch is None and x.shape[1:] == (self._dim,) and x.dtype == np.float64
         if is_usual and self.batch_size and self._gathers:
             return self._evaluate_minibatches(x, self.batch_size)
+        if self._takes_rows(x):
+            return super().__call__(x, batch)
         if batch is None:
-            return self._evaluate_by_seed("__call__", x)
+            parts = self._by_seed if self.batch_size else self._by_value
+            return self._evaluate_as_points("__call__", x, parts)
         return self._evaluate_by_member("__call__", x, batch)
 
     def of(self, problem: Problem, batch_size: int | None = None) -> NoReturn:
@@ -93,9 +113,13 @@ class JointOracle(Oracle):
     hvp = hessian
 
     def full(self, x: Any) -> Any:
-        return self._evaluate_by_seed("full", x)
+        if self._takes_rows(x):
+            return super().full(x)
+        return self._evaluate_as_points("full", x, self._by_value)
 
     def value(self, x: Any, batch: Any = None) -> Any:
+        if self._takes_rows(x):
+            return super().value(x, batch)
         return self._evaluate_by_member("value", x, batch)
 
     def per_sample(self, x: Any, batch: Any = None, *, pad: bool = False) -> Any:
@@ -135,13 +159,13 @@ class JointOracle(Oracle):
         by_rank = x.reshape(-1, width, n, self._dim).swapaxes(1, 2).copy()
         X = by_rank.reshape(-1, width, self._dim)
         G = self._smooth._batch_grads(X, self._owners, chosen)
-        self._charge(self._enter(x[:n]), size)
+        self._charge(self._enter(x), size)
         return np.ascontiguousarray(G.reshape(by_rank.shape).swapaxes(1, 2)).reshape(x.shape)
 
-    def _evaluate_by_seed(self, name: str, x: Any) -> Any:
-        """Evaluate the members of a seed as further points of each rank."""
+    def _evaluate_as_points(self, name: str, x: Any, parts: list[tuple[_SeedOracle, slice]]) -> Any:
+        """Evaluate the members that share an oracle as further points of each rank."""
         G = np.empty(x.shape, x.dtype)
-        for oracle, rows in self._by_seed:
+        for oracle, rows in parts:
             oracle.number = self.number
             points = x[rows].reshape(-1, self._problem.size, *x.shape[1:])
             result = getattr(oracle, name)(points.swapaxes(0, 1))

@@ -263,6 +263,8 @@ def _count_means(problem: Problem) -> int:
     """Return the number of points to evaluate at once; an objective has a score per sample."""
     samples = problem.smooth._shard_sizes
     scores = 0 if samples is None else int(samples.max()) * math.prod(problem.shape[1:])
+    if problem._has_own_code:  # it divides the work itself, but an interrupt waits for all of it
+        scores //= _RECORDS // 2
     count = min(_RECORDS, _ELEMENTS // (problem.size * max(problem.dim, scores, 1)))
     if not problem._takes_tiles:
         return max(1, count)

@@ -29,6 +29,7 @@ from dectool.problems.data._names import align, find_names, unite
 from dectool.problems.data._split import split
 from dectool.problems.objectives._batched_loss import (
     FEWEST_RANKS,
+    LARGEST_STACK,
     MOST_ELEMENTS,
     BatchedFunction,
     Column,
@@ -233,7 +234,7 @@ class FromFunctions(FunctionProblem):
         if not (functions and all(function.is_constant for function in functions)):
             return False
         # A function that modifies its shard fails on the read-only copy.
-        arguments = self._stack_arguments(slice(1), None)
+        arguments = self._stack_arguments(self._ranks[:1], None) if self._count_rows(None) else None
         X = np.full((1, 1, self.dim), 0.3)
         with np.errstate(all="ignore"):
             return (
@@ -330,24 +331,34 @@ class FromFunctions(FunctionProblem):
     ) -> FloatArray:
         r"""Return a function's results (k, batch, \*shape), on whole shards or chosen samples."""
         loop = partial(self._loop_over_ranks, function, rows, chosen, shape)
-        is_many = len(X) >= FEWEST_RANKS and type(X) is np.ndarray and X.size
+        is_many = type(X) is np.ndarray and X.size >= FEWEST_RANKS * self.dim
         batched = self._batched.get(function.__name__) if is_many else None
         if batched is None or not batched.is_usable:
             return loop(X)
-        arguments = self._stack_arguments(rows, chosen)
-        if arguments is None:
+        samples = None if chosen is None else chosen.shape[1]
+        if (height := self._count_rows(samples)) < FEWEST_RANKS:
             return loop(X)
-        return batched.evaluate(X, arguments, None if chosen is None else chosen.shape[1], loop)
+        ranks = self._ranks[rows]
 
-    def _stack_arguments(self, rows: Rows, chosen: IndexArray | None) -> Sequence[Any] | None:
+        def stack(part: IndexArray) -> Sequence[Any] | None:
+            return self._stack_arguments(ranks[part], None if chosen is None else chosen[part])
+
+        return batched.evaluate(X, stack, height, samples, loop)
+
+    def _count_rows(self, samples: int | None) -> int:
+        """Return the most rows of a batched call on minibatches of a size, or on whole shards."""
+        sizes = self._shard_sizes
+        if sizes is not None and not sizes.all():
+            return 0
+        longest = max(*self._shape, samples or (1 if sizes is None else int(sizes[0])))
+        nbytes = 8 * self.dim + sum(column.count_bytes(samples) for column in self._columns)
+        # A loss may compute A.T @ A or A @ A.T.
+        return min(LARGEST_STACK // nbytes, MOST_ELEMENTS // longest**2)
+
+    def _stack_arguments(
+        self, ranks: IndexArray, chosen: IndexArray | None
+    ) -> Sequence[Any] | None:
         """Return the arguments after x as read-only batched values, if the shards allow it."""
-        if self._shard_sizes is not None and not self._shard_sizes.all():
-            return None
-        ranks = self._ranks[rows].tolist()
-        samples = 1 if self._shard_sizes is None else int(self._shard_sizes[0])
-        longest = max(*self._shape, samples if chosen is None else chosen.shape[1])
-        if len(ranks) * longest**2 > MOST_ELEMENTS:  # a loss may compute A.T @ A or A @ A.T
-            return None
         leaves = []
         for column in self._columns:
             leaves.append(column.stack(ranks, chosen))
