@@ -53,6 +53,7 @@ from dectool._studies._solves import (
 from dectool._studies._storage import hash_optima
 from dectool._studies._trial import Group, Outcome, Trial
 from dectool._user_code._annotations import read_signature
+from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool._user_code.hashing._hashing import Unkeyed
 from dectool._utils._checks import check_int, check_seconds
 from dectool._utils._origin import is_builtin
@@ -165,12 +166,17 @@ def _solve_all(
     def given(n: int | None, seed: int) -> dict[str, Any]:
         return _options_of(problems[n, seed], seed, [*limits], options)
 
+    schedules: dict[str, Schedule] = {}
+
     @cache
     def graph_of(name: str, n: int, seed: int) -> Any:
         graph = places["topologies"][name]
         if graph is None:
             return ring(n)  # as in solve
-        graph = _create_graph(name, graph, n, seed) if callable(graph) else graph
+        if callable(graph):
+            graph = _create_graph(name, graph, n, seed)
+            if isinstance(graph, Schedule) and graph._is_unseeded:  # runs on one object can join
+                graph = schedules.setdefault(fingerprint(graph), graph)
         return graph if options["check"] else convert_topology(graph, connected=False)
 
     if tolerance is None and "distance" in options.get("metrics", ()):

@@ -10,6 +10,7 @@ import copy
 import dataclasses
 import hashlib
 import itertools
+import json
 import math
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -18,14 +19,15 @@ from typing import Any, final
 import numpy as np
 
 from dectool._batched._stops import NotVectorized
+from dectool._runtime._seeded_schedule import name_random_schedules
 from dectool._solve.arguments._shards import loads_shards
 from dectool._solve.records._records import Records
 from dectool._studies._effects import watch_effects
 from dectool._studies._joint_run import JointRun, Member
-from dectool._studies._review import are_equal_records
+from dectool._studies._review import SCHEDULES, are_equal_records
 from dectool._studies._solves import read_warnings, record_warnings, summarize
 from dectool._studies._trial import Outcome
-from dectool._utils._columns import has_negative_gap, select_numbers
+from dectool._utils._columns import has_negative_gap
 from dectool._utils._grouping import group_by
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool._vectorizer._fallbacks import note_hidden
@@ -33,14 +35,14 @@ from dectool.algorithms._states import WIDENED
 from dectool.history import History
 from dectool.topology import Topology, as_schedule
 from dectool.topology._study_seed import use_study_seeds
-from dectool.topology.schedules._links import find_links
+from dectool.topology.schedules._links import find_links, open_links
 
 _Outcomes = Iterator[tuple[int, Outcome]]
 
 _ELEMENTS = 1 << 16
 """Elements of the iterates of a joint run, beyond which larger arrays gain nothing."""
 _DATA = 1 << 23
-"""Weights, or per-sample values, of all its members."""
+"""Weights, messages in transit, per-sample values or recorded arrays, of all its members."""
 _HUGE = 1e15
 """Norm of the iterates from which a member may be the cause of an error."""
 _FEWEST = 3
@@ -108,8 +110,6 @@ class _Group:
             yield from self._finish(twin, outcome, is_repeatable=True)
         # The members of a joint run have one dtype, so a warning about that holds for all.
         warned = read_warnings(self._reference)
-        if records and select_numbers(records).keys() != records.keys():
-            self._can_join = False  # only a solve checks that its arrays fit into memory
         if records and effects.is_pure and all(WIDENED in text for text in warned):
             if self._shares_seeds:
                 twins_by_name = group_by(self._left.values(), _name_twin)
@@ -152,7 +152,7 @@ class _Group:
         if not self._can_join or not members:
             return
         members = sorted(members, key=lambda member: (member.seed != self._first.seed, member.seed))
-        size = _count_members(self._first)
+        size = _count_members(self._first, self._reference["records"])
         if size < _FEWEST:
             return
         variants = len(group_by([self._first, *members], lambda member: id(member.algorithm)))
@@ -210,6 +210,7 @@ class _Group:
                     history.records = {name: history[name] for name in self._reference["records"]}
                     outcome = summarize(history, member.tolerance, read_warnings(self._reference))
                     outcome = {**self._reference, **outcome}  # it has read the same files
+                    outcome |= _name_schedules(member)
                     yield from self._finish(member, outcome, is_repeatable=effects.is_repeatable)
             going = [member for member, own in pairs if not (own.has_ended or _is_huge(own))]
             if len(going) == len(joined):
@@ -233,6 +234,14 @@ def _create_history(records: Records) -> History:
     return History(columns, {"x": records.start}, records.start, records.status, {})
 
 
+def _name_schedules(member: Member) -> Outcome:
+    """Return the entry of an outcome for a random schedule that follows the member's seed."""
+    schedule = as_schedule(member.options["topology"])
+    if not schedule._is_unseeded:
+        return {}
+    return {SCHEDULES: json.dumps(sorted(name_random_schedules(schedule._with_seed(member.seed))))}
+
+
 def _is_huge(records: Records) -> bool:
     return bool(records.rows) and not records.rows[-1].norm < _HUGE
 
@@ -244,7 +253,6 @@ def _can_join(member: Member) -> bool:
     return (
         options["backend"] == "stacked"
         and not options.keys() & {"channel", "duration"}
-        and find_links(options["topology"]) is None
         and not callable(options["stop"])
         and (network is None or network.node_sizes is None)
         and (is_builtin(type(algorithm)) or not is_vectorized(algorithm))
@@ -252,14 +260,21 @@ def _can_join(member: Member) -> bool:
     )
 
 
-def _count_members(member: Member) -> int:
-    """Return the largest number of members of a joint run, which bounds its memory."""
+def _count_members(member: Member, records: Mapping[str, Any]) -> int:
+    """Return the largest number of members of a joint run, which bounds its memory.
+
+    The records of the reference show the size of the metrics that return arrays.
+    """
     problem = member.problem
     shards = problem.smooth._shard_sizes
     samples = 0 if shards is None else problem.size * int(shards.max())
     width = problem.dim if member.algorithm.oracle == "samples" else math.prod(problem.shape[1:])
-    weights = as_schedule(member.options["topology"]).at(0).W.nnz
-    data = max(samples * width, weights * max(problem.dim, 8))
+    schedule = as_schedule(member.options["topology"])
+    weights = open_links(schedule).at(0).W.nnz
+    transit = 0 if (links := find_links(schedule)) is None else int(links.places)
+    length = member.options["steps"] // member.options["record_every"] + 2
+    recorded = length * sum(column[0].size for column in records.values() if column.ndim > 1)
+    data = max(samples * width, max(weights, transit) * max(problem.dim, 8), recorded)
     return max(1, min(_ELEMENTS // (problem.size * problem.dim), _DATA // data))
 
 

@@ -6,7 +6,8 @@ import math
 import operator
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from functools import partial
+from dataclasses import replace
+from functools import cache, partial
 from typing import Any, NamedTuple, final
 
 import numpy as np
@@ -17,6 +18,7 @@ from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._solve.arguments._among import Judged, check_measured_rank, judged_by
 from dectool._solve.arguments._oracle import check_oracle
 from dectool._solve.arguments._start import starting_points
+from dectool._solve.execution._imperfect import ImperfectSteps
 from dectool._solve.records._fields import LazyFields
 from dectool._solve.records._records import Records
 from dectool._user_code._caches import holds_caches
@@ -27,6 +29,7 @@ from dectool._utils._types import Array
 from dectool._vectorizer._blocks import select_rows
 from dectool._vectorizer._held import HeldData, find_held_data
 from dectool._vectorizer._joint_backend import create_communicator
+from dectool._vectorizer._joint_graphs import JointGraphs
 from dectool._vectorizer._joint_oracle import JointOracle, JointView
 from dectool._vectorizer._plans import BatchedCalls, Plan, try_plans
 from dectool._vectorizer._subset import SubsetOracle
@@ -36,10 +39,11 @@ from dectool._vectorizer._vectorize import (
     run_vectorized,
 )
 from dectool.algorithms import Algorithm, check_needs
-from dectool.communicator._used_graphs import UsedGraphs, describe_split
+from dectool.communicator._used_graphs import UsedGraphs, count_patience, describe_split
 from dectool.metrics import _select_measured
 from dectool.problems import Problem
 from dectool.topology import Schedule, as_schedule
+from dectool.topology.schedules._links import Links, find_links, open_links
 
 _BLOCK = 1 << 20
 """Elements of the iterates that wait to be measured."""
@@ -102,6 +106,8 @@ class JointRun:
         places = [[*self._algorithms].index(id(member.algorithm)) for member in members]
         self._variants = np.repeat(places, self._problem.size)
         self._current: list[Algorithm] = []
+        self._links: Links | None = None
+        self._schedules: list[Schedule] = []  # of each member, if they differ
         self.records = [member.create_records(self._judged) for member in members]
         shape = (self._problem.size, self._problem.dim)
         self._block = max(1, min(_RECORDS, _BLOCK // (len(members) * math.prod(shape))))
@@ -118,20 +124,33 @@ class JointRun:
         """
         options = self._options
         problem = self._problem
-        given = as_schedule(options["topology"])
-        schedule = seed_schedule(given, self._members[0].seed)
-        if schedule is not given and len({member.seed for member in self._members}) > 1:
-            raise NotVectorized("has a schedule that may depend on the seed")
+        schedule = self._follow_seeds(as_schedule(options["topology"]))
         if len({records.start.dtype for records in self.records}) > 1:
             raise NotVectorized("has starting points of different dtypes")
+        checked = dict.fromkeys(self._schedules or [schedule]) if options["check"] else {}
         for algorithm in self._algorithms.values():
             check_oracle(algorithm, problem, options["batch_size"], options["check"])
-            if options["check"]:
-                check_needs(algorithm.name, algorithm.needs, schedule)
+            for own in checked:
+                check_needs(algorithm.name, algorithm.needs, own)
         attempt = partial(self._attempt, schedule)
         reached = find_reachable(self._members[0].algorithm)
         with protect_arrays(reached):
             try_plans(attempt, reached, problem.size, self._find_held, runs=len(self._members))
+
+    def _follow_seeds(self, given: Schedule) -> Schedule:
+        """Find the links or the graphs of each member; return the schedule that a step sees."""
+        seeds = [member.seed for member in self._members]
+        if (links := find_links(given)) is not None:
+            own = seeds if given._is_unseeded else [links.seed or 0] * len(seeds)
+            self._links = replace(links, seeds=tuple(own))
+            return open_links(given)
+        if given._is_unseeded and len({*seeds}) > 1:
+            self._schedules = [*map(cache(given._with_seed), seeds)]
+            return given  # it refuses to name a graph for all seeds
+        schedule = seed_schedule(given, seeds[0])
+        if schedule is not given and len({*seeds}) > 1:
+            raise NotVectorized("has a schedule that may depend on the seed")
+        return schedule
 
     def _find_held(self) -> HeldData | None:
         algorithms = (*self._algorithms.values(),)
@@ -144,7 +163,8 @@ class JointRun:
             self.records = [member.create_records(self._judged) for member in self._members]
         options = self._options
         seeds = [member.seed for member in self._members]
-        comm = create_communicator(schedule, seeds, options)
+        graph = (self._schedules or [schedule])[0].at(0)
+        comm = create_communicator(schedule, graph, seeds, options)
         batch_size = options["batch_size"]
         sampler = options.get("sampler")
         grad: SubsetOracle | JointOracle
@@ -187,18 +207,33 @@ class JointRun:
         starts = np.array([records.start for records in self.records])
         state: Any = Batched(starts.reshape(len(self._variants), -1))
         measured = 0
+        joint = imperfect = None
+        patience = count_patience(schedule)
+        if self._schedules:
+            comm._exchanges = joint = JointGraphs(self._schedules)
+            if options["steps"] <= patience:
+                graphs.settle()
+        if self._links is not None:
+            first = self._members[0].algorithm
+            imperfect = ImperfectSteps(comm, self._links, first, grad, last=options["steps"])
+            imperfect.on_idle = calls.spot.forget
         for done in range(options["steps"] + 1):
             k = max(done - 1, 0)
-            if done:
+            if joint is None:
                 comm.topology = schedule.at(k)
+            else:
+                joint.select(comm, k)
+            if done:
                 grad.step = k
                 comm._exchanges.begin_step(graphs)
-            state = calls.call(k, "step" if done else "init", state)
+            call = partial(calls.call, k, "step" if done else "init")
+            state = imperfect.take(k, call, state) if imperfect and done else call(state)
             is_last = done == options["steps"]
             if done % options["record_every"] and not is_last:
                 continue
             may_warn = options["check"] and not graphs.is_settled
-            if may_warn and describe_split([graphs], "", schedule, self._problem.size):
+            is_late = joint is not None and done > patience
+            if may_warn and (is_late or describe_split([graphs], "", schedule, schedule.size)):
                 raise NotVectorized("has used disconnected graphs")
             self._note(done, state, comm, counts.evaluations)
             is_due = options["stop"] and done >= 1.25 * measured + _RECORDS
@@ -226,9 +261,9 @@ class JointRun:
                 "step": step,
                 "time": clocks.time.reshape(count, n).max(axis=1),
                 "bytes": clocks.sent.by_rank.reshape(count, n).sum(axis=1),
-                "messages": clocks.messages // count,
+                "messages": clocks.count_messages(count),
                 "gradients": np.broadcast_to(gradients, count * n).reshape(count, n).sum(axis=1),
-                "communication_rounds": float(comm._exchanges.rounds),
+                "communication_rounds": np.full(count, comm._exchanges.rounds, float),
             }
         )
 

@@ -20,6 +20,7 @@ from dectool._batched._scalars import Scalars, read_numbers
 from dectool._batched._stops import NotVectorized
 from dectool._batched._values import Batched, are_alike, combine, combine_numbers
 from dectool._utils._grouping import group_by
+from dectool._utils._types import Array
 from dectool.algorithms import State
 from dectool.algorithms._algorithm import _state
 from dectool.algorithms._states import _like, list_common, map_leaves
@@ -327,6 +328,13 @@ class GroupedState(Mapping[str, Any]):
         if not all(isinstance(state, Mapping) and "x" in state for state in states):
             raise NotVectorized("returns no x")
         return states
+
+    def restore(self, is_idle: Array, old: GroupedState) -> GroupedState:
+        """Return the state in which the rows of a mask are those of an earlier one."""
+        kept = [(block, block.rows[~is_idle[block.rows]]) for block in self.blocks]
+        kept += [(block, block.rows[is_idle[block.rows]]) for block in old.blocks]
+        blocks = [Block(block.take(rows), rows) for block, rows in kept if len(rows)]
+        return GroupedState(blocks, self._every)
 
     def __iter__(self) -> Iterator[str]:
         return iter(list_common(self._states))

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._batched._rules import share
+from dectool._batched._served import take_rows
 from dectool._batched._stops import TALLY, NotVectorized
 from dectool._batched._values import (
     RUNNING_RANK,
@@ -23,6 +24,7 @@ from dectool._batched._values import (
 from dectool._utils._grouping import group_by
 from dectool._vectorizer._blocks import Opaque
 from dectool._vectorizer._by_rank import DataByRank
+from dectool._vectorizer._joint_graphs import read_topology
 from dectool._vectorizer._per_rank import call_per_rank
 from dectool._vectorizer._subset import SubsetClock, SubsetOracle
 from dectool._vectorizer._vectorize import (
@@ -169,6 +171,8 @@ class GroupCommunicator:
         comm = self._services.comm
         if name in OPERATIONS:
             return partial(self._communicate, name)
+        if name == "topology" and type(graph := read_topology(comm)) is Batched:
+            return Batched(take_rows(graph._rows, self._group.rows))
         if name in SAME_ON_ALL_RANKS:
             return getattr(comm, name)
         if name not in RANKS:
@@ -253,7 +257,7 @@ class GroupCommunicator:
 
     def _select_generators(self, purpose: str, number: int | None) -> Batched:
         generators = self._services.comm.rng(purpose, number)._generators
-        return Batched([*map(generators.__getitem__, self._group.rows.tolist())])
+        return Batched(take_rows(generators, self._group.rows))
 
     def _draw(self, purpose: str, method: str, args: Any, options: Any) -> Any:
         def draw() -> Any:

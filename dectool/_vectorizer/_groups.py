@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, final
 import greenlet
 import numpy as np
 
+from dectool._batched._served import take_rows
 from dectool._batched._stops import STOPS, TALLY, NotVectorized, Tally
 from dectool._batched._values import Batched
 from dectool._utils._greenlets import create_greenlet
@@ -36,6 +37,7 @@ from dectool._vectorizer._group_view import (
 from dectool._vectorizer._held import HeldData
 from dectool._vectorizer._spot_check import SpotCheck
 from dectool._vectorizer._vectorize import run_vectorized
+from dectool.communicator.imperfect._operations import CALLERS
 from dectool.problems._arrays import IndexArray
 
 _Method = Callable[[Any, Any, Any], Any]
@@ -140,7 +142,7 @@ class Groups:
             group = ready.pop()
             self._data.resize(len(group.rows))
             for batched, rows in swept:
-                batched._rows = _take(rows, group.rows)
+                batched._rows = take_rows(rows, group.rows)
             outcome = self._run_until_blocked(group, method)
             if type(outcome) is _Call:
                 waiting.append((group, outcome))
@@ -245,7 +247,8 @@ class Groups:
             rows = joined.rows
             value = joined.view
         try:
-            answer = self._answer(request, rows, value)
+            with CALLERS.set([caller.greenlet for caller, _ in chosen]):
+                answer = self._answer(request, rows, value)
         except NotVectorized as stop:
             group.greenlet.throw(stop)  # its traceback then has the line of the call
             raise
@@ -277,10 +280,6 @@ def _work(job: Callable[[], Any]) -> None:
 
 def _count_rows(calls: list[tuple[Group, _Call]]) -> int:
     return sum(len(group.rows) for group, _ in calls)
-
-
-def _take(rows: Any, places: IndexArray) -> Any:
-    return [*map(rows.__getitem__, places.tolist())] if type(rows) is list else rows.take(places, 0)
 
 
 def _partition(keys: Sequence[Any]) -> list[Any]:

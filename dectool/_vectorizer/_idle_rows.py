@@ -16,6 +16,7 @@ from dectool._batched._stops import NotVectorized
 from dectool._batched._values import Batched, combine, combine_numbers, is_singleton
 from dectool._utils._grouping import group_by
 from dectool._utils._types import Array
+from dectool._vectorizer._blocks import GroupedState
 from dectool._vectorizer._held import identify
 from dectool._vectorizer._mixed_types import explain_mixed_numbers
 from dectool.algorithms._states import _SCALARS, _like, _parts, is_plain, list_leaves, map_leaves
@@ -38,7 +39,7 @@ class IdleRows:
 
     def keep(self, state: Any) -> Any:
         """Return a state that the next step does not change."""
-        if not self._may_write:
+        if not self._may_write or type(state) is GroupedState:  # groups get copies
             return state
         self._arrays = []
         return _like(state, [map_leaves(partial(self._copy, name), state[name]) for name in state])
@@ -64,6 +65,8 @@ class IdleRows:
 
     def select(self, is_idle: Array, new: Any, old: Any) -> Any:
         """Return the state after a step, given its result and that of :meth:`keep`."""
+        if type(new) is GroupedState:
+            return new.restore(is_idle, old)
         if self._may_write:
             self._check_overlaps(new)
         try:

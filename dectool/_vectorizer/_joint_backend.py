@@ -13,7 +13,9 @@ from typing import Any, NoReturn, cast, final
 import numpy as np
 import scipy.sparse as sp
 
+from dectool._batched._served import Served
 from dectool._batched._stops import NotVectorized
+from dectool._batched._streams import Streams
 from dectool._batched._values import RUNNING_RANK
 from dectool.communicator import Communicator, Settings, generator
 from dectool.communicator._random import NO_RANK
@@ -24,10 +26,11 @@ from dectool.sim._random import StackedGenerator
 from dectool.sim.compute import _ComputeTimes
 from dectool.sim.stacked._by_rows import ByRows
 from dectool.sim.stacked._clock import RowsClock
-from dectool.sim.stacked._clocks import Clocks
+from dectool.sim.stacked._clocks import Clocks, MessageEdges, Sent
 from dectool.sim.stacked._done import take
 from dectool.sim.stacked._plan import StackedPlan
 from dectool.topology import Schedule, Topology
+from dectool.topology.schedules._side_by_side import repeat_indices
 
 _NO_SEED = -1
 """The seed of members that have different ones; creating a generator from it raises."""
@@ -36,17 +39,15 @@ _KEPT_WEIGHTS = 1 << 21
 
 
 def create_communicator(
-    schedule: Schedule, seeds: Sequence[int], options: Mapping[str, Any]
+    schedule: Schedule, first: Topology, seeds: Sequence[int], options: Mapping[str, Any]
 ) -> Communicator:
     """Return the communicator of members with these seeds, for the options of ``solve``."""
     n = schedule.size
     network = options["network"] or AlphaBeta()
     copies: Any = _JointNetwork(network, n)
-    clock = _JointClock(Clocks(n * len(seeds), copies), options["compute"], seeds)
+    clock = _JointClock(_JointClocks(n * len(seeds), copies), options["compute"], seeds)
     operations = _JointRows(n, clock, local_size=options["ranks_per_node"] or 1)
-    return Communicator(
-        operations, Settings(n, schedule.at(0), schedule, missing=options["missing"])
-    )
+    return Communicator(operations, Settings(n, first, schedule, missing=options["missing"]))
 
 
 def _join_draws(draw: Callable[[int], Any], seeds: Sequence[int]) -> Any:
@@ -75,18 +76,21 @@ class _JointNetwork:
 class _JointGenerator:
     """One stream of all rows. Members of a seed share each draw, unless single rows draw."""
 
-    def __init__(self, create: Callable[[int], StackedGenerator], seeds: Sequence[int]) -> None:
-        self._create = create
+    def __init__(self, size: int, seeds: Sequence[int], purpose: str, number: int | None) -> None:
+        self._create = partial(StackedGenerator, size=size, purpose=purpose, number=number)
+        self._continues = number is None  # so that later steps use what it draws ahead
         self._seeds = seeds
         self._by_seed: dict[int, StackedGenerator] = {}
 
     @cached_property
-    def _generators(self) -> list[np.random.Generator]:
+    def _generators(self) -> Any:
         if self._by_seed:
             raise NotVectorized("draws for single ranks from a stream that members share", "")
-        return [rng for seed in self._seeds for rng in self._create(seed)._generators]
+        generators = [rng for seed in self._seeds for rng in self._create(seed)._generators]
+        rows = np.arange(len(generators))
+        return Served(Streams(generators), rows) if self._continues else generators
 
-    def of(self, row: int) -> np.random.Generator:
+    def of(self, row: int) -> Any:
         """Return the generator of one row."""
         return self._generators[row]
 
@@ -105,16 +109,42 @@ class _JointGenerator:
 
 
 @final
+class _JointClocks(Clocks):
+    """Counts the messages to neighbors by row, since their number may depend on the seed."""
+
+    def __init__(self, size: int, network: NetworkModel) -> None:
+        super().__init__(size, network)
+        self.to_neighbors = Sent(size)  # as if each had one byte
+
+    def exchange(self, edges: MessageEdges, nbytes: Any, delays: Any = None) -> Any:
+        self.to_neighbors.count(edges, 1)
+        return super().exchange(edges, nbytes, delays)
+
+    def count_messages(self, members: int) -> Any:
+        """Return the number of messages that each member has sent, (members,)."""
+        own = self.to_neighbors.by_rank.reshape(members, -1).sum(axis=1)
+        return own + (self.messages - own.sum()) // members
+
+
+@final
 class _JointClock(RowsClock):
     """Gives each member the compute times and the generators of its seed."""
 
-    def __init__(self, clocks: Clocks, compute: ComputeModel | None, seeds: Sequence[int]) -> None:
+    clocks: _JointClocks
+
+    def __init__(
+        self, clocks: _JointClocks, compute: ComputeModel | None, seeds: Sequence[int]
+    ) -> None:
         self.seeds = seeds
         self._n = len(clocks.time) // len(seeds)
         self._times = {seed: _ComputeTimes(compute, self._n, seed) for seed in seeds}
         self._shared: dict[str, list[np.random.Generator]] = {}
         common = seeds[0] if len(self._times) == 1 else _NO_SEED
         super().__init__(clocks, self._times[seeds[0]], seed=common)
+
+    def _discount(self, nbytes: Any, messages: Any = 1) -> None:
+        super()._discount(nbytes, messages)
+        self.clocks.to_neighbors.by_rank[:] -= messages
 
     def _draw_all(self, number: int, flops: float | None) -> Any:
         if not self.has_compute_model:
@@ -139,8 +169,7 @@ class _JointClock(RowsClock):
         return known[purpose]
 
     def rng(self, purpose: str, number: int | None = None) -> Any:
-        create = partial(StackedGenerator, size=self._n, purpose=purpose, number=number)
-        rng: Any = _JointGenerator(create, self.seeds)
+        rng: Any = _JointGenerator(self._n, self.seeds, purpose, number)
         row = RUNNING_RANK.get()
         if number is None:
             rng = self._generators.setdefault(purpose, rng)
@@ -166,6 +195,8 @@ class _JointRows(ByRows):
         super().check_rows(buffers, self.lead[0] if meaning == "ranks" else rows, meaning)
 
     def plan(self, topology: Topology) -> StackedPlan:
+        if topology.size > self.size:  # it has the graphs of all members
+            return StackedPlan(topology.W)
         if id(topology) not in self._plans:
             W = topology.W
             weights = np.tile(W.data, self._members)
@@ -191,7 +222,7 @@ class _JointRows(ByRows):
 
     def _shift(self, indices: Any, stride: int) -> Any:
         """Return some indices of the first member, followed by the same of each other one."""
-        return (stride * np.arange(self._members)[:, None] + indices).ravel()
+        return repeat_indices(indices, stride, self._members)
 
     def _refuse(self, *args: Any, **options: Any) -> NoReturn:
         raise NotVectorized("uses a collective that would mix the members", "")

@@ -222,6 +222,10 @@ class _AllCounts:
     def evaluations(self) -> IndexArray:
         return self._oracle.totals.copy()
 
+    @evaluations.setter
+    def evaluations(self, counts: IndexArray) -> None:
+        self._oracle.totals = counts
+
 
 @final
 class _RowCounts:

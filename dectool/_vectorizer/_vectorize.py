@@ -31,6 +31,7 @@ from dectool._user_code._walk import find_reachable
 from dectool._utils._origin import is_dectool
 from dectool._vectorizer._cohorts import CohortGenerator
 from dectool._vectorizer._fallbacks import note_hidden
+from dectool._vectorizer._joint_graphs import read_topology
 from dectool._vectorizer._one_row import copy_row, is_own_object
 from dectool._vectorizer._per_rank import call_per_rank
 from dectool.algorithms._states import ByRank, _parts, gather, is_plain, map_leaves
@@ -176,6 +177,8 @@ class VectorizedCommunicator:
         setattr(self._comm, name, value)
 
     def __getattr__(self, name: str) -> Any:
+        if name == "topology":
+            return read_topology(self._comm)
         if name in SAME_ON_ALL_RANKS or name in ("barrier", "computing"):
             return getattr(self._comm, name)
         if name in RANK_NUMBERS or name == "bytes_sent":
@@ -278,7 +281,8 @@ class VectorizedCommunicator:
         known: tuple[Topology, Lengths] | None = self._edges.get(direction)
         if known is None or known[0] is not graph:
             degrees = graph.in_degrees if direction == "in" else graph.out_degrees
-            known = graph, find_lengths((*degrees.tolist(),) * self._runs)
+            copies = self._runs if graph.size == self._comm.size else 1
+            known = graph, find_lengths((*degrees.tolist(),) * copies)
             self._edges[direction] = known
         return known[1]
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, final
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from dectool.communicator._used_graphs import UsedGraphs
     from dectool.topology import Topology
 
 
-@final
 class ExchangeLog:
     """Counts the rounds of a communicator, its groups and its windows.
 
@@ -26,9 +25,9 @@ class ExchangeLog:
     """
 
     def __init__(self) -> None:
-        self.rounds = 0
+        self.rounds: Any = 0
         self.graphs: UsedGraphs | None = None
-        self.is_in_flight = False
+        self.is_in_flight: Any = False
         self.before_next: Callable[[], None] | None = None
         self.on_window: Callable[[Any, Any], None] | None = None
         self.unreceived = 0

@@ -71,9 +71,7 @@ class UsedGraphs:
         if self._origins == {"window"} and self._additions == 1:
             return self._uses > (period or _PATIENCE)
         if period is None or "own" in self._origins or self._additions > period:
-            # A random schedule may have one edge per step, and a bridge that it rarely draws.
-            rarity = 1 if schedule._law is None or period is not None else schedule.size
-            return self._uses > _PATIENCE * rarity * max(self._additions, period or 1)
+            return self._uses > count_patience(schedule) * max(self._additions, period or 1)
         if len(self._gaps) == 1:
             return self._uses > max(2, period // math.gcd(period, *self._gaps))
         return self._uses > _PATIENCE * period
@@ -92,6 +90,13 @@ class UsedGraphs:
                     f"range({gap * schedule.period})])"
                 )
         return f"Use {static}"
+
+
+def count_patience(schedule: Schedule) -> int:
+    """Return the steps up to which no run on a schedule without a period gets the warning."""
+    # A random schedule may have one edge per step, and a bridge that it rarely draws.
+    is_random = schedule._law is not None and schedule.period is None
+    return _PATIENCE * (schedule.size if is_random else 1)
 
 
 def describe_split(

@@ -236,10 +236,15 @@ class Schedule(CacheOwner):
         if seed == 0:
             return self
         if (seeded := self._by_seed.get(seed)) is None:
-            make: Any = self._make
-            seeded = self._with_steps(replace(make, seed=seed) if self._is_unseeded else make)
-            seeded._follows_study = False
+            seeded = self._with_seed(seed)
             self._by_seed = {seed: seeded}
+        return seeded
+
+    def _with_seed(self, seed: int) -> Schedule:
+        """Return a schedule that keeps the graphs of a study's run with a seed."""
+        make: Any = self._make
+        seeded = self._with_steps(replace(make, seed=seed) if self._is_unseeded else make)
+        seeded._follows_study = False
         return seeded
 
     @property

@@ -207,7 +207,6 @@ class _Attempts:
             return self._try_plan(reached, False, Plan())
         problem = self._program.problem
         may_divide = self._program.device is None and not problem.smooth._is_costly
-        may_divide &= self._program.links is None  # a group's call would not show its line
         retries = Retries(problem.size, self._program.count_steps(), problem.dim)
         return try_plans(
             partial(self._follow, reached, protects),

@@ -14,6 +14,7 @@ import numpy as np
 from dectool._batched._stops import NotVectorized
 from dectool._utils._origin import is_builtin, is_vectorized
 from dectool._vectorizer._idle_rows import IdleRows
+from dectool._vectorizer._subset import SubsetOracle
 from dectool.algorithms import GTSAGA
 from dectool.algorithms._states import map_leaves, snapshot
 from dectool.communicator.imperfect._operations import ImperfectOperations
@@ -59,7 +60,7 @@ class ImperfectSteps:
         self.operations = ImperfectOperations(comm, links, {} if lines is None else lines)
         self.on_idle: Callable[[Any], None] | None = None
         self._comm = comm
-        self._counts = grad._counts
+        self._counts = grad.counts if type(grad) is SubsetOracle else grad._counts
         self._due = min(last, _RULES_DUE)
         self._latest: Any = None, None
         self._is_vectorized = is_vectorized(algorithm)
@@ -67,7 +68,8 @@ class ImperfectSteps:
         self._rows = None
         if links.has_idle and comm._operations.lead:
             may_write = not is_builtin(type(algorithm)) or isinstance(algorithm, GTSAGA)
-            self._rows = IdleRows(is_batched=not self._is_vectorized, may_write=may_write)
+            is_batched = bool(links.seeds) or not self._is_vectorized  # as in any joint run
+            self._rows = IdleRows(is_batched=is_batched, may_write=may_write)
 
     def resume(self, start: RankStart, history: History) -> None:
         """Continue with the messages that were in transit at the end of a history."""

@@ -324,6 +324,9 @@ class Records:
         if are_met and (is_met := np.all(are_met, axis=0)).any():
             self.truncate(first + int(is_met.argmax()) + 1, None)
             self.status = "stopped"
+            for name in [*self._blanks]:  # a metric's first array may have come after the end
+                if all(type(row.own[name]) is float for row in self.rows):
+                    del self._blanks[name]
         elif finite < len(X):
             self.status = "diverged"
         self.judge_end()

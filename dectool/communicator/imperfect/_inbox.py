@@ -70,7 +70,7 @@ class Rings:
 
     def __init__(self, links: Links, edges: Ints) -> None:
         self.edges = edges
-        self.receivers = links.graph._edge_ends[0][edges]
+        self.receivers = links.ends[0][edges]
         self._lengths = links.longest[edges] + 1
         self._starts = self._lengths.cumsum() - self._lengths
         self.size = int(self._lengths.sum())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast, final
 
@@ -19,6 +20,7 @@ from dectool.communicator.operations._plans import kept_plan
 from dectool.errors import ArgumentError, UnsupportedOperation
 from dectool.topology import Topology
 from dectool.topology.schedules._links import Links
+from dectool.topology.schedules._side_by_side import repeat_indices
 
 if TYPE_CHECKING:
     from dectool.communicator import Communicator
@@ -28,6 +30,9 @@ if TYPE_CHECKING:
 _Value = Sequence[Any]
 Saved = dict[str, Array]
 """The arrays of all inboxes, each named by the position of its exchange."""
+
+CALLERS: ContextVar[Sequence[Any]] = ContextVar("callers", default=())
+"""The waiting greenlets of a step, if an operation is called in their place."""
 
 _PAIR = pack(np.ones(2))[1]
 _UNCHANGED = (
@@ -80,7 +85,7 @@ class ImperfectOperations:
         self._links = links
         self._lines = lines
         self._rank = None if self.lead else int(comm.rank)
-        self._ranks = np.arange(comm.size) if self._rank is None else np.array([self._rank])
+        self._ranks = np.arange(self.lead[0]) if self._rank is None else np.array([self._rank])
         self._activity = InBlocks(self._list_idle, len(self._ranks))
         self._plans: dict[int, tuple[Topology, _Plan]] = {}
         self._rings: dict[bytes, Rings] = {}
@@ -195,6 +200,9 @@ class ImperfectOperations:
             if len(edges) < len(wanted):
                 self._refuse(f"uses {graph.name}, with edges that are no links of {base.name}")
         degrees = graph.out_degrees if self._rank is None else graph.out_degree(self._rank)
+        if runs := len(self._links.seeds):
+            edges = repeat_indices(edges, len(base._edge_ends[0]), runs)
+            degrees = np.tile(degrees, runs)
         return _Plan(self.honest.plan(graph), self._find_rings(edges), degrees)
 
     def _find_rings(self, edges: Ints) -> Rings:
@@ -280,12 +288,13 @@ class ImperfectOperations:
         position, rules = self._calls, self._links.rules
         self._calls += 1
         self._open += 1
-        lines = self._find_lines()
-        if self._lines.setdefault((self._rank, position), lines) != lines:
-            self._refuse(
-                f"makes its exchange number {position + 1} in another line than an earlier step, "
-                "and would read that one's messages"
-            )
+        for frame in [caller.gr_frame for caller in CALLERS.get()] or [sys._getframe(2)]:
+            lines = self._find_lines(frame)
+            if self._lines.setdefault((self._rank, position), lines) != lines:
+                self._refuse(
+                    f"makes its exchange number {position + 1} in another line than an earlier "
+                    "step, and would read that one's messages"
+                )
         if position >= len(rules) > 1:
             self._refuse(f"has more exchanges than the {len(rules)} rules of receive=")
         rule = rules[position % len(rules)] if plan.missing is None else plan.missing
@@ -299,9 +308,8 @@ class ImperfectOperations:
             self._messages = self._messages + plan.degrees
         return _Call(position, rule, substitutes, plan, layout, own)
 
-    def _find_lines(self) -> list[tuple[str, int]]:
-        """Return the lines of the algorithm that have led to this call."""
-        frame: Any = sys._getframe(3)
+    def _find_lines(self, frame: Any) -> list[tuple[str, int]]:
+        """Return the lines of the algorithm that have led to a frame."""
         lines = []
         while frame is not None and id(frame) != self._top:
             if not _is_machinery(frame.f_globals.get("__name__")):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,7 @@ from dectool.topology.io._convert import undirected_base
 from dectool.topology.io._one_graph import convert_graph
 from dectool.topology.schedules._law import Law
 from dectool.topology.schedules._matching_law import list_matchings, matching_law
+from dectool.topology.schedules._side_by_side import Draw
 from dectool.topology.schedules._steps import (
     Cycle,
     as_members,
@@ -231,6 +232,18 @@ class _Matching:
         order = np.random.default_rng([self.seed, k]).permutation(self.first.size)
         pairs = greedy_matching(self.base.size, self.first[order], self.second[order])
         return mix_half(pairs, self.name)
+
+    def side_by_side(self, count: int) -> Draw:
+        """See ``_side_by_side``."""
+        n = self.base.size
+        shifts = n * np.arange(count)[:, None]
+
+        def draw(generators: Iterator[np.random.Generator]) -> Topology:
+            order = np.array([rng.permutation(self.first.size) for rng in generators])
+            first, second = ((ends[order] + shifts).ravel() for ends in (self.first, self.second))
+            return mix_half(greedy_matching(n * count, first, second), self.name)
+
+        return draw
 
     def list_steps(self, most: int) -> list[tuple[float, Topology]]:
         """Return each step with its probability, or nothing if there are more than ``most``."""

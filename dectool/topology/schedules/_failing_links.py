@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -16,6 +17,7 @@ from dectool.topology._schedule import Schedule, check_schedule_seed, create_ran
 from dectool.topology._topology import Topology
 from dectool.topology.io._one_graph import convert_graph
 from dectool.topology.schedules._law import Law
+from dectool.topology.schedules._side_by_side import Draw, join_matrices
 
 _LISTED = 64
 """Number of steps up to which the law lists them, as a proof needs."""
@@ -66,8 +68,22 @@ class _FailingLinks:
     name: str
 
     def __call__(self, k: int) -> Topology:
-        draws = np.random.default_rng([self.seed, k]).random(self._count)
-        return self._create_step(draws < self.p, f"{self.name}, step {k}")
+        fails = self._draw_failures(np.random.default_rng([self.seed, k]))
+        return self._create_step(fails, f"{self.name}, step {k}")
+
+    def _draw_failures(self, rng: np.random.Generator) -> Any:
+        return rng.random(self._count) < self.p
+
+    def side_by_side(self, count: int) -> Draw:
+        """See ``_side_by_side``."""
+        W = join_matrices([self.base] * count)
+        whole = replace(self, base=Topology._of_canonical(W, self.name, self.base.weights))
+
+        def draw(generators: Iterator[np.random.Generator]) -> Topology:
+            fails = np.concatenate([*map(self._draw_failures, generators)])
+            return whole._create_step(fails, self.name)
+
+        return draw
 
     def list_steps(self, most: int) -> list[tuple[float, Topology]]:
         """Return each step with its probability, or nothing if there are more than ``most``."""

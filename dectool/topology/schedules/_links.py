@@ -18,6 +18,7 @@ from dectool._utils._types import Array, Ints
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._schedule import Schedule
 from dectool.topology._topology import Topology
+from dectool.topology.schedules._side_by_side import repeat_indices
 
 _LINK, _RANK, _NOISE = range(3)
 
@@ -30,6 +31,8 @@ class Links:
     A table has a row for each step of its period, and a column for each edge or rank, or one for
     all. Edges are numbered in the order of the entries of W. ``steps`` has the shape (steps, 1).
     The seed is ``None`` if nothing is drawn.
+
+    In a joint run, ``seeds`` has the seed of each member, whose ranks and edges follow each other.
     """
 
     graph: Topology
@@ -41,12 +44,21 @@ class Links:
     idle_sends: bool
     seed: int | None
     initial: float | None = None
+    seeds: tuple[int, ...] = ()
 
     def __call__(self, k: int) -> NoReturn:
         raise TopologyError(
             "no matrix describes a step of topology.imperfect(...), so only solve, compare, study "
             "and the predictions of theory take it; for the perfect network, pass its graph"
         )
+
+    @cached_property
+    def ends(self) -> list[Ints]:
+        """The receiver and the sender of each edge."""
+        graph = self.graph
+        if not self.seeds:
+            return [*graph._edge_ends]
+        return [repeat_indices(ranks, graph.size, len(self.seeds)) for ranks in graph._edge_ends]
 
     @cached_property
     def has_noise(self) -> bool:
@@ -63,7 +75,8 @@ class Links:
         """The longest delay of each edge [steps]."""
         delay = self.delay
         longest = max(delay[0], delay[-1]) if isinstance(delay, range) else delay.max(0)
-        return np.broadcast_to(longest, self.graph._edge_ends[0].shape)
+        longest = np.broadcast_to(longest, self.graph._edge_ends[0].shape)
+        return np.tile(longest, len(self.seeds)) if self.seeds else longest
 
     @cached_property
     def places(self) -> float:
@@ -85,7 +98,7 @@ class Links:
             delays = _look_up(self.delay, steps, edges)
         arrives = bits.astype(np.uint32) >= _look_up(self.loss, steps, edges) * 2.0**32
         if self.has_idle and not self.idle_sends:
-            senders, places = np.unique(self.graph._edge_ends[1][edges], return_inverse=True)
+            senders, places = np.unique(self.ends[1][edges], return_inverse=True)
             arrives &= self.draw_active(steps, senders)[:, places]
         return delays, arrives
 
@@ -98,13 +111,25 @@ class Links:
         normal = ndtri(to_uniform(splitmix(keys, np.arange(width, dtype=np.uint64))))
         return np.asarray(normal * _look_up(self.noise, steps, edges).T)
 
+    @cached_property
+    def _keys(self) -> Array:
+        """The key of each purpose and member, (3, members)."""
+        purposes = _LINK, _RANK, _NOISE
+        return np.array([[splitmix(s, purpose) for s in self.seeds] for purpose in purposes], "u8")
+
     def _draw(self, purpose: int, items: Ints, steps: Ints) -> Array:
-        keys = splitmix(splitmix(self.seed or 0, purpose), items.astype(np.uint64))
+        key: Any = splitmix(self.seed or 0, purpose)
+        if self.seeds:
+            count = self.graph.size if purpose == _RANK else len(self.graph._edge_ends[0])
+            members, items = np.divmod(items, max(count, 1))
+            key = self._keys[purpose, members]
+        keys = splitmix(key, items.astype(np.uint64))
         return np.asarray(splitmix(keys, steps.astype(np.uint64)))
 
 
 def _look_up(table: Array, steps: Ints, items: Ints) -> Array:
-    return np.asarray(table[steps % len(table), items if table.shape[1] > 1 else 0])
+    width = table.shape[1]
+    return np.asarray(table[steps % len(table), items % width if width > 1 else 0])
 
 
 @final

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
@@ -17,6 +18,7 @@ from dectool.topology.graphs._random import draw_geometric
 from dectool.topology.io._convert import from_graph, undirected_base
 from dectool.topology.schedules._basic import one_peer_exponential
 from dectool.topology.schedules._law import Few, Law
+from dectool.topology.schedules._side_by_side import Draw
 from dectool.topology.schedules._steps import Cycle, mix_half, partners
 from dectool.topology.spectra._circulant import is_circulant
 
@@ -159,11 +161,23 @@ class _RandomPair:
     name: str
 
     def __call__(self, k: int) -> Topology:
-        rng = np.random.default_rng([self.seed, k])
+        rank, other = self._draw_pair(np.random.default_rng([self.seed, k]))
+        return _pair(self.base.size, rank, other, f"{self.name}, {rank} and {other}")
+
+    def _draw_pair(self, rng: np.random.Generator) -> tuple[int, int]:
         rank = int(rng.integers(self.base.size))
         near = self.base.in_neighbors(rank)
-        other = near[rng.integers(len(near))] if near else rank
-        return _pair(self.base.size, rank, other, f"{self.name}, {rank} and {other}")
+        return rank, near[rng.integers(len(near))] if near else rank
+
+    def side_by_side(self, count: int) -> Draw:
+        """See ``_side_by_side``."""
+        n = self.base.size
+
+        def draw(generators: Iterator[np.random.Generator]) -> Topology:
+            first, second = np.array([*map(self._draw_pair, generators)]).T + n * np.arange(count)
+            return mix_half(partners(n * count, first, second), self.name)
+
+        return draw
 
     def law(self) -> Law:
         n, edges = self.base.size, self.base.edges
