@@ -192,6 +192,7 @@ bench: $(VENV)/.dev $(STUB)  ## the benchmarks that the manual cites, against ba
 	$(BIN)/python -m benchmarks.asynchronous
 	$(BIN)/python -m benchmarks.own_methods
 	$(BIN)/python -m benchmarks.imperfect
+	$(BIN)/python -m benchmarks.trials
 	$(BIN)/python -m benchmarks.unrolled
 	$(BIN)/python -m benchmarks.derivatives_hvp
 	$(BIN)/python -m benchmarks.stacked

@@ -208,10 +208,9 @@ class JointRun:
         state: Any = Batched(starts.reshape(len(self._variants), -1))
         measured = 0
         joint = imperfect = None
-        patience = count_patience(schedule)
         if self._schedules:
             comm._exchanges = joint = JointGraphs(self._schedules)
-            if options["steps"] <= patience:
+            if options["steps"] <= count_patience(schedule):
                 graphs.settle()
         if self._links is not None:
             first = self._members[0].algorithm
@@ -231,10 +230,8 @@ class JointRun:
             is_last = done == options["steps"]
             if done % options["record_every"] and not is_last:
                 continue
-            may_warn = options["check"] and not graphs.is_settled
-            is_late = joint is not None and done > patience
-            if may_warn and (is_late or describe_split([graphs], "", schedule, schedule.size)):
-                raise NotVectorized("has used disconnected graphs")
+            if options["check"] and not graphs.is_settled:
+                self._check_graphs(graphs, schedule, counts.evaluations)
             self._note(done, state, comm, counts.evaluations)
             is_due = options["stop"] and done >= 1.25 * measured + _RECORDS
             if is_last or is_due or len(self._costs) == self._block:
@@ -242,6 +239,17 @@ class JointRun:
                 measured = done
                 if self._is_wasteful(done):
                     return
+
+    def _check_graphs(self, graphs: UsedGraphs, schedule: Schedule, gradients: Any) -> None:
+        """Decline if a member that ends now may get the warning of disconnected graphs."""
+        weights = {algorithm.needs.weights for algorithm in self._algorithms.values()}
+        has_gradients = np.any(gradients) or "gradients" in self.records[0].metrics
+        may_follow = weights == {"row stochastic"} and not has_gradients
+        is_late = self._schedules and graphs.steps > count_patience(schedule)
+        if is_late or describe_split(
+            [graphs], "", schedule, schedule.size, allows_leader=may_follow
+        ):
+            raise NotVectorized("has used disconnected graphs")
 
     def _note(self, step: int, state: Any, comm: Any, gradients: Any) -> None:
         """Keep a record for the next block."""

@@ -47,7 +47,8 @@ and ``_budget`` decides by counts when lockstep is cheaper. Branch splitting and
 oracle for any subset of the ranks (``_subset``).
 
 **Joint runs.** Several runs of ``compare`` become further rows of "stacked" (``_joint_backend``,
-``_joint_oracle``), and one algorithm stands for all their settings (``_swept``).
+``_joint_oracle``), and one algorithm stands for all their settings (``_swept``). On a random
+schedule, each has its own graphs (``_joint_graphs``).
 
 ``communicator/_members`` describes each member of ``Communicator`` for the classes here that
 imitate it. A new operation needs a line there, and a row in ``tests/derivatives/operations.py``.

@@ -18,7 +18,7 @@ from dectool._batched._stops import NotVectorized
 from dectool._batched._streams import Streams
 from dectool._batched._values import RUNNING_RANK
 from dectool.communicator import Communicator, Settings, generator
-from dectool.communicator._random import NO_RANK
+from dectool.communicator._random import NO_RANK, create_joint_streams
 from dectool.communicator.arrays._packing import Buffer, Layout, pack
 from dectool.communicator.operations._rounds import Rounds
 from dectool.sim import AlphaBeta, ComputeModel, NetworkModel
@@ -78,7 +78,7 @@ class _JointGenerator:
 
     def __init__(self, size: int, seeds: Sequence[int], purpose: str, number: int | None) -> None:
         self._create = partial(StackedGenerator, size=size, purpose=purpose, number=number)
-        self._continues = number is None  # so that later steps use what it draws ahead
+        self._stream = size, purpose, number
         self._seeds = seeds
         self._by_seed: dict[int, StackedGenerator] = {}
 
@@ -86,9 +86,10 @@ class _JointGenerator:
     def _generators(self) -> Any:
         if self._by_seed:
             raise NotVectorized("draws for single ranks from a stream that members share", "")
-        generators = [rng for seed in self._seeds for rng in self._create(seed)._generators]
-        rows = np.arange(len(generators))
-        return Served(Streams(generators), rows) if self._continues else generators
+        generators = create_joint_streams(self._seeds, *self._stream)
+        if self._stream[-1] is not None:  # no later step would use what it draws ahead
+            return generators
+        return Served(Streams(generators), np.arange(len(generators)))
 
     def of(self, row: int) -> Any:
         """Return the generator of one row."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 from weakref import WeakValueDictionary
@@ -46,6 +46,24 @@ def create_streams(
     block, place = divmod(int(number), count)
     states = _hash_block(int(seed), size, purpose, block * count, count)[place]
     return create_generators(states, lambda rank: _seed_stream(seed, rank, purpose, number))
+
+
+def create_joint_streams(
+    seeds: Sequence[int], size: int, purpose: str, number: int | None
+) -> list[np.random.Generator]:
+    """Return the generators of :func:`create_streams` for each of several seeds in turn."""
+    if not all(_is_usual(seed, purpose, number or 0) for seed in seeds):
+        return [rng for seed in seeds for rng in create_streams(seed, size, purpose, number)]
+    note_seed_use()
+    entropy = np.repeat([_list_words(seed, purpose) for seed in seeds], size, axis=0)
+    entropy[:, POOL] = np.tile(np.arange(size), len(seeds))
+    entropy[:, -1] = number or 0
+    states = hash_seeds(entropy[:, :-1] if number is None else entropy)
+
+    def seed_row(row: int) -> np.random.SeedSequence:
+        return _seed_stream(seeds[row // size], row % size, purpose, number)
+
+    return [*create_generators(states, seed_row)]
 
 
 def _is_usual(seed: int, purpose: str, number: int | None) -> bool:

@@ -10,7 +10,8 @@ import pytest
 import dectool
 from dectool import algorithms, problems, topology
 from dectool.algorithms import State
-from tests.imperfect.loop import Tables, assert_equals_loop, run_loop
+from dectool.errors import UnsupportedOperation
+from tests.imperfect.loop import Tables, assert_equals_loop, assert_same_run, run_loop
 
 pytestmark = pytest.mark.filterwarnings("ignore::dectool.errors.AdviceWarning")
 
@@ -92,3 +93,38 @@ def test_an_idle_rank_keeps_its_state(kind):
         part = dectool.solve(*task, topology=network, steps=4, x0=x0, backend=first)
         rest = dectool.solve(*task, topology=network, steps=9, resume=part, backend=second)
         assert rest.x.tobytes() == whole.x.tobytes()
+
+
+@dataclass(frozen=True)
+class Triggered(algorithms.Algorithm):
+    """Evaluates a gradient only on some ranks; ``lines`` makes them exchange in two lines."""
+
+    lines: int = 1
+
+    def init(self, comm, x, grad):
+        return algorithms.State(x=x, moves=0, size=0.0)
+
+    def step(self, comm, s, grad):
+        if s.x[0] > 0:
+            s = s.replace(x=s.x - 0.1 * grad(s.x), moves=s.moves + 1, size=s.x[1])
+            if self.lines == 2:
+                return s.replace(x=comm.neighbor_allreduce(s.x))
+        return s.replace(x=comm.neighbor_allreduce(s.x))
+
+
+def solve_triggered(method, **options):
+    problem = problems.Quadratic.random(48, 2, seed=0)
+    network = topology.imperfect(topology.ring(48), receive="newest", delay=range(3), active=0.7)
+    start = {} if "resume" in options else {"x0": np.sin(np.arange(96.0)).reshape(48, 2)}
+    return dectool.solve(method, problem, topology=network, **start, **options)
+
+
+def test_a_step_that_branches_stays_vectorized():
+    history = solve_triggered(Triggered(), steps=4, resume=solve_triggered(Triggered(), steps=2))
+    assert history.about["execution"] == "batched"
+    assert_same_run(history, solve_triggered(Triggered(), steps=4, backend="sim"))
+
+
+def test_a_branch_cannot_move_an_exchange_to_another_line():
+    with pytest.raises(UnsupportedOperation, match="in another line"):
+        solve_triggered(Triggered(2), steps=4)

@@ -311,8 +311,13 @@ class Records:
         is_finite = np.isfinite(judged).all(axis=(1, 2))
         finite = len(X) if is_finite.all() else int(is_finite.argmin())
         X = X[: finite + 1]
-        if own is None:
+        if own is None and self._of_mean:
             own = [self.measure_own(x, self.among, None) for x in X[:finite]]
+        elif own is None:  # what that method prepares takes longer than a simple metric
+            points = X[:finite].reshape(finite, self.problem.size, *self.problem.shape)
+            own = [_measure_own(self.metrics, x, self.among.mask) for x in points]
+            for values in own:
+                self._check_shapes(values)
         own = own[:finite] + [self.measure_own(x, None, None) for x in X[finite:]]
         spent = zip(*(costs[name].tolist() for name in COSTS), strict=True)
         first = len(self.rows)
@@ -462,14 +467,17 @@ class Records:
         with metric_device.set(None if self.device is None else self.device.open):
             values = dict(self.call(measure))
         known = len(self._blanks)
-        for name, value in values.items():
-            if type(value) is not float or self._shapes.get(name) != ():
-                self._check_shape(name, value)
+        self._check_shapes(values)
         is_due = len(self._blanks) > known or len(self.rows) >= self._next_check
         if is_due and self.check_size is not None:
             nbytes = sum(blank.nbytes for blank in self._blanks.values())
             self._next_check = self.check_size(nbytes, len(self.rows))
         return values
+
+    def _check_shapes(self, values: dict[str, Any]) -> None:
+        for name, value in values.items():
+            if type(value) is not float or self._shapes.get(name) != ():
+                self._check_shape(name, value)
 
     def _check_shape(self, name: str, value: Any) -> None:
         """Check that a metric keeps its shape; a single NaN may stand for any."""

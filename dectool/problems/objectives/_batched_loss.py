@@ -17,7 +17,7 @@ FEWEST_RANKS = 4
 """Number of ranks from which a batched call is faster than the loop."""
 _LARGEST_LEAF = 1 << 17
 """Size [byte] of one rank's array up to which copying it is faster than a call."""
-LARGEST_STACK = 1 << 21
+LARGEST_STACK = 1 << 20
 """Size [byte] of the arrays of one call, which then stay in the processor's cache."""
 MOST_ELEMENTS = 1 << 27
 """Number of elements of the largest temporary that a batched call should create."""

@@ -353,7 +353,7 @@ class FromFunctions(FunctionProblem):
         longest = max(*self._shape, samples or (1 if sizes is None else int(sizes[0])))
         nbytes = 8 * self.dim + sum(column.count_bytes(samples) for column in self._columns)
         # A loss may compute A.T @ A or A @ A.T.
-        return min(LARGEST_STACK // nbytes, MOST_ELEMENTS // longest**2)
+        return min(max(LARGEST_STACK // nbytes, FEWEST_RANKS), MOST_ELEMENTS // longest**2)
 
     def _stack_arguments(
         self, ranks: IndexArray, chosen: IndexArray | None
