@@ -99,10 +99,10 @@ def test_ordinary_scalars_take_no_call_for_each_rank():
 class Pairwise(Algorithm):
     """Only the two ranks of a step update their number."""
 
-    start: float
+    is_numpy: bool
 
     def init(self, comm, x, grad):
-        return State(x=x, count=0, mass=self.start)
+        return State(x=x, count=0, mass=np.float64(0.0) if self.is_numpy else 0.0)
 
     def step(self, comm, s, grad):
         theirs = comm.neighbor_allgather(s.x)
@@ -112,20 +112,21 @@ class Pairwise(Algorithm):
         return s.replace(x=s.x + mass + theirs.sum(axis=0), mass=mass)
 
 
-def solve_pairwise(start, **options):
-    method = Pairwise(start)
+def solve_pairwise(*, is_numpy, **options):
+    method = Pairwise(is_numpy)
     graphs = topology.random_pair(topology.ring(64))
     return dectool.solve(method, x0=np.arange(64.0)[:, None], topology=graphs, steps=3, **options)
 
 
 def test_the_reason_for_mixed_numbers_has_the_field_the_line_and_a_fix_that_works():
-    reason = solve_pairwise(0.0).about["fallback"]
+    reason = solve_pairwise(is_numpy=False).about["fallback"]
     line = Pairwise.step.__code__.co_firstlineno + 4
     assert f"(test_scalars.py, line {line})" in reason
     assert "start s.mass in init with np.float64(0.0) in place of 0.0" in reason
-    fixed = solve_pairwise(np.float64(0.0))
+    fixed = solve_pairwise(is_numpy=True)
     assert fixed.about["execution"] == "batched"
-    np.testing.assert_equal(dict(fixed.state), dict(solve_pairwise(0.0, backend="sim").state))
+    alone = solve_pairwise(is_numpy=False, backend="sim")
+    np.testing.assert_equal(dict(fixed.state), dict(alone.state))
 
 
 CALLS = [
