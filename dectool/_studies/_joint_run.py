@@ -260,6 +260,7 @@ class JointRun:
             self._measure()
             self._iterates = np.empty_like(self._iterates, x.dtype)
         clocks = comm._clock.clocks
+        is_uneven = self._links or self._schedules
         X = x.reshape(count, n, self._problem.dim)
         self._iterates[:, len(self._costs)] = X
         if self.records[0].needs_state:
@@ -269,9 +270,9 @@ class JointRun:
                 "step": step,
                 "time": clocks.time.reshape(count, n).max(axis=1),
                 "bytes": clocks.sent.by_rank.reshape(count, n).sum(axis=1),
-                "messages": clocks.count_messages(count),
+                "messages": clocks.count_messages(count) if is_uneven else clocks.messages // count,
                 "gradients": np.broadcast_to(gradients, count * n).reshape(count, n).sum(axis=1),
-                "communication_rounds": np.full(count, comm._exchanges.rounds, float),
+                "communication_rounds": 1.0 * comm._exchanges.rounds,
             }
         )
 

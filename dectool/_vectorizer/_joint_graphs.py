@@ -39,6 +39,7 @@ class JointGraphs(ExchangeLog):
 
     def __init__(self, schedules: Sequence[Schedule]) -> None:
         super().__init__()
+        self.rounds = np.zeros(len(schedules), np.int64)
         self._schedules = schedules
         self._size = schedules[0].size
         self._rows = np.arange(self._size * len(schedules))

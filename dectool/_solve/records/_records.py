@@ -311,7 +311,9 @@ class Records:
         is_finite = np.isfinite(judged).all(axis=(1, 2))
         finite = len(X) if is_finite.all() else int(is_finite.argmin())
         X = X[: finite + 1]
-        if own is None and self._of_mean:
+        if not self.metrics:
+            own = [{}] * finite
+        elif own is None and self._of_mean:
             own = [self.measure_own(x, self.among, None) for x in X[:finite]]
         elif own is None:  # what that method prepares takes longer than a simple metric
             points = X[:finite].reshape(finite, self.problem.size, *self.problem.shape)
