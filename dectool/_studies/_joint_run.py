@@ -45,7 +45,7 @@ from dectool.problems import Problem
 from dectool.topology import Schedule, as_schedule
 from dectool.topology.schedules._links import Links, find_links, open_links
 
-_BLOCK = 1 << 20
+_BLOCK = 1 << 22
 """Elements of the iterates that wait to be measured."""
 _RECORDS = 128
 """Largest number of records in a block."""
@@ -207,7 +207,8 @@ class JointRun:
         starts = np.array([records.start for records in self.records])
         state: Any = Batched(starts.reshape(len(self._variants), -1))
         measured = 0
-        joint = imperfect = None
+        joint: JointGraphs | None = None
+        imperfect: ImperfectSteps | None = None
         if self._schedules:
             comm._exchanges = joint = JointGraphs(self._schedules)
             if options["steps"] <= count_patience(schedule):
@@ -246,9 +247,8 @@ class JointRun:
         has_gradients = np.any(gradients) or "gradients" in self.records[0].metrics
         may_follow = weights == {"row stochastic"} and not has_gradients
         is_late = self._schedules and graphs.steps > count_patience(schedule)
-        if is_late or describe_split(
-            [graphs], "", schedule, schedule.size, allows_leader=may_follow
-        ):
+        split = describe_split([graphs], "", schedule, schedule.size, allows_leader=may_follow)
+        if is_late or split:
             raise NotVectorized("has used disconnected graphs")
 
     def _note(self, step: int, state: Any, comm: Any, gradients: Any) -> None:

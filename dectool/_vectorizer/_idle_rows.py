@@ -108,22 +108,21 @@ def _list_common_keys(new: Any, old: Any) -> list[Any] | None:
     return None
 
 
+def _select_scalars(is_idle: Array, new: Any, old: Any) -> Any:
+    """Select among Python numbers of one type, or arrays without axes; else return ``None``."""
+    a, b = (
+        read_numbers(value._rows if type(value) is Batched else [value]) for value in (new, old)
+    )
+    is_python = is_python_number(new)
+    if a is None or b is None or a.dtype != b.dtype or is_python != is_python_number(old):
+        return None
+    flat = np.where(is_idle, b, a)
+    return combine_numbers(flat) if is_python else Batched(Scalars(flat, are_arrays=True))
+
+
 def _select_batched(is_idle: Array, new: Any, old: Any) -> Any:
-    a: Any
-    b: Any
-    a, b = (read_numbers(v._rows if type(v) is Batched else [v]) for v in (new, old))
-    if (
-        a is not None
-        and b is not None
-        and a.dtype == b.dtype
-        and is_python_number(new) == is_python_number(old)
-    ):
-        flat = np.where(is_idle, b, a)
-        return (
-            combine_numbers(flat)
-            if is_python_number(new)
-            else Batched(Scalars(flat, are_arrays=True))
-        )
+    if (scalars := _select_scalars(is_idle, new, old)) is not None:
+        return scalars
     a, b = (_list_rows(value, len(is_idle)) for value in (new, old))
     if type(a) is type(b) is np.ndarray and _are_alike(a, b):
         return Batched(_where(is_idle, a, b))

@@ -74,9 +74,8 @@ class JointOracle(Oracle):
 
     def _takes_rows(self, x: Any) -> bool:
         """Return whether one call of the user's function serves all members, at one point each."""
-        return (
-            type(self._smooth) is FromFunctions and x.shape == self._shape and x.dtype in COMPUTED
-        )
+        is_usual = x.shape == self._shape and x.dtype in COMPUTED
+        return is_usual and type(self._smooth) is FromFunctions
 
     def sample(self, size: int | None = None, *, client: Any = None) -> Batch:
         if client is not None:

@@ -8,7 +8,8 @@ from dectool import algorithms, problems, topology
 from dectool._studies import _groups, _joint_run
 from dectool.algorithms import Algorithm, Needs, State
 from dectool.problems.objectives._batched_loss import BatchedFunction
-from tests.studies.generated_trials import check, check_generated, compare, create_problem
+from tests.solving import ALL
+from tests.studies.generated_trials import NETWORKS, check, check_generated, compare, create_problem
 
 RING = topology.ring(4)
 VALUES = np.arange(4.0)[:, None]
@@ -134,3 +135,12 @@ def test_the_calls_of_the_users_functions_do_not_grow_with_seeds_or_records(monk
     compare(algorithms.DGD(0.1), problem, seeds=5, steps=7, batch_size=2)
     assert rows.count((5 * 6, 1, 3)) == 7  # the gradients of all members in a step
     assert rows.count((6 * 8, 1, 3)) == 2 * (1 + 5)  # the loss and its gradient at all records
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("network", ["newest", "sum", "matching"])
+@pytest.mark.parametrize("name", ALL)
+def test_built_in_algorithms_equal_separate_runs(name, network):
+    problem = create_problem("exact", np.random.default_rng(0))
+    options = {"x0": np.ones(3, np.float32), "steps": 4}
+    check(ALL[name], problem, topologies=[NETWORKS[network]()], seeds=3, **options)

@@ -160,8 +160,8 @@ class BatchedFunction:
             if arguments is None or (part := self.call(X[low : low + height], arguments)) is None:
                 return None
             parts.append(part)
-        results = np.concatenate(parts) if len(parts) > 1 else part
-        return np.ascontiguousarray(results.reshape(k, -1, *part.shape[2:])[:, :points])
+        results = np.concatenate(parts) if len(parts) > 1 else parts[0]
+        return np.ascontiguousarray(results.reshape(k, -1, *results.shape[2:])[:, :points])
 
     def call(self, X: FloatArray, arguments: Sequence[Any]) -> FloatArray | None:
         """Return the flattened results at X (k, batch, dim); ``None`` if the ranks need a loop."""
