@@ -14,7 +14,7 @@ from tests.studies.generated_trials import NETWORKS, check, check_generated, com
 RING = topology.ring(4)
 VALUES = np.arange(4.0)[:, None]
 GOSSIP = algorithms.Gossip()
-QUICK = 3, 5, 38
+QUICK = 1, 3, 38
 """Idle ranks, branches, draws, the user's functions, and steps without edges."""
 
 
