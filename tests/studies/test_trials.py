@@ -1,5 +1,7 @@
 """The seeds of a comparison run together, each with the results and warnings of its own run."""
 
+import gc
+
 import numpy as np
 import pytest
 
@@ -7,6 +9,7 @@ import dectool
 from dectool import algorithms, problems, topology
 from dectool._studies import _groups, _joint_run
 from dectool.algorithms import Algorithm, Needs, State
+from dectool.communicator.imperfect._inbox import Inbox
 from dectool.problems.objectives._batched_loss import BatchedFunction
 from tests.solving import ALL
 from tests.studies.generated_trials import NETWORKS, check, check_generated, compare, create_problem
@@ -144,3 +147,16 @@ def test_built_in_algorithms_equal_separate_runs(name, network):
     problem = create_problem("exact", np.random.default_rng(0))
     options = {"x0": np.ones(3, np.float32), "steps": 4}
     check(ALL[name], problem, topologies=[NETWORKS[network]()], seeds=3, **options)
+
+
+def test_a_group_frees_its_messages_without_the_garbage_collector():
+    network = topology.imperfect(RING, receive="newest", delay=range(3), active=0.5)
+    gc.collect()
+    gc.disable()
+    try:
+        before = sum(type(value) is Inbox for value in gc.get_objects())
+        compare(GOSSIP, None, topologies=[network], x0=VALUES, seeds=3, steps=2)
+        after = sum(type(value) is Inbox for value in gc.get_objects())
+    finally:
+        gc.enable()
+    assert after - before <= 1  # that of the first run, which is an ordinary solve

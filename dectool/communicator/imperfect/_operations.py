@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, cast, final
 
 import numpy as np
@@ -86,7 +86,8 @@ class ImperfectOperations:
         self._lines = lines
         self._rank = None if self.lead else int(comm.rank)
         self._ranks = np.arange(self.lead[0]) if self._rank is None else np.array([self._rank])
-        self._activity = InBlocks(self._list_idle, len(self._ranks))
+        # A bound method would form a cycle, which keeps the messages in transit after the run.
+        self._activity = InBlocks(partial(_list_idle, links, self._ranks), len(self._ranks))
         self._plans: dict[int, tuple[Topology, _Plan]] = {}
         self._rings: dict[bytes, Rings] = {}
         self._inboxes: dict[int, Inbox] = {}
@@ -104,9 +105,6 @@ class ImperfectOperations:
         )
 
     # -- steps -----------------------------------------------------------------------------------
-
-    def _list_idle(self, steps: Ints) -> list[Array]:
-        return [~self._links.draw_active(steps, self._ranks)]
 
     def begin(self, k: int) -> None:
         """Start step k; call it from the frame that calls the algorithm."""
@@ -411,6 +409,10 @@ class ImperfectOperations:
             np.where(is_void, mine, each * factor.astype(each.dtype))
             for mine, each in zip(call.own, sums, strict=True)
         ]
+
+
+def _list_idle(links: Links, ranks: Ints, steps: Ints) -> list[Array]:
+    return [~links.draw_active(steps, ranks)]
 
 
 @cache
