@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import gc
 import hashlib
 import itertools
 import json
@@ -159,6 +160,8 @@ class _Group:
         if size > variants:  # whole seeds share their minibatches best
             size -= size % variants
         for start in range(-1, len(members), size):  # the reference joins the first part
+            if start > 0:
+                gc.collect()  # the frames of an abandoned plan keep its arrays in a cycle
             part = list(filter(self._take, members[max(start, 0) : start + size]))
             yield from self._try_together(part)
             # A step may branch on a shared draw, or on a swept value.
