@@ -222,7 +222,7 @@ register(
 )
 register(
     "sim-processes",
-    "dectool.backends._jobs._simulated:run_simulated",
+    "dectool._training.processes._backend:run_simulated",
     offers=("network", "faults", "trace", "windows"),
     why={
         "processes": "applies to real jobs, but backend 'sim-processes' is a simulation",

@@ -20,7 +20,7 @@ import torch
 from scipy.optimize import least_squares
 
 from dectool import sim
-from dectool._utils._work import Operator
+from dectool._gpu_work import Operator
 from dectool.planning._fitting import create_scenario
 from dectool.planning._recipe import Recipe
 from dectool.planning._simulation import Scenario

@@ -25,13 +25,13 @@ from dectool import _pilot_hook, topology
 from dectool._frontend._calibrate import calibrate
 from dectool._frontend._compare import compare
 from dectool._frontend._planner import plan
+from dectool._moved_modules import MovedModuleFinder as _MovedModuleFinder
 from dectool._runtime._cluster import Cluster
 from dectool._runtime._elastic import Elastic
 from dectool._runtime._init import init
 from dectool._runtime._run import Result, run
 from dectool._solve._solve import solve
 from dectool._studies._study import study
-from dectool._utils._moved import MovedModuleFinder as _MovedModuleFinder
 from dectool.communicator import Communicator, Request, Window
 from dectool.comparison import Comparison
 from dectool.errors import DeadlockError, DectoolError

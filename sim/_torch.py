@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from dectool._utils._seed_use import is_watched, note_seed_use
+from dectool._seeds._seed_use import is_watched, note_seed_use
 from dectool.communicator import process_seed
 from dectool.errors import BackendError
 from dectool.sim._global_rng import RNGState

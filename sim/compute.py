@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, final
 
 import numpy as np
 
+from dectool._seeds._seed_use import note_seed_use
 from dectool._utils._checks import check_scalar
 from dectool._utils._origin import is_builtin
-from dectool._utils._seed_use import note_seed_use
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from dectool._seeds._process_seeds import when_imported
 from dectool._user_code._environment import is_setting
-from dectool._utils._process_seeds import when_imported
 
 _FUNCTIONS = ("default_dtype", "deterministic_debug_mode", "float32_matmul_precision")
 """PyTorch has a ``get_`` and a ``set_`` function for each."""

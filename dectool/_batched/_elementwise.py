@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from dectool._batched import _ragged_rules as ragged_rules, _rules as rules
+from dectool._batched._device_base import is_device_array
 from dectool._batched._device_rules import Views
 from dectool._batched._on_device import get_device_rows, join_on_device
 from dectool._batched._scalar_rules import (
@@ -27,7 +28,6 @@ from dectool._batched._values import (
     failed,
     for_each_rank,
 )
-from dectool._utils._device_base import is_device_array
 
 
 def _cast_operands(function: Any, args: Sequence[Any]) -> list[Any] | None:

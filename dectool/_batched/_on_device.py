@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 
 from dectool._batched import _device_rules as device_rules
+from dectool._batched._device_base import is_device_array
 from dectool._batched._device_rules import Views
 from dectool._batched._dispatch import apply_rule, is_basic
 from dectool._batched._scalars import Scalars
 from dectool._batched._values import ARITHMETIC, NUMBERS, RANKS, USUAL_NUMBERS, Batched
-from dectool._utils._device_base import is_device_array
 
 
 def get_device_rows(value: Any) -> Any:

@@ -14,12 +14,12 @@ import numpy as np
 import torch
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
+from dectool._batched._device_base import DeviceArrayBase
 from dectool._device_arrays import _indexing, _mirrors
 from dectool._device_arrays._dtypes import NUMPY_DTYPES, TORCH_DTYPES
 from dectool._device_arrays._errors import is_cuda_error
 from dectool._device_arrays._functions import FUNCTIONS, UFUNC_METHODS, VIEWS
 from dectool._device_arrays._ufuncs import UFUNCS, call_ufunc
-from dectool._utils._device_base import DeviceArrayBase
 from dectool._utils._torch_compat import is_view
 
 if TYPE_CHECKING:

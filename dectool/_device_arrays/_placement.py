@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from dectool._batched._device_base import is_device_array as is_device_array
 from dectool._io._containers import map_items
-from dectool._utils._device_base import is_device_array as is_device_array
 
 if TYPE_CHECKING:
     from dectool._device_arrays._device import ArrayDevice

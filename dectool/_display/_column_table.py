@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 
 from dectool._display._html import table_of
-from dectool._utils._columns import ALIASES, select_numbers
+from dectool._history_columns import ALIASES, select_numbers
 from dectool._utils._optional import require
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 from dectool._display._users_traceback import UsersTraceback
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._run import DETECTION
+from dectool._runtime._simulation_lock import one_thread
 from dectool._solve.arguments._stop import Stop
 from dectool._studies._compare_arguments import CompareArguments
 from dectool._user_code._annotations import read_signature
-from dectool._utils._one_thread import one_thread
 from dectool.comparison import Comparison as Comparison
 from dectool.metrics import Metrics
 from dectool.problems import Problem

@@ -34,7 +34,7 @@ from dectool.errors import ArgumentError
 from dectool.problems import Problem
 
 if TYPE_CHECKING:
-    from dectool._training_studies._training import Study
+    from dectool._training.studies._training import Study
 
 _OF_SCRIPTS = ("args", "module", "cuda_is_cpu", "compat", "ranks_per_worker", "worker_topology")
 
@@ -102,9 +102,9 @@ def _study(
 ) -> Study:
     """Return what is to be trained; leave the arguments of ``run`` in ``settings``, with ``n``."""
     from dectool._studies._execution import Execution
-    from dectool._training_studies._function import TrainingFunction
-    from dectool._training_studies._strategies import entries
-    from dectool._training_studies._training import Study
+    from dectool._training.studies._function import TrainingFunction
+    from dectool._training.studies._strategies import entries
+    from dectool._training.studies._training import Study
     from dectool.integrations.script._launch import checked_options, count_ranks
     from dectool.integrations.script.study._length import lengthen
     from dectool.integrations.script.study._metrics import Metrics as Printed
@@ -204,9 +204,9 @@ def _train(
     execute: Callable[..., Comparison],
 ) -> Comparison:
     """Train in all places, and note what their times rest on."""
-    from dectool._training_studies._assumptions import list_assumptions, list_premises
-    from dectool._training_studies._function import TrainingFunction
-    from dectool._training_studies._training import RunEnvironment
+    from dectool._training.studies._assumptions import list_assumptions, list_premises
+    from dectool._training.studies._function import TrainingFunction
+    from dectool._training.studies._training import RunEnvironment
     from dectool.backends._table import backend_of
 
     backend, target = backend_of(settings["backend"]).name, judging["target"]

@@ -15,13 +15,13 @@ import numpy as np
 from dectool._runtime._arguments import check_timeout, checked_size
 from dectool._runtime._command import describe_process
 from dectool._runtime._elastic import Elastic
+from dectool._runtime._launcher_tasks import may_be_task
 from dectool._runtime._nodes import Nodes
 from dectool._runtime._pool import STALL_TIMEOUT
 from dectool._runtime._port import reserve_port
 from dectool._utils._checks import check_int
 from dectool._utils._optional import require
 from dectool._utils._system import require_posix
-from dectool._utils._tasks import may_be_task
 from dectool.communicator import Communicator, Settings, _ambient
 from dectool.communicator.operations._missing import checked_policy
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError

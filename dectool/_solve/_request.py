@@ -9,6 +9,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._runtime._arguments import checked_faults, default_backend
+from dectool._runtime._launcher_tasks import count_tasks
 from dectool._runtime._pool import BaseCluster
 from dectool._runtime._seeded_schedule import seed_schedule
 from dectool._solve._identity import (
@@ -61,10 +62,9 @@ from dectool._solve.execution._placement import Placement
 from dectool._solve.execution._tasks import join_tasks
 from dectool._solve.records._costs import infer_evaluations
 from dectool._user_code._caches import check_caches
+from dectool._user_code._vectorized import is_vectorized
 from dectool._user_code._walk import import_ahead
 from dectool._utils._checks import check_int
-from dectool._utils._origin import is_vectorized
-from dectool._utils._tasks import count_tasks
 from dectool.algorithms import Algorithm, TorchAlgorithm, check_needs
 from dectool.algorithms._field_order import check_field_order
 from dectool.errors import ArgumentError, ArgumentTypeError, UnsupportedOperation

@@ -184,12 +184,12 @@ def solve(
             ``checkpoint``.
     """
     options = Options.select(locals())
+    from dectool._runtime._simulation_lock import one_thread
     from dectool._solve._request import Request
     from dectool._solve._run import PreparedSolve
     from dectool._solve.arguments._checkpoint_lock import CheckpointLock
     from dectool._solve.arguments._memory import explain_memory_errors
     from dectool._user_code._caches import hold_caches
-    from dectool._utils._one_thread import one_thread
     from dectool.sim.fabric._fabric import fit_network
     from dectool.topology._study_seed import study_seeds, use_study_seeds
 

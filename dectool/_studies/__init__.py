@@ -4,7 +4,7 @@ Start reading at ``_algorithms`` for ``compare``, and at ``_study`` for ``study`
 
 **Fewer solves.** ``compare`` joins runs as further rows of "stacked" (``_groups``, ``_joint_run``).
 A run that does not use its seed is computed once for all seeds. All code that derives random
-numbers from a seed must therefore call ``note_seed_use`` in ``_utils/_seed_use``.
+numbers from a seed must therefore call ``note_seed_use`` in ``_seeds/_seed_use``.
 
 **Storage.** The process that makes a solve stores it (``_storage``), and a lock for each run lets
 processes divide a study (``_claims``). Correctness rests only on the atomic rename of the result.

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from dectool._history_columns import KEYS, KNOWN
 from dectool._utils._checks import check_int, is_int
-from dectool._utils._columns import KEYS, KNOWN
 from dectool.errors import ArgumentError, ArgumentTypeError
 
 Sweep = Mapping[str, Sequence[Any]]

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import final
 
 from dectool._io._locks import FileLock
+from dectool._runtime._launcher_tasks import count_tasks, may_be_task
 from dectool._studies._storage import (
     DOUBT,
     FOREIGN,
@@ -34,7 +35,6 @@ from dectool._studies._storage import (
 from dectool._studies._trial import Outcome, Trial
 from dectool._user_code._files import digest
 from dectool._user_code.hashing._hashing import move_path
-from dectool._utils._tasks import count_tasks, may_be_task
 from dectool.comparison._run import StoredIterates
 
 BUSY = "busy"

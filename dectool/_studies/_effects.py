@@ -6,13 +6,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from dectool._seeds._seed_use import watch_seeds
 from dectool._studies._joint_run import Member
 from dectool._user_code._changes import list_changes, take_snapshot
 from dectool._user_code._generators import OwnGenerators
 from dectool._user_code._global_generators import changed_since, global_states
 from dectool._user_code._walk import find_reachable, list_names
 from dectool._utils._origin import is_builtin
-from dectool._utils._seed_use import watch_seeds
 from dectool.problems import Problem
 
 _CODE = ("metrics", "stop", "channel", "topology", "network", "compute")

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, final
 
-from dectool._utils._one_thread import other_threads
+from dectool._runtime._simulation_lock import other_threads
 from dectool.backends._jobs._worker_messages import Job
 from dectool.backends._jobs._workers import Results
 from dectool.errors import ArgumentTypeError

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from dectool._display._progress import hide_progress
+from dectool._history_columns import KEYS
 from dectool._solve._inputs import Sources, collect_sources
 from dectool._solve.arguments._device import DeviceError
 from dectool._studies._cached_files import follow_cached_files
@@ -39,7 +40,6 @@ from dectool._user_code._annotations import read_signature
 from dectool._user_code._code import is_user_module
 from dectool._user_code.hashing._fingerprint import Variable, list_own_parts
 from dectool._user_code.hashing._hashing import Hasher, Unkeyed, list_closure
-from dectool._utils._columns import KEYS
 from dectool._utils._grouping import group_by
 from dectool.backends._jobs._manifest import find_used, name_variables
 from dectool.communicator import seeded_process

@@ -6,8 +6,8 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from dectool._history_columns import KEYS, KNOWN
 from dectool._studies._arguments import check_values, named
-from dectool._utils._columns import KEYS, KNOWN
 from dectool.comparison import Run
 from dectool.errors import ArgumentError, ArgumentTypeError
 

@@ -20,6 +20,7 @@ from typing import Any, final
 import numpy as np
 
 from dectool._batched._stops import NotVectorized
+from dectool._history_columns import has_negative_gap
 from dectool._runtime._seeded_schedule import name_random_schedules
 from dectool._solve.arguments._shards import loads_shards
 from dectool._solve.records._records import Records
@@ -28,9 +29,9 @@ from dectool._studies._joint_run import JointRun, Member
 from dectool._studies._review import SCHEDULES, are_equal_records
 from dectool._studies._solves import read_warnings, record_warnings, summarize
 from dectool._studies._trial import Outcome
-from dectool._utils._columns import has_negative_gap
+from dectool._user_code._vectorized import is_vectorized
 from dectool._utils._grouping import group_by
-from dectool._utils._origin import is_builtin, is_vectorized
+from dectool._utils._origin import is_builtin
 from dectool._vectorizer._fallbacks import note_hidden
 from dectool.algorithms._states import WIDENED
 from dectool.history import History

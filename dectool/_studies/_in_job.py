@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, final
 
+from dectool._runtime._launcher_tasks import count_tasks
 from dectool._runtime._pool import TIMEOUT
 from dectool._studies._claims import Claims, Slot, create_slots, would_join
 from dectool._studies._storage import (
@@ -26,7 +27,6 @@ from dectool._studies._storage import (
     save,
     start_job,
 )
-from dectool._utils._tasks import count_tasks
 from dectool.backends._jobs._mpi_runs import watch_runs
 from dectool.communicator import Settings
 

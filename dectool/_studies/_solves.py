@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from dectool._history_columns import select_numbers
 from dectool._solve._inputs import Sources
 from dectool._solve.records._interrupt import attach_comparison, expect_errors
 from dectool._studies._cached_results import describe_conflict, find_conflict
@@ -26,7 +27,6 @@ from dectool._studies._versions import (
     reuses_old_runs,
 )
 from dectool._user_code._environment import digest_variable, is_variable
-from dectool._utils._columns import select_numbers
 from dectool._utils._origin import get_version
 from dectool._utils._text import listing
 from dectool._utils._warnings import Advice, advise_once, warn

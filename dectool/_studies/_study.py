@@ -8,9 +8,9 @@ from typing import Any
 
 from dectool._display._users_traceback import UsersTraceback
 from dectool._io._paths import expand_home
+from dectool._runtime._simulation_lock import one_thread
 from dectool._studies._arguments import check_seeds
 from dectool._studies._grids import check_across, check_tune
-from dectool._utils._one_thread import one_thread
 from dectool.comparison import Comparison
 from dectool.errors import ArgumentTypeError
 from dectool.history import History

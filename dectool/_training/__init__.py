@@ -1,5 +1,7 @@
-"""What the training wrappers, unchanged scripts and the planner share.
+"""The private parts of training, with a folder for each subject.
 
-These are PyTorch's private API (``_torch_compat``), autograd's events (``_training_events``), the
-``cost`` of operators, and the ``replay`` of a restarted script.
+Below the wrappers in ``optim`` lie PyTorch's private API (``_torch_compat``), autograd's events
+(``_training_events``), the ``cost`` of operators, the ``replay`` of a restarted script, the
+simulated ``processes`` that run scripts, and the ``retiming`` of a finished run. The ``studies`` of
+strategies lie above the wrappers.
 """

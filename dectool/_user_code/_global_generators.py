@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from dectool._utils._process_seeds import process_seed
+from dectool._seeds._process_seeds import process_seed
 
 GLOBAL = "a global random generator"
 """What messages call any of them."""

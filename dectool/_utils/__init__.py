@@ -1,1 +1,1 @@
-"""General helpers: validation, messages, processes, optional imports and PyTorch compatibility."""
+"""Helpers that know none of dectool's subjects: validation, messages, processes and imports."""

@@ -1,4 +1,4 @@
-"""Who has written a module, a class or its members, and whether an object may see a rank axis."""
+"""Who has written a module, a class or its members."""
 
 from __future__ import annotations
 
@@ -26,11 +26,6 @@ def read_members(kind: type) -> dict[str, Any]:
         if any(read_members(base).get("step") is written for base in kind.__mro__[1:]):
             del members["step"]
     return members
-
-
-def is_vectorized(instance: object) -> bool:
-    """Return whether an object's code is known to handle arrays with one row per rank."""
-    return is_builtin(type(instance)) or getattr(instance, "vectorized", False) is True
 
 
 def get_version() -> str:

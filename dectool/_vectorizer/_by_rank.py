@@ -21,9 +21,9 @@ from dectool._batched._rules import share
 from dectool._batched._stops import NotVectorized
 from dectool._batched._tables import CONTAINERS, create_table
 from dectool._batched._values import KEEPS_LAYOUT, RANKS, Batched
+from dectool._runtime._simulation_lock import is_borrowed, on_borrow
 from dectool._user_code._code import globals_in, is_user_module
 from dectool._user_code._walk import list_names, read_cell
-from dectool._utils._one_thread import is_borrowed, on_borrow
 from dectool.algorithms import Algorithm
 
 _Variable = tuple[Callable[[], Any], Callable[[Any], None]]

@@ -22,7 +22,7 @@ from dectool._batched._values import Batched
 from dectool._device_arrays._placement import current_device
 from dectool._user_code._global_generators import GLOBAL, changed_since, global_states
 from dectool._user_code._undo import prepare_undo
-from dectool._utils._origin import is_vectorized
+from dectool._user_code._vectorized import is_vectorized
 from dectool._utils._types import T
 from dectool._vectorizer._one_row import list_parts
 from dectool._vectorizer._repeatable import (

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._batched._device_base import is_device_array
 from dectool._batched._stops import Mismatch
 from dectool._batched._values import RUNNING_RANK, Batched
-from dectool._utils._device_base import is_device_array
 from dectool._vectorizer._group_view import GroupGenerator
 from dectool._vectorizer._one_row import (
     Part,

@@ -17,7 +17,7 @@ from dectool.comparison.verdict._verdict import LEAST_WAIT, STAY
 from dectool.integrations.script._state import Trial
 
 if TYPE_CHECKING:
-    from dectool._training_studies._training import RunEnvironment, Study
+    from dectool._training.studies._training import RunEnvironment, Study
     from dectool.integrations.script.study._study import ScriptRunner
 
 QUICK = Trial(steps=8, seconds=15.0)
@@ -37,7 +37,7 @@ def run_probe(
     The run is stored and reused like any other, but apart from those of the study. The result's
     "planned_runs" is the number of runs with which the study itself starts.
     """
-    from dectool._training_studies._training import StrategyEntry
+    from dectool._training.studies._training import StrategyEntry
     from dectool.optim import AllReduce
 
     script = cast("ScriptRunner", study.trainer)

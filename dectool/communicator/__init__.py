@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dectool._utils._process_seeds import (
+from dectool._seeds._process_seeds import (
     process_seed as process_seed,
     seeded_process as seeded_process,
     when_imported as when_imported,

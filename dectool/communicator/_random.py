@@ -10,8 +10,8 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
-from dectool._utils._seed_use import note_seed_use
-from dectool._utils._seeding import FEWEST, POOL, create_generators, hash_seeds
+from dectool._seeds._seed_use import note_seed_use
+from dectool._seeds._seeding import FEWEST, POOL, create_generators, hash_seeds
 from dectool.errors import ArgumentTypeError
 
 NO_RANK = 2**32 - 1

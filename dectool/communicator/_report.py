@@ -17,6 +17,7 @@ _OWN = [
     for name in (
         "communicator",
         "optim",
+        "_seeds",
         "_utils",
         "_training",
         "testing/devices",

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
+from dectool._seeds._process_seeds import when_imported
 from dectool._utils._patches import FORK_SERVER, LOADER_WORKERS
-from dectool._utils._process_seeds import when_imported
 from dectool._utils._system import USER_SIGNALS
 
 SIGNALS = (signal.SIGTERM, *USER_SIGNALS)

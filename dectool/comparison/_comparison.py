@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Self, final
 
 import numpy as np
 
+from dectool import _history_columns
 from dectool._display._html import display, panel
+from dectool._history_columns import KEYS
 from dectool._io._atomic import write_text, written_whole
 from dectool._io._csv import write_csv
 from dectool._io._paths import expand_home
-from dectool._utils import _columns
-from dectool._utils._columns import KEYS
 from dectool._utils._grouping import group_by
 from dectool._utils._optional import require
 from dectool._utils._origin import get_version
@@ -319,7 +319,7 @@ class Comparison:
         if metric not in (None, *(known := _run.list_columns(runs))):
             for run in runs:
                 shape = np.shape((run.records or {}).get(str(metric), ()))
-                _columns.require_number("a table or a ranking", str(metric), shape[1:])
+                _history_columns.require_number("a table or a ranking", str(metric), shape[1:])
             raise ArgumentError(f"no run has the metric {metric!r}; {nearest(str(metric), known)}")
         if self._is_training and not (target is None and cost is None):
             raise ArgumentError(
@@ -574,7 +574,7 @@ class Comparison:
         from dectool.plotting import _curves, _labels, _panels, _studies, draw_comparison
 
         _curves.check_average(average)
-        is_tuned = y in _run.list_columns(self.runs) and y not in _columns.COSTS
+        is_tuned = y in _run.list_columns(self.runs) and y not in _history_columns.COSTS
         tuning = self._tune(
             y if is_tuned and not self._is_training else None, target, cost, maximize
         )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._display._html import format_html_table
-from dectool._utils._columns import KEYS
+from dectool._history_columns import KEYS
 from dectool._utils._optional import require
 from dectool._utils._text import format_size, format_table, listing
 from dectool.comparison import _run

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from dectool._display._html import find_varying, format_entry, panel, picture_of, table_of
-from dectool._utils._columns import KEYS
+from dectool._history_columns import KEYS
 from dectool._utils._grouping import group_by
 from dectool._utils._text import listing
 from dectool.comparison._run import REACHED, Run

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._utils._columns import ALIASES, COSTS, KNOWN, read_error, select_numbers
+from dectool._history_columns import ALIASES, COSTS, KNOWN, read_error, select_numbers
 from dectool._utils._grouping import group_by
 from dectool._utils._text import listing, nearest
 from dectool._utils._warnings import advise

@@ -8,7 +8,7 @@ from typing import final
 
 import numpy as np
 
-from dectool._utils._seeding import FEWEST, POOL, create_generators, hash_seeds
+from dectool._seeds._seeding import FEWEST, POOL, create_generators, hash_seeds
 from dectool._utils._types import Array
 from dectool.compression._draw import RandomSource
 from dectool.compression._formats import raw, unraw

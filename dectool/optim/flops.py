@@ -11,6 +11,7 @@ import torch
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.utils.flop_counter import FlopCounterMode
 
+from dectool._gpu_work import Operator
 from dectool._training._tensors import map_tensors
 from dectool._training._torch_compat import COMPILED_PREFIX, GROUPED_MM, unwrap_compiled
 from dectool._training.cost._cuda_rules import CudaRules
@@ -18,7 +19,6 @@ from dectool._training.cost._fused_loss import FusedLoss
 from dectool._training.cost._live_memory import LiveMemory
 from dectool._training.cost._meta_values import MetaValues
 from dectool._training.cost._meter import Meter, count_grouped_products
-from dectool._utils._work import Operator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim._data import _rng
 

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 import torch
 
 from dectool import optim, sim
+from dectool._gpu_work import Operator
 from dectool._runtime._run import run
 from dectool._training.cost._meter import Meter
-from dectool._utils._work import Operator
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim.strategies._from_algorithm import as_strategy

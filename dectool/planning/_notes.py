@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from dectool._utils import _work
+from dectool import _gpu_work
 from dectool._utils._text import duration, format_size
 from dectool.compression._compressor import find_kernel_info
 from dectool.optim._traits import ASYNCHRONY, NOTHING
@@ -155,7 +155,7 @@ def _recipe(scenario: Scenario) -> Iterator[str]:
     for one in operators:
         dtype = one.dtype if one.dtype in gpu.flops else f"{one.dtype} at the rate of float32"
         dtype = "float32" if one.dtype == "tf32" and "tf32" not in gpu.flops else dtype
-        name = "other operators" if one.kind == _work.OTHER else f"{one.kind} in {dtype}"
+        name = "other operators" if one.kind == _gpu_work.OTHER else f"{one.kind} in {dtype}"
         times[name] += gpu.time([one])  # type: ignore[assignment]
     if total := gpu._finish_times(operators)[-1]:
         times["waiting for the host"] = total - times.total()  # type: ignore[assignment]

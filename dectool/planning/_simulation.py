@@ -22,8 +22,8 @@ import numpy as np
 import torch
 
 from dectool import optim, sim
+from dectool._gpu_work import StepLaunches
 from dectool._runtime._arguments import checked_local_size
-from dectool._utils._work import StepLaunches
 from dectool.communicator import Communicator, Settings
 from dectool.communicator.operations._rounds import SMALL
 from dectool.errors import ContractError, DeadlockError, DectoolError, UnsupportedOperation

@@ -11,10 +11,10 @@ from typing import NamedTuple, final
 
 import torch
 
+from dectool._gpu_work import Operator
 from dectool._training.cost._live_memory import LiveMemory
 from dectool._training.cost._meta_values import MetaValues
 from dectool._training.cost._meter import Meter
-from dectool._utils._work import Operator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning._model import ModelSpec
 from dectool.planning._recipe import OPTIMIZERS, Recipe

@@ -10,8 +10,8 @@ import numpy as np
 
 from dectool import sim
 from dectool._studies._execution import Execution
-from dectool._training_studies._function import TrainingFunction
-from dectool._training_studies._training import RunEnvironment, StrategyEntry, Study
+from dectool._training.studies._function import TrainingFunction
+from dectool._training.studies._training import RunEnvironment, StrategyEntry, Study
 from dectool._utils._text import duration, format_size
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.planning import _fitting, _memory

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dectool._utils._columns import (
+from dectool._history_columns import (
     AGAINST_OPTIMUM,
     ALIASES,
     COSTS,

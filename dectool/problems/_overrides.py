@@ -16,7 +16,8 @@ import numpy as np
 
 from dectool._device_arrays._placement import as_array
 from dectool._kernels import empty
-from dectool._utils._origin import is_builtin, is_vectorized
+from dectool._user_code._vectorized import is_vectorized
+from dectool._utils._origin import is_builtin
 from dectool.errors import ArgumentError
 from dectool.problems._arrays import FloatArray, Rows
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._display._html import display
+from dectool._seeds._seed_use import note_seed_use
 from dectool._user_code._caches import (
     CacheOwner,
     Change,
@@ -34,7 +35,6 @@ from dectool._user_code._draw_log import DrawLog, find_failure
 from dectool._user_code._walk import find_reachable
 from dectool._utils._checks import check_index
 from dectool._utils._origin import is_builtin
-from dectool._utils._seed_use import note_seed_use
 from dectool.errors import ArgumentError, ArgumentTypeError, TopologyError
 from dectool.topology._edges import ARRAYS, Floats, check_memory
 from dectool.topology._study_seed import study_seeds

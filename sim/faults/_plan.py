@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, final
 
 import numpy as np
 
-from dectool._utils._splitmix import splitmix, to_uniform
+from dectool._seeds._splitmix import splitmix, to_uniform
 from dectool.errors import ArgumentError
 from dectool.sim.faults._fault import Fault, Steps
 from dectool.sim.faults._keyed_random import Periods, exponential, hash_key

@@ -9,8 +9,8 @@ from typing import Any, ClassVar, final
 
 import numpy as np
 
+from dectool._gpu_work import ATTENTION, Operator
 from dectool._utils import _units as units
-from dectool._utils._work import ATTENTION, Operator
 from dectool.compression._compressor import find_kernel_info
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.sim import _values as values

@@ -107,10 +107,10 @@ def subclasses(kind: type) -> Iterator[type]:
 
 
 def test_backends_override_operations_and_nothing_else() -> None:
+    from dectool._training.retiming._recording import LoggingOperations
     from dectool.backends.bulk._operations import StreamingOperations
     from dectool.backends.mpi.operations import _operations as mpi
     from dectool.communicator.operations._membership import Membership
-    from dectool.sim.retiming._recording import LoggingOperations
     from dectool.sim.stacked._by_rows import ByRows
 
     assert {mpi.MPIOperations, ByRows, LoggingOperations} <= set(subclasses(Operations))

@@ -8,10 +8,10 @@ from functools import partial
 
 import pytest
 
+from dectool._training.processes._start import _check_memory
 from dectool.backends._jobs import _workers
 from dectool.backends._jobs._workers import WorkerPool, call_in_new_process
 from dectool.errors import ArgumentError, BackendError
-from dectool.sim.processes._start import _check_memory
 
 pytestmark = pytest.mark.slow
 

@@ -44,8 +44,12 @@ def test_blocks_print_what_the_page_shows(page, tmp_path, monkeypatch):
 TRAINING = tuple(
     f"dectool.{name}"
     for name in (
-        *("optim", "integrations", "planning", "compat", "_training", "sim.processes"),
-        *("_training_studies", "_frontend._compare_training"),
+        "optim",
+        "integrations",
+        "planning",
+        "compat",
+        "_training",
+        "_frontend._compare_training",
     )
 )
 

@@ -12,8 +12,8 @@ import dectool
 from dectool import sim
 from dectool._studies._families import Families
 from dectool._studies._storage import Reader
+from dectool._training.retiming._bandwidth import slow_down
 from dectool.integrations.script.clock._flow import find_printed
-from dectool.sim.retiming._bandwidth import slow_down
 from tests.integrations.launch import written
 
 pytest.importorskip("torch")

@@ -11,7 +11,7 @@ import dectool
 
 LARGEST = 20
 
-ONLY_NAME_MODULES = ("dectool._utils._moved", "dectool._user_code.hashing._hashing")
+ONLY_NAME_MODULES = ("dectool._moved_modules", "dectool._user_code.hashing._hashing")
 """These list the earlier places of definitions, and import no module until a pickle names it."""
 
 

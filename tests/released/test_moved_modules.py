@@ -6,7 +6,7 @@ import pickle
 import pytest
 
 import dectool
-from dectool._utils._moved import CURRENT_PATHS
+from dectool._moved_modules import CURRENT_PATHS
 
 
 def test_each_earlier_path_gives_the_current_module():

@@ -9,7 +9,7 @@ import pytest
 
 import dectool
 from dectool import compression, sim
-from dectool._utils._work import Operator
+from dectool._gpu_work import Operator
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.optim._pipeline import _stages
 

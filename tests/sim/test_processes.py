@@ -12,8 +12,8 @@ import torch
 
 import dectool
 from dectool import algorithms, optim, sim, topology
+from dectool._training.processes import _start
 from dectool.errors import ArgumentError, BackendError, DeadlockError
-from dectool.sim.processes import _start
 from dectool.testing import CHECKS, BackendRunner
 from tests.selection import abbreviate
 

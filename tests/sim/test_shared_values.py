@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings, strategies as st
 
 import dectool
+from dectool._training.processes._dataflow import COMBINE, trace_rounds
+from dectool._training.processes._shared_file import SharedFile, create_file
+from dectool._training.processes._values import SharedBuffer, read_message, write_message
 from dectool.communicator import Message
 from dectool.communicator.operations import _rounds
 from dectool.communicator.operations._node_rounds import block_placement, grid_of
-from dectool.sim.processes._dataflow import COMBINE, trace_rounds
-from dectool.sim.processes._shared_file import SharedFile, create_file
-from dectool.sim.processes._values import SharedBuffer, read_message, write_message
 
 
 @contextmanager

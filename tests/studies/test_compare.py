@@ -14,7 +14,7 @@ from scipy import stats
 
 import dectool
 from dectool import Comparison, algorithms, problems, topology
-from dectool._utils._columns import KEYS
+from dectool._history_columns import KEYS
 from dectool.comparison import Run
 from dectool.comparison._run import REACHED
 from dectool.errors import ArgumentError, ArgumentTypeError, BackendError, DataError

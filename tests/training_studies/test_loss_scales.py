@@ -5,7 +5,7 @@ import math
 import pytest
 
 from dectool import Comparison
-from dectool._training_studies._loss_scales import FirstLoss, find_loss_scales
+from dectool._training.studies._loss_scales import FirstLoss, find_loss_scales
 from tests.results.test_ranking import runs
 
 DDP = runs("ddp", [2.0, 2.1, 1.9], 10.0)

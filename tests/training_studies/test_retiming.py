@@ -12,15 +12,15 @@ import pytest
 import dectool
 from dectool import sim, topology
 from dectool._studies._storage import Reader
+from dectool._training.retiming._bandwidth import get_bandwidth, slow_down
+from dectool._training.retiming._recording import logging_run
+from dectool._training.retiming._replay import replay
 from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.comparison.verdict._bandwidths import FACTORS
-from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
-from dectool.sim.retiming._recording import logging_run
-from dectool.sim.retiming._replay import replay
 
 torch = pytest.importorskip("torch")
 from dectool import optim  # noqa: E402
-from dectool._training_studies._function import TrainingFunction  # noqa: E402
+from dectool._training.studies._function import TrainingFunction  # noqa: E402
 from dectool.optim._params import _spans  # noqa: E402
 from dectool.optim._traits import ASYNCHRONY  # noqa: E402
 from dectool.testing.strategies import builtin_cases  # noqa: E402

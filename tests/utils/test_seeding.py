@@ -8,8 +8,8 @@ import pytest
 
 import dectool
 from dectool import algorithms, compression, problems
+from dectool._seeds import _seeding
 from dectool._user_code._global_generators import changed_since, global_states, set_global_states
-from dectool._utils import _seeding
 from dectool.communicator._random import create_streams, generator
 from dectool.compression._randomk import places_of
 from tests.solving import same_bits

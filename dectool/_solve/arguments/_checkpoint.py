@@ -23,14 +23,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, final
 
 import numpy as np
 
+from dectool._history_columns import AGAINST_OPTIMUM, read_error
 from dectool._history_file import gather_parts
 from dectool._io._lookup import exists, is_directory
 from dectool._io._paths import expand_home
+from dectool._runtime._launcher_tasks import may_be_task
 from dectool._solve._timing import find_timing
 from dectool._user_code._effects import is_stateless, may_draw
 from dectool._utils._checks import check_int
-from dectool._utils._columns import AGAINST_OPTIMUM, read_error
-from dectool._utils._tasks import may_be_task
 from dectool._utils._text import listing
 from dectool._utils._warnings import warn
 from dectool._vectorizer._one_row import is_own_object

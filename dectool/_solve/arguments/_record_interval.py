@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+from dectool._history_columns import COLUMNS
 from dectool._utils._checks import check_int
-from dectool._utils._columns import COLUMNS
 from dectool._utils._memory import ALWAYS_FITS, memory_limit
 from dectool._utils._origin import is_builtin
 from dectool._utils._warnings import advise

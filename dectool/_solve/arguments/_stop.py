@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
-from dectool._utils._columns import read_error
+from dectool._history_columns import read_error
 from dectool._utils._text import nearest
 from dectool.errors import ArgumentError, ArgumentTypeError
 from dectool.metrics import (

@@ -7,8 +7,9 @@ from typing import Any
 from dectool._batched._stops import NotVectorized
 from dectool._user_code._code import is_written, list_codes
 from dectool._user_code._effects import is_stateless
+from dectool._user_code._vectorized import is_vectorized
 from dectool._user_code._walk import list_names
-from dectool._utils._origin import is_builtin, is_vectorized
+from dectool._utils._origin import is_builtin
 from dectool._vectorizer._repeatable import may_repeat
 from dectool.problems import Problem
 

@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 from dectool._batched._batchable import check_batchable
 from dectool._batched._stops import Mismatch, NotVectorized
 from dectool._batched._values import is_refused_write
+from dectool._runtime._simulation_lock import other_threads
 from dectool._solve._streams import name_saved
 from dectool._solve.arguments._device import DeviceError, is_out_of_memory
 from dectool._solve.arguments._offload import describe_full_gpu
@@ -34,9 +35,9 @@ from dectool._user_code._effects import is_stateless, protect_arrays
 from dectool._user_code._generators import USE_RNG
 from dectool._user_code._global_generators import global_states, set_global_states
 from dectool._user_code._undo import can_undo, prepare_undo
+from dectool._user_code._vectorized import is_vectorized
 from dectool._user_code._walk import find_reachable, list_names
-from dectool._utils._one_thread import other_threads
-from dectool._utils._origin import is_builtin, is_vectorized
+from dectool._utils._origin import is_builtin
 from dectool._utils._warnings import Advice, warn
 from dectool._vectorizer._budget import Retries
 from dectool._vectorizer._fallbacks import note_hidden

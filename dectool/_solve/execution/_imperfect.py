@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._batched._stops import NotVectorized
-from dectool._utils._origin import is_builtin, is_vectorized
+from dectool._user_code._vectorized import is_vectorized
+from dectool._utils._origin import is_builtin
 from dectool._vectorizer._idle_rows import IdleRows
 from dectool._vectorizer._subset import SubsetOracle
 from dectool.algorithms import GTSAGA

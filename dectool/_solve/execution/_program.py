@@ -56,7 +56,8 @@ from dectool._solve.records._shard_meter import Measurement, create_side_communi
 from dectool._user_code._caches import hold_caches
 from dectool._user_code._effects import may_draw
 from dectool._user_code._generators import OwnGenerators
-from dectool._utils._origin import is_builtin, is_vectorized
+from dectool._user_code._vectorized import is_vectorized
+from dectool._utils._origin import is_builtin
 from dectool._vectorizer._plans import BatchedCalls, Plan
 from dectool._vectorizer._subset import SubsetOracle
 from dectool._vectorizer._vectorize import (

@@ -22,7 +22,7 @@ An exception in the monitor ends the run as a stop rule does, and ``solve`` rais
 - ``_shard_meter``: in processes with GPUs, their own shards or ``gather=False``. Each rank measures
   itself, and collectives combine the numbers.
 
-The name of a new metric goes into ``_utils/_columns``, and its formula into ``dectool.metrics``.
+The name of a new metric goes into ``_history_columns``, and its formula into ``dectool.metrics``.
 All meters take a distance from ``_list_origins`` there, and any other metric needs a line in each.
 
 **Timed runs.** With ``duration=``, synchronous ranks report every step, and ``_timer`` selects the

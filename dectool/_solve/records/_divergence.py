@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from dectool._utils._columns import main_column
+from dectool._history_columns import main_column
 from dectool._utils._warnings import Advice
 from dectool.problems import Problem
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
+from dectool._history_columns import COSTS, has_negative_gap
 from dectool._solve.records._records import Records
-from dectool._utils._columns import COSTS, has_negative_gap
 from dectool.history import History
 
 

@@ -15,9 +15,9 @@ from typing import Any, final
 import numpy as np
 
 from dectool._display._live_curve import LiveCurve
+from dectool._history_columns import main_column
 from dectool._solve._streams import SideStreams
 from dectool._solve.records._records import Records
-from dectool._utils._columns import main_column
 from dectool.history import History
 
 Record = dict[str, Any]

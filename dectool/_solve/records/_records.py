@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._device_arrays._placement import map_arrays, metric_device, to_host
+from dectool._history_columns import read_error, require_number, select_numbers
 from dectool._solve.arguments._among import Judged, judged_by
 from dectool._solve.arguments._device import SolveDevice
 from dectool._solve.arguments._start import find_previous
@@ -28,7 +29,6 @@ from dectool._solve.records._report import Reports
 from dectool._solve.records._rows import LARGE, Rows
 from dectool._solve.records._shard_meter import Summary
 from dectool._solve.records._side_effects import SideEffectCheck
-from dectool._utils._columns import read_error, require_number, select_numbers
 from dectool._utils._types import Array
 from dectool.errors import ArgumentError
 from dectool.history import History

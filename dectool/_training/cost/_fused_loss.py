@@ -16,8 +16,8 @@ import torch
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from dectool._gpu_work import PRODUCT, Operator
 from dectool._training.cost._live_memory import LiveMemory, Mark
-from dectool._utils._work import PRODUCT, Operator
 
 _Record = Callable[[Operator], None]
 

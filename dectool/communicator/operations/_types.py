@@ -6,7 +6,7 @@ import abc
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-from dectool._utils._work import StepLaunches
+from dectool._gpu_work import StepLaunches
 from dectool.communicator._random import NO_RANK, generator
 from dectool.communicator._timeline import Stamp, Timeline
 from dectool.communicator.arrays._packing import Buffer

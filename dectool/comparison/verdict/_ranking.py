@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, final
 import numpy as np
 
 from dectool._display._html import display
-from dectool._utils._columns import KEYS
+from dectool._history_columns import KEYS
 from dectool._utils._grouping import group_by
 from dectool._utils._optional import require
 from dectool._utils._text import listing, nearest

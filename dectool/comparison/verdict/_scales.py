@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from dectool._utils._columns import KEYS
+from dectool._history_columns import KEYS
 from dectool.comparison._run import Run
 
 REMEDY = (

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 
 from dectool._training._script_patches import SEEDS
-from dectool._training_studies._logs import RankLog
+from dectool._training.studies._logs import RankLog
 from dectool.communicator._timeline import maximum
 from dectool.integrations.script import _losses, _state
 from dectool.integrations.script.clock import _clock

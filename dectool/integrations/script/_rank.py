@@ -40,8 +40,8 @@ from dectool.integrations.script.findings._findings import Observed, Replicas
 from dectool.integrations.script.findings._unequal_steps import RankSteps
 
 if TYPE_CHECKING:
-    from dectool.sim.processes._clock import RemoteClock
-    from dectool.sim.processes._rank import RemoteOperations
+    from dectool._training.processes._clock import RemoteClock
+    from dectool._training.processes._rank import RemoteOperations
 
 _REPLICAS_DIFFER = (
     r"(?i)(differ|mismatch|inconsisten|diverg|not equal|out of sync).*(rank|replica|process)"

@@ -102,7 +102,7 @@ class ScriptReport:
     @property
     def curves(self) -> Curves | None:
         """With ``curve=True``, the "loss" of each step, and "exposed" communication so far [s]."""
-        from dectool._training_studies._logs import curves_of
+        from dectool._training.studies._logs import curves_of
 
         logs = [observed.log for observed in self._observed if observed and observed.log]
         return curves_of(logs, "training") if logs else None

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from dectool._utils._work import StepLaunches
+from dectool._gpu_work import StepLaunches
 from dectool.compression import Cast, Compressor
 from dectool.compression._compressor import find_kernel_info
 from dectool.optim._params._pieces import group_tensors

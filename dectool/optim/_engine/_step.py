@@ -19,9 +19,9 @@ from typing import Any, final
 
 import torch
 
+from dectool._gpu_work import StepLaunches
 from dectool._training._torch_compat import foreach, is_compiled
 from dectool._utils._scopes import set_attribute
-from dectool._utils._work import StepLaunches
 from dectool.communicator import Communicator, _ambient
 from dectool.communicator.arrays._devices import device_arrays
 from dectool.errors import UnsupportedOperation

@@ -13,7 +13,7 @@ from typing import Any, NoReturn, final
 
 import numpy as np
 
-from dectool._utils._splitmix import splitmix, to_uniform
+from dectool._seeds._splitmix import splitmix, to_uniform
 from dectool._utils._types import Array, Ints
 from dectool.errors import ArgumentError, TopologyError
 from dectool.topology._schedule import Schedule

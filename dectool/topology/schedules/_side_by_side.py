@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from scipy import sparse
 
-from dectool._utils._seeding import POOL, create_generators, hash_seeds
+from dectool._seeds._seeding import POOL, create_generators, hash_seeds
 from dectool._utils._types import Ints
 from dectool.topology._topology import Topology
 

@@ -21,14 +21,14 @@ from types import FrameType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast, final
 
 from dectool._training._script_patches import CLOCKS
+from dectool._training.processes._stopwatch import Stopwatch
 from dectool.communicator import _stop
 from dectool.errors import ArgumentError
 from dectool.integrations.script._lines import package
 from dectool.integrations.script.clock import _readings
-from dectool.sim.processes._stopwatch import Stopwatch
 
 if TYPE_CHECKING:
-    from dectool.sim.processes._clock import RemoteClock
+    from dectool._training.processes._clock import RemoteClock
 
 _REAL_TIME = frozenset(
     {

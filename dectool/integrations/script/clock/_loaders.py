@@ -14,11 +14,11 @@ from collections.abc import Callable
 from typing import Any, final
 
 from dectool._training import _torch_compat
+from dectool._training.processes._stopwatch import own_time
 from dectool.communicator._shelter import replace_worker_loop, run_loader_worker
 from dectool.communicator._timeline import Number, maximum
 from dectool.integrations.script._children import CallOnLoad
 from dectool.integrations.script.clock import _clock, _readings
-from dectool.sim.processes._stopwatch import own_time
 
 _durations: dict[tuple[int, int], tuple[float, float]] = {}
 """By worker process and batch, the time that it took and the part of it spent asleep [s]."""

@@ -13,12 +13,12 @@ from typing import Any, final
 
 import torch
 
+from dectool._gpu_work import Operator, StepLaunches
 from dectool._training import _torch_compat
 from dectool._training._script_patches import COMPILED_CODE, LOADER_OPERATORS
 from dectool._training._training_events import StepArguments, subscribe_to_steps
 from dectool._training.cost._meter import Meter
 from dectool._utils._scopes import set_attribute
-from dectool._utils._work import Operator, StepLaunches
 from dectool.communicator import Communicator
 from dectool.errors import ArgumentError
 from dectool.integrations.script import _state

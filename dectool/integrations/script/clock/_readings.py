@@ -14,13 +14,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import CodeType, FrameType
 from typing import NamedTuple, final
 
+from dectool._training.retiming._recording import SIMULATOR_PACKAGES
 from dectool._utils._installed import is_installed
 from dectool.communicator import Clock
 from dectool.comparison.verdict._bandwidths import LIBRARY_CLOCK
 from dectool.integrations.script._lines import is_scripts
 from dectool.integrations.script.clock._flow import find_printed
 
-_PASSING = ("dectool.communicator.", "dectool.sim.", "dectool.integrations.script.clock._clock")
+_PASSING = (*SIMULATOR_PACKAGES, "dectool.integrations.script.clock._clock")
 """Modules through which a reading passes on its way to the reader."""
 
 _TIME_OF_DAY = r"(\d+:\d\d:\d\d\S*)"

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import torch
 
 from dectool._training._script_patches import REAL_GPU
+from dectool._training.processes._device_memory import DeviceMemory
 from dectool._utils._scopes import set_attribute
 from dectool.backends.devices import _choice, _visibility
 from dectool.backends.devices._arrays import Arrays
@@ -26,11 +27,10 @@ from dectool.communicator.arrays import _devices
 from dectool.integrations.script import _card, _state
 from dectool.integrations.script.gpu import _features, _patching, _runtime, _tensors
 from dectool.integrations.script.gpu._patching import answer, is_outside, redirect, replace
-from dectool.sim.processes._device_memory import DeviceMemory
 
 if TYPE_CHECKING:
     from dectool._training.cost._meter import Meter
-    from dectool.sim.processes._rank import RemoteOperations
+    from dectool._training.processes._rank import RemoteOperations
 
 
 def install() -> None:

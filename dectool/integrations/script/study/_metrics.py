@@ -11,9 +11,9 @@ from typing import Any, final
 
 import numpy as np
 
+from dectool._history_columns import KEYS
 from dectool._studies._trial import Outcome
-from dectool._training_studies._logs import RankLog, curves_of, records_of
-from dectool._utils._columns import KEYS
+from dectool._training.studies._logs import RankLog, curves_of, records_of
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError
 from dectool.integrations.script.study import _pairs

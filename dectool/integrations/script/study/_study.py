@@ -20,9 +20,11 @@ import numpy as np
 
 from dectool._studies._arguments import filled, placeholders
 from dectool._studies._trial import Outcome
-from dectool._training_studies._loss_scales import FirstLoss
-from dectool._training_studies._retiming import Stamps, evaluate_tapes, store_timing
-from dectool._training_studies._training import StrategyEntry, Trainable
+from dectool._training.retiming._log import RunLog
+from dectool._training.retiming._recording import logging_run
+from dectool._training.studies._loss_scales import FirstLoss
+from dectool._training.studies._retiming import Stamps, evaluate_tapes, store_timing
+from dectool._training.studies._training import StrategyEntry, Trainable
 from dectool._user_code._files import digest
 from dectool._utils._processes import start_method
 from dectool.backends._jobs._worker_process import record_runtime_warnings
@@ -36,8 +38,6 @@ from dectool.integrations.script.findings._findings import Observed
 from dectool.integrations.script.study._length import estimate_steps, find_length, lengthen
 from dectool.integrations.script.study._metrics import Metrics, count_steps, shorten
 from dectool.optim._parsing import is_plain_ddp
-from dectool.sim.retiming._log import RunLog
-from dectool.sim.retiming._recording import logging_run
 from dectool.topology._study_seed import use_study_seeds
 
 _WARNINGS = 3
@@ -230,7 +230,9 @@ def _prepare(options: Options) -> None:
         file = _source.locate(options.target, module=options.module)
         compat = _source.library(_source.parse(file), options.compat)
         prepare_simulated(options._replace(compat=compat), file)
-        importlib.import_module("dectool.backends._jobs._simulated")  # or each run would import it
+        importlib.import_module(
+            "dectool._training.processes._backend"
+        )  # or each run would import it
         _prepared = options
 
 

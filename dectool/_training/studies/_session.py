@@ -12,15 +12,15 @@ import numpy as np
 
 from dectool._studies._execution import Execution
 from dectool._studies._trial import Outcome
-from dectool._training_studies import _notes
-from dectool._training_studies._loss_scales import find_loss_scales
+from dectool._training.studies import _notes
+from dectool._training.studies._loss_scales import find_loss_scales
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.comparison import Comparison, Run, _run
 from dectool.comparison._quality import find_sign
 from dectool.errors import ArgumentError
 
 if TYPE_CHECKING:
-    from dectool._training_studies._training import RunEnvironment, StrategyEntry, Study
+    from dectool._training.studies._training import RunEnvironment, StrategyEntry, Study
 
 _HELD_OUT = re.compile(r"val|test|held", re.IGNORECASE)
 

@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar, Self, cast, final
 
-from dectool._utils._work import StepLaunches
+from dectool._gpu_work import StepLaunches
+from dectool._training.processes._lookahead import Lookahead
+from dectool._training.processes._peer import ClockState, Proxy, RankPeer, call_method
 from dectool.communicator import Pending, Settings
 from dectool.communicator._timeline import Number, Stamp
 from dectool.communicator.arrays._layout import is_meta
@@ -24,8 +26,6 @@ from dectool.sim._operations import SimClock, SimOperations
 from dectool.sim.compute import _ComputeTimes
 from dectool.sim.fabric._calibration import compressor_name
 from dectool.sim.fabric._meetings import CollectiveCall
-from dectool.sim.processes._lookahead import Lookahead
-from dectool.sim.processes._peer import ClockState, Proxy, RankPeer, call_method
 
 
 @final

@@ -18,8 +18,8 @@ from typing import Any
 
 import numpy as np
 
+from dectool._seeds._seed_use import note_seed_use
 from dectool._utils._scopes import set_attribute
-from dectool._utils._seed_use import note_seed_use
 
 
 def process_seed(seed: int, rank: int, library: str) -> int:

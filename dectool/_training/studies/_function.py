@@ -15,9 +15,10 @@ import torch
 from dectool import optim
 from dectool._runtime._run import run
 from dectool._studies._trial import Outcome
-from dectool._training_studies._logs import RankLog, curves_of, records_of, since_start
-from dectool._training_studies._retiming import Stamps, evaluate_tapes, store_timing
-from dectool._training_studies._training import Trainable
+from dectool._training.retiming._recording import LoggingClock, logging_run
+from dectool._training.studies._logs import RankLog, curves_of, records_of, since_start
+from dectool._training.studies._retiming import Stamps, evaluate_tapes, store_timing
+from dectool._training.studies._training import Trainable
 from dectool._user_code._annotations import read_signature
 from dectool._user_code._files import ReadFiles
 from dectool._user_code._imported import find_function_inputs
@@ -29,7 +30,6 @@ from dectool.communicator._timeline import Tape
 from dectool.comparison._run import COSTS
 from dectool.errors import ArgumentError
 from dectool.optim._params._timing import Spent, costs_of
-from dectool.sim.retiming._recording import LoggingClock, logging_run
 from dectool.topology._study_seed import use_study_seeds
 
 

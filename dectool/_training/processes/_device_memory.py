@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, final
 
+from dectool._training.processes._shared_file import Block
 from dectool.communicator.arrays._devices import OnDevice, device_arrays
-from dectool.sim.processes._shared_file import Block
 
 
 @final

@@ -7,12 +7,12 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from dectool._display._html import shorten
+from dectool._training.retiming._bandwidth import get_bandwidth
 from dectool._utils._text import duration as format_duration, format_rate, listing
 from dectool.sim import AlphaBeta, ComputeModel, Constant, NetworkModel
-from dectool.sim.retiming._bandwidth import get_bandwidth
 
 if TYPE_CHECKING:
-    from dectool._training_studies._training import RunEnvironment
+    from dectool._training.studies._training import RunEnvironment
 
 
 def list_premises(places: Sequence[RunEnvironment], *, is_script: bool, large: bool) -> list[str]:

@@ -11,15 +11,15 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, cast, final
 
+from dectool._training.processes._dispatch import SimulatorPeer
+from dectool._training.processes._peer import Proxy, Reference
+from dectool._training.processes._values import Lease
 from dectool.communicator import Channel, Message
 from dectool.communicator.arrays._packing import Buffer, Layout, same_layout
 from dectool.communicator.operations._rounds import Rounds
 from dectool.errors import ContractError
 from dectool.sim._mailbox import MISSING, Mailbox, Receipt
 from dectool.sim._operations import SimClock, SimOperations
-from dectool.sim.processes._dispatch import SimulatorPeer
-from dectool.sim.processes._peer import Proxy, Reference
-from dectool.sim.processes._values import Lease
 from dectool.sim.stacked._on_device import list_sizes
 
 

@@ -17,17 +17,17 @@ from dectool._studies._arguments import format_swept
 from dectool._studies._execution import Execution
 from dectool._studies._families import Retiming
 from dectool._studies._trial import Outcome, Trial
-from dectool._training_studies._loss_scales import FirstLoss
-from dectool._training_studies._retiming import Stamps, find_obstacle
-from dectool._training_studies._search import make_runs
-from dectool._training_studies._session import StudySession
+from dectool._training.retiming._bandwidth import get_bandwidth, slow_down
+from dectool._training.retiming._replay import NeedsNewRun
+from dectool._training.studies._loss_scales import FirstLoss
+from dectool._training.studies._retiming import Stamps, find_obstacle
+from dectool._training.studies._search import make_runs
+from dectool._training.studies._session import StudySession
 from dectool.algorithms import State
 from dectool.backends._jobs._workers import WorkerPool
 from dectool.comparison import Comparison, Run
 from dectool.comparison.verdict._bandwidths import Bandwidths
 from dectool.errors import ArgumentError, DectoolError
-from dectool.sim.retiming._bandwidth import get_bandwidth, slow_down
-from dectool.sim.retiming._replay import NeedsNewRun
 
 
 class Trainable(abc.ABC):

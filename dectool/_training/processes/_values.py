@@ -8,11 +8,11 @@ from typing import Any, NamedTuple, final
 import numpy as np
 
 from dectool._kernels import combine
+from dectool._training.processes._dataflow import COMBINE, Dataflow, Piece
+from dectool._training.processes._peer import Reference
+from dectool._training.processes._shared_file import Block, SharedFile
 from dectool.communicator import Message
 from dectool.communicator.arrays._devices import is_on_device
-from dectool.sim.processes._dataflow import COMBINE, Dataflow, Piece
-from dectool.sim.processes._peer import Reference
-from dectool.sim.processes._shared_file import Block, SharedFile
 from dectool.sim.stacked._on_device import list_sizes
 
 _DONE = np.ones(1, np.uint8)

@@ -9,7 +9,8 @@ from functools import partial
 from types import FrameType
 from typing import Any, Self, cast, final
 
-from dectool._utils._work import StepLaunches
+from dectool._gpu_work import StepLaunches
+from dectool._training.retiming._log import Call, Frame, RunLog
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator._timeline import Stamp, Timeline
 from dectool.communicator.arrays._packing import Buffer, Layout
@@ -24,7 +25,14 @@ from dectool.sim._start import REQUESTED_LOG
 from dectool.sim._task import Task
 from dectool.sim.fabric._calibration import compressor_name
 from dectool.sim.fabric._meetings import CollectiveCall
-from dectool.sim.retiming._log import Call, Frame, RunLog
+
+SIMULATOR_PACKAGES = (
+    "dectool.communicator.",
+    "dectool.sim.",
+    "dectool._training.processes.",
+    "dectool._training.retiming.",
+)
+"""Prefixes of the modules whose frames lie between a program and the simulator's engine."""
 
 
 def read_traits(clock: SimClock) -> list[bool]:
@@ -35,8 +43,7 @@ def read_traits(clock: SimClock) -> list[bool]:
 def find_caller() -> FrameType:
     """Return the innermost frame outside the communicator and the simulator."""
     frame = sys._getframe(1)
-    inner = ("dectool.communicator.", "dectool.sim.")
-    while frame.f_back and str(frame.f_globals.get("__name__")).startswith(inner):
+    while frame.f_back and str(frame.f_globals.get("__name__")).startswith(SIMULATOR_PACKAGES):
         frame = frame.f_back
     return frame
 

@@ -6,9 +6,9 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dectool._training.processes._start import run_processes
 from dectool._utils._processes import start_method
 from dectool.communicator import Outcome, Settings
-from dectool.sim.processes._start import run_processes
 
 
 def run_simulated(program: Callable[..., Any], args: Sequence[Any], settings: Settings) -> Outcome:

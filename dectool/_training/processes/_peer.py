@@ -24,12 +24,12 @@ from typing import Any, NamedTuple, final
 import cloudpickle
 import greenlet
 
+from dectool._training.processes._output import Files, OutputFiles
+from dectool._training.processes._stopwatch import Stopwatch
 from dectool._utils._greenlets import create_greenlet
 from dectool._utils._unpickling import create_unpickler, unpickle
 from dectool.communicator._timeline import Timeline
 from dectool.errors import BackendError
-from dectool.sim.processes._output import Files, OutputFiles
-from dectool.sim.processes._stopwatch import Stopwatch
 
 _UNMOVED = 2.0
 """Time at one instruction after which a program counts as blocked, as it may be in a lock [s]."""

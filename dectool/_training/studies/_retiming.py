@@ -24,13 +24,13 @@ import numpy as np
 from dectool._runtime._arguments import checked_local_size
 from dectool._runtime._nodes import Nodes
 from dectool._studies._trial import Outcome
+from dectool._training.retiming._log import FORMAT, RunLog, StoredLog
+from dectool._training.retiming._replay import NeedsNewRun, replay
 from dectool._user_code.hashing._fingerprint import fingerprint
 from dectool.communicator._timeline import Tape
 from dectool.errors import DectoolError
 from dectool.sim import Constant, FlopRate
 from dectool.sim.network import _get_scale
-from dectool.sim.retiming._log import FORMAT, RunLog, StoredLog
-from dectool.sim.retiming._replay import NeedsNewRun, replay
 
 Stamps = dict[str, list[Any]]
 """Results of replays by their key. Seeds often have the same log, and then share a replay."""

@@ -12,6 +12,13 @@ from typing import Any, ClassVar, Self, cast, final
 
 import numpy as np
 
+from dectool._training.processes import _values
+from dectool._training.processes._clock import RemoteClock
+from dectool._training.processes._dataflow import trace_rounds
+from dectool._training.processes._device_memory import DeviceMemory, DeviceOffset
+from dectool._training.processes._peer import Proxy, Reference, call_method
+from dectool._training.processes._shared_file import SharedFile
+from dectool._training.processes._stand_in import Entry
 from dectool.communicator import Channel, Message, NeighborPlan, Pending
 from dectool.communicator.arrays._devices import MOVED, are_on_device
 from dectool.communicator.arrays._packing import Buffer, Layout, pack
@@ -21,13 +28,6 @@ from dectool.communicator.operations._rounds import Rounds, aligned_blocks
 from dectool.communicator.operations._survivors import Fallible
 from dectool.communicator.windows._cells import Cell, Opening, Store
 from dectool.sim._calibrated import Calibrated
-from dectool.sim.processes import _values
-from dectool.sim.processes._clock import RemoteClock
-from dectool.sim.processes._dataflow import trace_rounds
-from dectool.sim.processes._device_memory import DeviceMemory, DeviceOffset
-from dectool.sim.processes._peer import Proxy, Reference, call_method
-from dectool.sim.processes._shared_file import SharedFile
-from dectool.sim.processes._stand_in import Entry
 from dectool.sim.stacked._on_device import list_sizes
 
 _IDLE = 3e-4

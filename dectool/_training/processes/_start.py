@@ -22,6 +22,13 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any, cast, final
 
+from dectool._training.processes._clock import RemoteClock, describe_clock
+from dectool._training.processes._dispatch import Dispatcher, SimulatorPeer
+from dectool._training.processes._peer import ClockState, ConnectionClosed, Proxy, RankPeer
+from dectool._training.processes._rank import FaultyRemoteOperations, RemoteOperations
+from dectool._training.processes._shared_file import SharedFile, create_file
+from dectool._training.processes._stand_in import Exchange, Expectation, StandIn
+from dectool._training.processes._values import Lease
 from dectool._utils._cores import simulation_cores
 from dectool._utils._memory import available_bytes, resident_bytes
 from dectool._utils._processes import (
@@ -51,13 +58,6 @@ from dectool.sim._mailbox import Receipt
 from dectool.sim._operations import SimOperations
 from dectool.sim._start import run_sim
 from dectool.sim.faults._plan import FaultPlan
-from dectool.sim.processes._clock import RemoteClock, describe_clock
-from dectool.sim.processes._dispatch import Dispatcher, SimulatorPeer
-from dectool.sim.processes._peer import ClockState, ConnectionClosed, Proxy, RankPeer
-from dectool.sim.processes._rank import FaultyRemoteOperations, RemoteOperations
-from dectool.sim.processes._shared_file import SharedFile, create_file
-from dectool.sim.processes._stand_in import Exchange, Expectation, StandIn
-from dectool.sim.processes._values import Lease
 from dectool.topology._study_seed import use_study_seeds
 
 _SMALLEST = 20 << 20

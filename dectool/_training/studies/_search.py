@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from dectool._training_studies._session import Key, Request, StudySession
+from dectool._training.studies._session import Key, Request, StudySession
 from dectool.comparison import Ranking, Run, Standing, _run
 from dectool.comparison._quality import AS_GOOD, UNDECIDED
 from dectool.comparison._significance import BETTER, WORSE
@@ -19,7 +19,7 @@ from dectool.errors import ArgumentError
 from dectool.optim.strategies._from_algorithm import as_strategy
 
 if TYPE_CHECKING:
-    from dectool._training_studies._training import StrategyEntry
+    from dectool._training.studies._training import StrategyEntry
 
 _SEEDS = (5, 8)
 """Numbers of seeds to which an undecided strategy is extended."""

@@ -9,7 +9,9 @@ from typing import Any, final
 
 import numpy as np
 
-from dectool._utils._work import Operator
+from dectool._gpu_work import Operator
+from dectool._training.retiming._log import Call, StoredLog
+from dectool._training.retiming._recording import read_traits
 from dectool.communicator import Channel, Message, Pending
 from dectool.communicator.arrays._packing import Phantom
 from dectool.errors import DectoolError
@@ -19,8 +21,6 @@ from dectool.sim._task import Task
 from dectool.sim.compute import ComputeModel, _ComputeTimes
 from dectool.sim.fabric._meetings import CollectiveCall
 from dectool.sim.network import AlphaBeta, NetworkModel
-from dectool.sim.retiming._log import Call, StoredLog
-from dectool.sim.retiming._recording import read_traits
 
 
 class NeedsNewRun(DectoolError):  # noqa: N818 (no error)

@@ -19,9 +19,9 @@ from typing import Any, final
 
 import greenlet
 
+from dectool._training.processes._output import OutputRelay
+from dectool._training.processes._peer import ClockState, ConnectionClosed, Endpoint, Header, Proxy
 from dectool._utils._unpickling import create_unpickler
-from dectool.sim.processes._output import OutputRelay
-from dectool.sim.processes._peer import ClockState, ConnectionClosed, Endpoint, Header, Proxy
 
 _QUIET = 0.2
 """Time without a message after which the output of a computing rank is shown [s]."""

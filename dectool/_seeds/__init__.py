@@ -1,0 +1,1 @@
+"""Seeds and random streams of ranks, and whether a run has used its seed."""
